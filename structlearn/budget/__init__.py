@@ -7,6 +7,7 @@
 | ``cost_model.py`` | about how large is the model with given widths? |
 | ``measures.py``, ``latency.py`` | how large is it really? |
 | ``allocation.py`` | which widths keep the most importance at a given size? |
+| ``shapes.py`` | which blocks go, and which widths must stay in proportion? |
 | ``size_limit.py`` | which units stay, so that the measured size meets the budget? |
 | ``strength_control.py`` | how strong must a penalty be, for the model to shrink in time? |
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from functools import partial
 from itertools import permutations
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import numpy as np
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from structlearn.budget.cost_model import CostModel, Widths
+    from structlearn.budget.cost_model import Widths
 
 PREFERRED_MULTIPLE: Final = 8
 """Vector units of CPUs and tensor cores of GPUs work on blocks of eight channels, or on multiples of that."""
@@ -25,6 +25,23 @@ NARROW_PREMIUM: Final = 4
 """A set gets narrower than one block only if this is so many times the better choice: it saves hardly any time."""
 TOLERANCE: Final = 0.05
 """The result should be at most this fraction below the budget."""
+
+
+class Cost(Protocol):
+    """What the search needs of a :class:`~structlearn.budget.cost_model.CostModel`."""
+
+    def __call__(self, widths: Widths) -> float:
+        """Return the cost with these widths."""
+
+    def changes(self, widths: Widths, others: Widths) -> NDArray[np.float64]:
+        """Return, for each set, the change of the cost if it alone had its width from `others`."""
+
+
+def values_of_widths(importance: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return a set's value at the widths 1, 2, ..., given the importance of its units in descending order."""
+    kept = np.cumsum(importance) + np.finfo(float).tiny
+    values: NDArray[np.float64] = kept[-1] * np.log(kept / kept[-1])
+    return values
 
 
 class Allocation:
@@ -41,25 +58,27 @@ class Allocation:
         importances: For each set, the importance of its units in descending order.
         multiple: If given, widths are always multiples of this, and not finer.
         narrow_multiple: Otherwise, the multiple of widths below 32.
+        grouped: For each set, whether its units are groups of channels such as heads, which are removed one by one.
     """
 
     def __init__(
         self,
-        cost: CostModel,
+        cost: Cost,
         importances: Sequence[NDArray[np.float64]],
         multiple: int | None,
         narrow_multiple: int = PREFERRED_MULTIPLE,
+        *,
+        grouped: NDArray[np.bool_] | bool = False,
     ) -> None:
         self._cost, self._narrow_multiple = cost, multiple or narrow_multiple
-        kept = [np.cumsum(each) + np.finfo(float).tiny for each in importances]
-        self._values = [each[-1] * np.log(each / each[-1]) for each in kept]
-        """For each set, the value of the widths 1, 2, ..."""
+        self._values = [values_of_widths(each) for each in importances]
+        self._grouped = np.broadcast_to(grouped, len(importances))
         self._widths = np.array([len(each) for each in importances])
         self._multiples = [multiple] if multiple else [PREFERRED_MULTIPLE, 4, 2, 1]
 
-    def approach(self, cost: float, limit: float) -> Widths:
-        """Return the last widths on the way to a limit that are not below a cost, nor below its own widths."""
-        return np.maximum(self._shrink(cost)[0], self.fit(limit))
+    def last_above(self, cost: float) -> Widths:
+        """Return the last widths of the search that are not below a cost."""
+        return self._shrink(cost)[0]
 
     def fit(self, limit: float) -> Widths:
         """Return widths whose cost is at most the limit and close to it; the smallest ones if there are none."""
@@ -84,8 +103,8 @@ class Allocation:
             spared: Sets that keep their widths. The others then go no lower than one block.
         """
         before = widths = self._widths if start is None else start
-        multiple = self._narrow_multiple
-        finest = multiple if spared is not None else self._multiples[-1]
+        multiple = self._per_set(self._narrow_multiple)
+        finest = multiple if spared is not None else self._per_set(self._multiples[-1])
         while self._cost(widths) > limit:
             block = np.where(widths > multiple, self._block_size(widths - 1), finest)
             narrower = np.minimum(widths, np.maximum(finest, (widths - 1) // block * block))
@@ -103,7 +122,7 @@ class Allocation:
         With a `multiple` in place of the usual blocks, stop as soon as the cost is within the tolerance.
         """
         while multiple is None or self._cost(widths) < (1 - TOLERANCE) * limit:
-            block = multiple or self._block_size(widths)
+            block = self._per_set(multiple) if multiple else self._block_size(widths)
             wider = np.minimum(self._widths, (widths // block + 1) * block)
             added = self._cost.changes(widths, wider)
             if not (possible := (added > 0) & (self._cost(widths) + added <= limit)).any():
@@ -117,11 +136,12 @@ class Allocation:
 
         The other keeps at least half of its units: a smaller model is better than one with a bottleneck.
         """
-        step, trades = self._multiples[-1], []
+        steps, trades = self._per_set(self._multiples[-1]), []
         for wide, narrow in permutations(range(len(widths)), 2):
             if widths[wide] == self._widths[wide]:
                 continue
-            wider = _with_width(widths, np.minimum(self._widths, widths + step), wide)
+            wider = _with_width(widths, np.minimum(self._widths, widths + steps), wide)
+            step = int(steps[narrow])
             trial, options = partial(_with_width, wider, index=narrow), range(step, widths[narrow], step)
             options = options[len(options) // 2 :]
             if fitting := bisect_right(options, limit, key=lambda width: self._cost(trial(width))):
@@ -133,7 +153,10 @@ class Allocation:
         """Return the multiple for each width. That of a wide set is doubled until it has fewer than 32 blocks."""
         multiple = self._multiples[0]
         doublings = np.log2(np.maximum(1, widths // (16 * multiple))).astype(np.int64)
-        return np.where(widths < NARROW_WIDTH, self._narrow_multiple, multiple << doublings)
+        return self._per_set(np.where(widths < NARROW_WIDTH, self._narrow_multiple, multiple << doublings))
+
+    def _per_set(self, multiple: Widths | int) -> Widths:
+        return np.where(self._grouped, 1, multiple)
 
     def _lost_value(self, widths: Widths) -> float:
         return float(self._value_between(widths, self._widths).sum())

@@ -40,15 +40,21 @@ class CostModel:
         structure: The model's structure, at the size for which the terms are given.
         terms: The terms.
         constant: The cost that no width changes.
+        overhead: The cost of each set that has any unit left, such as the time to call its layers.
     """
 
-    def __init__(self, structure: Structure, terms: Sequence[Term], constant: float = 0.0) -> None:
+    def __init__(
+        self, structure: Structure, terms: Sequence[Term], constant: float = 0.0, overhead: float = 0.0
+    ) -> None:
+        self._overhead = overhead
         widths = widths_of(structure)
         set_of_unit = np.repeat(np.arange(len(widths)), widths)
         shares: dict[str, list[tuple[bool, NDArray[np.float64]]]] = {}
         for axis in structure.axes:
             entries = np.bincount(set_of_unit[axis.units[axis.units >= 0]], minlength=len(widths))
-            shares.setdefault(axis.tensor, []).append((axis.role == "in", entries / widths / len(axis.units)))
+            shares.setdefault(axis.tensor, []).append(
+                (axis.role == "in", entries / np.maximum(1, widths) / len(axis.units))
+            )
         rows = [
             [share for is_input, share in shares.get(term.tensor, ()) if not (is_input and term.outputs_only)]
             for term in terms
@@ -61,10 +67,12 @@ class CostModel:
 
     def __call__(self, widths: Widths) -> float:
         """Return the cost with these widths."""
-        return float(self._constant + self._costs @ self._lengths(widths).prod(1))
+        return float(
+            self._constant + self._costs @ self._lengths(widths).prod(1) + self._overhead * np.count_nonzero(widths)
+        )
 
     def changes(self, widths: Widths, others: Widths) -> NDArray[np.float64]:
-        """Return, for each set, the change of the cost if it alone had its width from `others`."""
+        """Return, for each set, the change of the cost if it alone had its width from `others`, which is not 0."""
         lengths = self._lengths(widths)
         changed = lengths[..., None] + self._shares * (others - widths)
         changes: NDArray[np.float64] = self._costs @ (changed.prod(1) - lengths.prod(1)[:, None])

@@ -15,6 +15,7 @@ from torch.utils._pytree import tree_map_only
 from structlearn.budget.allocation import PREFERRED_MULTIPLE
 from structlearn.budget.cost_model import CostModel, Term, widths_of
 from structlearn.budget.measures import Measure, flop_terms, parameter_terms
+from structlearn.budget.shapes import Shapes
 from structlearn.structure import Plan
 from structlearn.torch_utils.example_inputs import KeywordArguments, call_with_arguments, example_arguments
 from structlearn.torch_utils.flop_count import batch_size_of
@@ -92,7 +93,7 @@ class Latency(Measure):
 
     @cached_property
     def estimate(self) -> CostModel:
-        """A weighted sum of FLOPs, activations, parameters and a constant, fitted to the times of narrower copies.
+        """A weighted sum of FLOPs, activations, parameters, layers and a constant, fitted to smaller copies.
 
         It only ranks the layers: each cut starts from a measurement, and the last one is verified by measurements. It
         is fitted when the first cut is planned, so other ranks and a training resumed after its cuts spend no time.
@@ -105,18 +106,24 @@ class Latency(Measure):
         ]
         parts = [flops, activations, parameter_terms(structure.model)]
         models, rows = [CostModel(structure, terms) for terms in parts], []
+        shapes, trials = Shapes(structure), []
+        multiples = shapes.multiples(PREFERRED_MULTIPLE)
         for early, late in TRIAL_FRACTIONS:
             fractions = np.where(np.arange(len(current)) < len(current) / 2, early, late)
-            blocks = np.ceil(current * fractions / PREFERRED_MULTIPLE).astype(np.int64)
-            widths = np.clip(blocks * PREFERRED_MULTIPLE, 1, current)
+            trials.append(np.clip(np.ceil(current * fractions / multiples).astype(np.int64) * multiples, 1, current))
+        if shapes.blocks:  # only their removal tells the time to call a layer from the constant
+            models.append(CostModel(structure, [], overhead=1.0))
+            trials.append(shapes.smallest(current, None))
+        for widths in trials:
             plan = Plan({name: tuple(range(width)) for name, width in zip(structure.widths, widths, strict=True)})
             seconds = self.rough_size_after(plan)
             rows.append(np.array([*(model(widths) for model in models), 1.0]) / seconds)
         *factors, constant = _non_negative_fit(np.array(rows))
+        overhead = factors.pop() if shapes.blocks else 0.0
         terms = [
             term._replace(cost=term.cost * factor) for each, factor in zip(parts, factors, strict=True) for term in each
         ]
-        return CostModel(structure, terms, constant)
+        return CostModel(structure, terms, constant, overhead)
 
     @torch.no_grad()
     def _seconds(self, models: Sequence[nn.Module], effort: Effort) -> list[float]:
@@ -150,14 +157,14 @@ class Latency(Measure):
 
 
 def _non_negative_fit(features: NDArray[np.float64]) -> list[float]:
-    """Return the non-negative factors by which the columns best add up to 1. One besides the last is positive."""
+    """Return the non-negative factors by which the columns best add up to 1. One of the first three is positive."""
     scales = np.maximum(features.mean(0), np.finfo(float).tiny)
     scaled, count = features / scales, features.shape[1]
     fits = []
     for columns in (list(each) for size in range(count) for each in combinations(range(count), size + 1)):
         factors = np.zeros(count)
         factors[columns] = np.linalg.lstsq(scaled[:, columns], np.ones(len(scaled)), rcond=None)[0]
-        if factors.min() >= 0 and factors[:-1].any():
+        if factors.min() >= 0 and factors[: min(3, count - 1)].any():
             fits.append((float(np.square(scaled @ factors - 1).sum()), (factors / scales).tolist()))
     best: list[float] = min(fits)[1]
     return best

@@ -128,6 +128,7 @@ def flop_terms(model: nn.Module, example: Example) -> tuple[list[Term], float]:
 
     A module also computes with the weights of submodules that it never calls, such as a ParameterList. If it has no
     other weights, it takes those of submodules without FLOPs: a parametrization, or an embedding that it multiplies by.
+    Products of activations, as in attention, grow with the outputs of the module's first layer.
     """
     flops = flops_by_module(model, example)
     first_name = {each: name for name, each in model.named_parameters()}
@@ -145,7 +146,14 @@ def flop_terms(model: nn.Module, example: Example) -> tuple[list[Term], float]:
     for owner, weight in weights:
         entries[owner] += weight.numel()
     terms = [Term(first_name[weight], flops[owner] * weight.numel() / entries[owner]) for owner, weight in weights]
-    return terms, sum(count for owner, count in flops.items() if owner not in entries)
+    first_weights: dict[str, str] = {}
+    for owner, weight in weights:
+        first_weights.setdefault(owner.rpartition(".")[0], first_name[weight])
+    others = {owner: count for owner, count in flops.items() if owner not in entries and count}
+    terms += [
+        Term(first_weights[each], others.pop(each), outputs_only=True) for each in first_weights if each in others
+    ]
+    return terms, sum(others.values())
 
 
 def _is_weight_norm_scale(name: str, weight: nn.Parameter) -> bool:

@@ -7,12 +7,11 @@ from itertools import pairwise
 from math import inf
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-import numpy as np
-
-from structlearn.budget.allocation import TOLERANCE, Allocation
+from structlearn.budget.allocation import TOLERANCE
 from structlearn.budget.cost_model import widths_of
 from structlearn.budget.latency import Latency
 from structlearn.budget.measures import Flops, Measure, Parameters
+from structlearn.budget.shapes import Shapes, ShapeSearch
 from structlearn.process_group import Collectives
 from structlearn.sizes import Size, format_size
 from structlearn.structure import Plan
@@ -22,6 +21,7 @@ from structlearn.torch_utils.model_copy import copy_model
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    import numpy as np
     from numpy.typing import NDArray
     from torch import Tensor, nn
 
@@ -50,6 +50,7 @@ class SizeLimit:
         multiple: Widths are multiples of this; None: see :class:`~structlearn.budget.allocation.Allocation`.
         batch_size: The batch size at which latency is measured; None: that of the example.
         pruned_copy: Makes the models that are measured, if the exported model differs from the one that is trained.
+        uniform: Whether all layers keep one shape (:class:`~structlearn.budget.shapes.Shapes`).
 
     Attributes:
         limits: The sizes in the measure's unit.
@@ -68,6 +69,7 @@ class SizeLimit:
         multiple: int | None = None,
         batch_size: int | None = None,
         pruned_copy: PrunedCopy | None = None,
+        uniform: bool = False,
     ) -> None:
         self.structure, self.sizes, self._multiple = structure, list(sizes), multiple
         last, pruned_copy = sizes[-1], pruned_copy or partial(_pruned_copy, structure)
@@ -79,8 +81,9 @@ class SizeLimit:
             self.measure = Flops(structure, pruned_copy, example)
         else:
             self.measure = Parameters(structure, pruned_copy)
-        fewest = {name: tuple(range(min(size, multiple or 1))) for name, size in structure.widths.items()}
-        smallest = self.measure.size_after(Plan(fewest))
+        self.shapes = Shapes(structure, uniform=uniform)
+        fewest = zip(structure.widths, self.shapes.smallest(widths_of(structure), multiple), strict=True)
+        smallest = self.measure.size_after(Plan({name: tuple(range(width)) for name, width in fewest}))
         if last.measure == "latency":
             collectives = Collectives(next(structure.model.parameters()).device)
             self.measure.full, smallest = collectives.agree([self.measure.full, smallest])
@@ -89,6 +92,7 @@ class SizeLimit:
             raise ValueError(f"the sizes are {'; '.join(map(self.describe, self.limits))}; give them in falling order")
         if smallest > self.limits[-1]:
             units = "one unit" if (multiple or 1) == 1 else f"{multiple} units"
+            units = "the fewest units that uniform allows" if uniform else units
             raise ValueError(
                 f"{last.measure}: {last} cannot be reached: with {units} left in every layer that can be pruned, the "
                 f"model has {self.describe(smallest)}; give a budget above that{_fixed_layer_note(structure)}"
@@ -123,7 +127,7 @@ class SizeLimit:
         estimated, size = estimate(widths_of(self.structure)), self.measure.rough_size_after(Plan())
         guess = estimated * aim / size
         if via is not None:
-            allocation = Allocation(estimate, ranked, self._multiple, self.measure.narrow_multiple)
+            allocation = ShapeSearch(self.shapes, estimate, ranked, self._multiple, self.measure.narrow_multiple)
             # No later cut can undo one that goes below the limit, after a wrong estimate or a disturbed measurement.
             for share in SHORTER_CUTS:
                 widths = allocation.approach(estimated * (via / size) ** share, guess)
@@ -137,11 +141,11 @@ class SizeLimit:
     ) -> Widths:
         """Return widths whose measured size meets the limit. The estimate may be off, so search for its limit."""
         estimate, current, multiple = self.measure.estimate, widths_of(self.structure), self._multiple
-        best, best_size = np.minimum(current, multiple or 1), 0.0  # these are known to meet the limit
+        best, best_size = self.shapes.smallest(current, multiple), 0.0  # these are known to meet the limit
         low, high = 0.0, inf
         sizes: dict[bytes, float] = {}
         for _ in range(MAX_STEPS):
-            widths = Allocation(estimate, ranked, multiple, self.measure.narrow_multiple).fit(guess)
+            widths = ShapeSearch(self.shapes, estimate, ranked, multiple, self.measure.narrow_multiple).fit(guess)
             if (key := widths.tobytes()) in sizes and multiple is None:
                 multiple = 1  # the preferred widths are too far apart
                 continue

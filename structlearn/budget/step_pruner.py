@@ -14,6 +14,7 @@ from structlearn.budget.cut_schedule import CutSchedule
 from structlearn.pruning.cut_decision import Decision
 from structlearn.pruning.pruner import BasePruner
 from structlearn.structure import Plan
+from structlearn.structure.norm_correction import normalization_shifts
 from structlearn.structure.unit_merging import merging_shifts
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from structlearn.budget.size_limit import SizeLimit
     from structlearn.process_group import Collectives
     from structlearn.pruning import Phase
+    from structlearn.structure import Structure
 
 
 @dataclass
@@ -137,7 +139,7 @@ class StepPruner(BasePruner):
         Args:
             step: The step after which the cut is due.
             collectives: Connects the ranks.
-            run_model: Calls the model on typical inputs, if units are merged.
+            run_model: Calls the model on typical inputs, if :attr:`needs_inputs`.
             weights: Returns a context in which the model has the weights that represent all ranks.
         """
         local = self.statistics()
@@ -146,13 +148,22 @@ class StepPruner(BasePruner):
         with weights():
             if collectives.is_first:
                 proposal = self.propose(step, statistics)
-                if self.merges:
-                    shifts = merging_shifts(self.structure, Plan.from_dict(proposal["decision"]["plan"]), run_model)
+                shifts = self.shifts(self.structure, Plan.from_dict(proposal["decision"]["plan"]), run_model)
         proposal, names = collectives.agree([proposal, list(shifts)])
         tensors = self.structure.tensors()  # shifts of weights are too large for JSON
         shifts = {name: collectives.first(shifts.get(name, tensors[name].detach())) for name in names}
         decision = self.accept(proposal or {})
         return replace(decision, shifts={**decision.shifts, **shifts})
+
+    @property
+    def needs_inputs(self) -> bool:
+        """Whether a cut runs the model, to merge units or to correct normalizations."""
+        return self.merges or any(each.is_normalized for each in self.structure.sets.values())
+
+    def shifts(self, structure: Structure, plan: Plan, run_model: Callable[[], object]) -> dict[str, Tensor]:
+        """Return what to add to the weights of the model or of a copy before a cut, so that it changes least."""
+        merged = merging_shifts(structure, plan, run_model) if self.merges else {}
+        return merged | normalization_shifts(structure, plan, run_model)
 
     def propose(self, step: int, statistics: Tensor) -> dict[str, Any]:
         """Decide on the cut that is due after a step, without changing anything. Return it as plain data."""

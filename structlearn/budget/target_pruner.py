@@ -73,7 +73,11 @@ class TargetPruner(StepPruner):
         pretrained: bool = False,
     ) -> None:
         super().__init__(limit, SteeringSchedule(**asdict(schedule)))
-        self.method, self._multiple, self._samples = method, multiple or PREFERRED_MULTIPLE, samples
+        self.method, self._multiple, self._samples = (
+            method,
+            limit.shapes.multiples(multiple or PREFERRED_MULTIPLE),
+            samples,
+        )
         self.reading: Reading | None = None
         """What the last update has seen."""
         self.forced = 1.0

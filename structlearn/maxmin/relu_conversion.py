@@ -134,7 +134,7 @@ def convert(
     _check_outputs(find_tensors(before), find_tensors(after), function=same)
     factor, count = 1.0, _count_parameters(model)
     if draw or keep == "parameters":
-        structure = Structure(trial, example)
+        structure = Structure(trial, example, ["channels"])
         if keep == "parameters":
             plan, factor = match_parameter_count(structure, count, hold)
             structure.apply(plan)

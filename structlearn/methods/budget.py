@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from structlearn.budget import BudgetPruner
     from structlearn.regularizers import Regularizer
-    from structlearn.structure import Structure
+    from structlearn.structure import Structure, UnitKind
 
 
 @section
@@ -29,11 +29,19 @@ class budget(UnitRemoval, SizeTarget):
     distill: Flag | None = None
     """Also learn from the outputs of the uncut model, as with the regularizer `distill`. null: if the model is
     pretrained, has no other teacher, and distillation suits the task."""
+    uniform: Flag = False
+    """All layers keep one shape, and the heads their proportion to the width, so that the model's own configuration
+    can describe it: a model of transformers then loads with `from_pretrained`. false: each layer finds its own size."""
 
     @property
     def size_target(self) -> SizeTarget:
         """The size to prune to."""
         return self
+
+    @property
+    def unit_kinds(self) -> "tuple[UnitKind, ...]":
+        """What the method may remove."""
+        return ("channels", "heads", "width", "blocks")
 
     def _earlier_sizes(self) -> tuple[float | str, ...]:
         return self.sizes
@@ -63,4 +71,5 @@ class budget(UnitRemoval, SizeTarget):
         """Return the pruner for the model."""
         from structlearn.budget import BudgetPruner
 
-        return BudgetPruner(*self.limit_and_schedule(structure, setting), merges=setting.keeps(structure.model))
+        limit, schedule = self.limit_and_schedule(structure, setting, uniform=self.uniform)
+        return BudgetPruner(limit, schedule, merges=setting.keeps(structure.model))

@@ -94,7 +94,9 @@ class SizeTarget:
 
         return CutSchedule.of(steps, self.until_step, len(self.target_sizes()))
 
-    def limit_and_schedule(self, structure: "Structure", setting: "Setting") -> "tuple[SizeLimit, CutSchedule]":
+    def limit_and_schedule(
+        self, structure: "Structure", setting: "Setting", *, uniform: bool = False
+    ) -> "tuple[SizeLimit, CutSchedule]":
         """Return the arguments of a :class:`~structlearn.budget.StepPruner` for the uncut model."""
         from structlearn.budget import SizeLimit
         from structlearn.pruning.pruner import check_has_units
@@ -105,6 +107,12 @@ class SizeTarget:
         example = arguments_to_device(example_arguments(model, setting.example), next(model.parameters()).device)
         batch_size = self.latency_batch_size or setting.batch_size
         limit = SizeLimit(
-            structure, example, sizes, multiple=self.multiple_of, batch_size=batch_size, pruned_copy=setting.pruned_copy
+            structure,
+            example,
+            sizes,
+            multiple=self.multiple_of,
+            batch_size=batch_size,
+            pruned_copy=setting.pruned_copy,
+            uniform=uniform,
         )
         return limit, schedule

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from structlearn.pruning.penalty_pruner import StrengthPruner
     from structlearn.pruning.pruner import BasePruner
-    from structlearn.structure import Structure
+    from structlearn.structure import Structure, UnitKind
 
 MIN_LR = 1e-7
 """Learning rate below which pruning without fine-tuning ends by default (ShrinkNets draft, section 4.1.1)."""
@@ -32,6 +32,11 @@ class UnitRemoval(Method):
     def size_target(self) -> "SizeTarget | None":
         """The size to prune to, by cuts between steps; None if the method cuts at the ends of epochs."""
         return None
+
+    @property
+    def unit_kinds(self) -> "tuple[UnitKind, ...]":
+        """What the method may remove."""
+        return ("channels",)
 
     def shrinks(self, *, sgd: bool) -> bool:
         """Return whether the method takes proximal steps, given whether the optimizer is torch's SGD."""

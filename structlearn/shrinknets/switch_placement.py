@@ -63,7 +63,7 @@ def adopt(model: nn.Module, example: Example, *, init: str = defaults.SHRINKNETS
 def find_switch_layers(model: nn.Module, example: Example) -> list[str]:
     """Return the names of the layers that get a switch on their output, in model order."""
     example = example_arguments(model, example)
-    structure = Structure(model, example)
+    structure = Structure(model, example, ["channels"])
     modules = dict(model.named_modules())
     units = _find_unit_layers(structure, modules)
     open_to, points = _eligible_sets(structure, modules), {}

@@ -57,7 +57,7 @@ def sparsify(
     batches, example = checked_samples(batches, example)
     if example is None:
         raise ValueError("sparsify follows an example through the network; give batches, or example=inputs[:2]")
-    structure, processes = Structure(model, example), Collectives(next(model.parameters()).device)
+    structure, processes = Structure(model, example, ["channels"]), Collectives(next(model.parameters()).device)
     sparsifier = Scored(structure, by, **options) if isinstance(by, str) else Given(structure, lambda: by, **options)
     decision = sparsifier.apply(sparsifier.choose(batches, criterion, processes), example, processes)
     decision.shift(structure)

@@ -1,20 +1,35 @@
 """Structured pruning of any model: find the channels that depend on each other, and remove them in place.
 
-A *unit* is a channel, a neuron or a recurrent cell. A *coupled set* (a dependency group) holds units that have entries
-in the same axes of the same tensors. A :class:`Plan` lists the units to keep, and a :class:`Cut` is that plan as tensor
-indices. :class:`Structure` ties these together:
+A *unit* is a channel, a neuron, a recurrent cell or an attention head. A *coupled set* (a dependency group) holds units
+that have entries in the same axes of the same tensors. A :class:`Plan` lists the units to keep, and a :class:`Cut` is
+that plan as tensor indices. :class:`Structure` ties these together:
 
 1. ``channel_tracing.py`` runs an example, and ``operator_rules/`` propagates channel labels through each operator.
-2. ``coupled_sets.py`` groups the labels into coupled sets.
-3. ``cut.py`` turns a plan into indices, which ``surgery.py`` applies to parameters, buffers and optimizer state.
+2. ``coupled_sets.py`` and ``layout.py`` group the labels into coupled sets; ``residual_blocks.py`` finds the blocks.
+3. ``trial_search.py`` cuts copies, to find the attributes that follow each set and the sets that cannot be cut.
+4. ``cut.py`` turns a plan into indices, which ``surgery.py`` applies to parameters, buffers and optimizer state.
 """
 
 from structlearn.structure.coupled_sets import Coupled, Place
 from structlearn.structure.cut import Cut
 from structlearn.structure.cut_copies import cut_copy
+from structlearn.structure.layout import ALL_UNITS, UnitKind
+from structlearn.structure.norm_correction import correct_normalizations
 from structlearn.structure.plan import Plan
 from structlearn.structure.structure import Structure
 from structlearn.structure.verify import verify
 from structlearn.torch_utils.example_inputs import Example
 
-__all__ = ["Coupled", "Cut", "Example", "Place", "Plan", "Structure", "cut_copy", "verify"]
+__all__ = [
+    "ALL_UNITS",
+    "Coupled",
+    "Cut",
+    "Example",
+    "Place",
+    "Plan",
+    "Structure",
+    "UnitKind",
+    "correct_normalizations",
+    "cut_copy",
+    "verify",
+]

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
+from structlearn.structure.residual_blocks import is_inside
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.torch_utils.transposed_linear import TransposedLinear
@@ -96,6 +97,7 @@ def absorb_into_biases(structure: Structure, plan: Plan, example: Example) -> Ab
 def removed_inputs(structure: Structure, plan: Plan) -> dict[str, Tensor]:
     """Return, for each layer that uses removed units, which of its inputs are removed: [inputs], bool."""
     modules = dict(structure.model.named_modules())
+    gone_blocks = structure.blocks_removed_by(plan)
     found: dict[str, Tensor] = {}
     for name, keep in plan.keep.items():
         coupled = structure.sets[name]
@@ -108,7 +110,11 @@ def removed_inputs(structure: Structure, plan: Plan) -> dict[str, Tensor]:
             gone[-1] = False
             removed = gone[place.units.remainder(coupled.size + 1)].repeat(int(getattr(modules[owner], "groups", 1)))
             found[owner] = found[owner] | removed if owner in found else removed
-    return {name: removed for name, removed in found.items() if removed.any()}
+    return {
+        name: removed
+        for name, removed in found.items()
+        if removed.any() and not any(is_inside(name, each) for each in gone_blocks)
+    }
 
 
 @dataclass

@@ -12,29 +12,34 @@ optimizer state or stacked recurrent layers, and cannot permute units.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from structlearn.structure.label_tracker import LabelTracker, OperatorCall, Role, TensorAxes, find_tensors
+from structlearn.structure.axis_products import resolve_products
+from structlearn.structure.label_tracker import LabelTracker, Note, OperatorCall, Role, TensorAxes, find_tensors
 from structlearn.structure.label_union_find import FIRST_FREE_LABEL, Labels, LabelUnionFind
 from structlearn.structure.meta_device_shortcuts import OperatorRunner
+from structlearn.structure.module_calls import DataFlow, ModuleCall, first_tensor, watch_modules
 from structlearn.structure.operator_rules.inplace_writes import track_inplace_write
+from structlearn.structure.operator_rules.norm_ops import follow_summaries
+from structlearn.structure.operator_rules.pointwise_ops import pointwise_rule, same_axes_rule
 from structlearn.structure.operator_rules.rule_lookup import rule_of
+from structlearn.structure.operator_rules.rule_registry import INDIRECT_OPERATORS
+from structlearn.torch_utils.attention import plain_attention_kernels, use_prunable_attention
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
 OUTPUT_REASON: Final = "they are the model's output"
 """The reason that `Structure.fixed` gives for output layers."""
+_SINGLETON_OPERATORS: Final = frozenset({"aten.unsqueeze", "aten.expand"})
 
 
 @dataclass
@@ -46,12 +51,34 @@ class TraceResult:
         roles: The role of each axis that was used, in order of use.
         same: The union-find in which each class of labels is one unit.
         why: The reasons why entries are never pruned, indexed by their label.
+        notes: The traits of labels.
+        positional: The labels that meet values which depend on their positions.
+        calls: The calls of modules in evaluation mode, in the order in which they begin.
+        norms: The modules that normalize across units, each with the axis of these, counted from the end.
+        residual: The modules that could be skipped, each with the length of the tuple that it returns, or 0.
+        outputs: The shapes of the model's outputs.
+        on_meta: Whether the forward pass runs on the meta device.
+        needs_training: Whether some parameters or buffers are unused in evaluation mode.
     """
 
     labels: dict[str, dict[int, Labels]] = field(default_factory=dict)
     roles: Mapping[tuple[str, int], Role] = field(default_factory=dict)
     same: LabelUnionFind = field(default_factory=LabelUnionFind)
     why: list[str] = field(default_factory=list)
+    notes: list[Note] = field(default_factory=list)
+    positional: list[Labels] = field(default_factory=list)
+    calls: list[ModuleCall] = field(default_factory=list)
+    norms: dict[str, int] = field(default_factory=dict)
+    residual: dict[str, int] = field(default_factory=dict)
+    outputs: list[torch.Size] = field(default_factory=list)
+    on_meta: bool = False
+    needs_training: bool = False
+
+    def fix(self, labels: Labels, why: str) -> None:
+        """Fix labels after the pass, so that they are never pruned."""
+        if why not in self.why:
+            self.why.append(why)
+        self.same.unite(labels, np.array([min(self.why.index(why), FIRST_FREE_LABEL - 1)]))
 
 
 class LabelingMode(TorchDispatchMode):
@@ -60,6 +87,7 @@ class LabelingMode(TorchDispatchMode):
     def __init__(self, tracker: LabelTracker) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.tracker = tracker
+        self.flow = DataFlow()
         self._results = OperatorRunner()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -71,10 +99,52 @@ class LabelingMode(TorchDispatchMode):
         changed = args[0] if args and isinstance(args[0], Tensor) and results[0] is args[0] else None
         if changed is not None:
             track_inplace_write(tracker, name, changed, find_tensors(args[1:], kwargs))
-        made = OperatorCall(name, args, kwargs, results)
-        for result, axes in zip(results, rule_of(func)(tracker, made), strict=True):
+        made, rule = OperatorCall(name, args, kwargs, results), rule_of(func)
+        tensors = made.tensors
+        given = [tracker.get(each) for each in tensors]
+        if name in INDIRECT_OPERATORS:
+            tracker.note([each for axes in given for each in axes.labels], "indirect", f"{name} needs all of it")
+        positional = any(axes.positional for axes in given) and not any(axes.weight for axes in given)
+        summaries = [each for axes in given for each in axes.summaries]
+        is_pointwise = rule in (pointwise_rule, same_axes_rule) or name in _SINGLETON_OPERATORS
+        for result, axes in zip(results, rule(tracker, made), strict=True):
+            axes.positional |= positional and not axes.data and not name.startswith("aten.new_")
             tracker.put(result, axes)
+            follow_summaries(tracker, summaries, result, is_pointwise=is_pointwise)
+        self.flow.operator(name, tensors, results, keeps_places=is_pointwise or "norm" in name or "view" in name)
         return output
+
+
+class _CallRecorder:
+    """Forward hooks that give each module's call what the tracker has seen during it, and outside of its children."""
+
+    def __init__(self, mode: LabelingMode, traced: TraceResult) -> None:
+        self._tracker, self._flow, self._traced = mode.tracker, mode.flow, traced
+        self._running: list[ModuleCall] = []
+
+    def enter(self, name: str, _module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._collect()
+        given = first_tensor(args, kwargs)
+        self._running.append(ModuleCall(name, [each for each in self._tracker.get(given).labels if each is not None]))
+        self._traced.calls.append(self._running[-1])
+        self._flow.enter(name, given)
+
+    def leave(self, name: str, _module: nn.Module, _args: Any, output: Any) -> None:
+        self._collect()
+        while self._running.pop().name != name:  # the forward pass has caught an exception
+            self._flow.leave(None)
+        self._flow.leave(output)
+
+    def _collect(self) -> None:
+        tracker = self._tracker
+        for call in self._running[-1:]:
+            call.splits += [
+                list(zip(each.shape, tracker.get(each).labels, strict=True)) for each in tracker.split_results
+            ]
+            for each, axis in tracker.normalized:
+                self._traced.norms[call.name] = axis % each.dim() - each.dim()
+        tracker.split_results.clear()
+        tracker.normalized.clear()
 
 
 def trace_channels(model: nn.Module, example: Example) -> TraceResult:
@@ -93,9 +163,10 @@ def trace_channels(model: nn.Module, example: Example) -> TraceResult:
     """
     arguments = example_arguments(model, example)
     device = next((each.device for each in chain(model.parameters(), model.buffers())), torch.device("cpu"))
-    with preserve_rng_state(device):  # training draws random numbers
+    with preserve_rng_state(device), plain_attention_kernels():  # training draws random numbers
         try:
-            return _trace_model(copy_model(model, "meta"), arguments_to_device(arguments, "meta"))
+            traced = _trace_model(copy_model(model, "meta"), arguments_to_device(arguments, "meta"))
+            return replace(traced, on_meta=True)
         except Exception:  # noqa: BLE001  a forward pass may raise any error when tensors hold no values
             trial = copy_model(model)
         try:
@@ -107,23 +178,30 @@ def trace_channels(model: nn.Module, example: Example) -> TraceResult:
 
 def _trace_model(model: nn.Module, arguments: tuple[Any, ...]) -> TraceResult:
     tracker = LabelTracker(LabelUnionFind())
+    traced = TraceResult({}, tracker.roles, tracker.same, tracker.why, tracker.notes, tracker.positional)
+    use_prunable_attention(model)
     found: dict[str, TensorAxes] = {}
     for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
         found[name] = tracker.own(name, tensor)
     _unite_hidden_couplings(tracker, model, found)
     for each in find_tensors(*arguments):
         tracker.put(each, TensorAxes([None] * each.dim(), data=True))
-    _run_traced_forward(tracker, model, arguments)
-    used = _used_axes(tracker, found)
-    if not all(used.values()):
+    mode = LabelingMode(tracker)
+    recorder = _CallRecorder(mode, traced)
+    hooks = watch_modules(model, recorder.enter, recorder.leave)
+    traced.outputs = _run_traced_forward(mode, model, arguments)
+    traced.residual = mode.flow.residual_modules(model)
+    for hook in hooks:
+        hook.remove()
+    if not all(_used_axes(tracker, found).values()):
+        traced.needs_training = True
         model.train()  # all modules: the user may train those in evaluation mode later
-        _run_traced_forward(tracker, model, arguments)
-        used = _used_axes(tracker, found)
-    labels: dict[str, dict[int, Labels]] = {}
-    for (name, axis), is_used in used.items():
+        _run_traced_forward(LabelingMode(tracker), model, arguments)
+    resolve_products(tracker)
+    for (name, axis), is_used in _used_axes(tracker, found).items():
         if is_used and (axis_labels := found[name].labels[axis]) is not None:
-            labels.setdefault(name, {})[axis] = axis_labels
-    return TraceResult(labels, tracker.roles, tracker.same, tracker.why)
+            traced.labels.setdefault(name, {})[axis] = axis_labels
+    return traced
 
 
 def _used_axes(tracker: LabelTracker, found: dict[str, TensorAxes]) -> dict[tuple[str, int], bool]:
@@ -148,13 +226,28 @@ def _used_axes(tracker: LabelTracker, found: dict[str, TensorAxes]) -> dict[tupl
     return is_used
 
 
-def _run_traced_forward(tracker: LabelTracker, model: nn.Module, arguments: tuple[Any, ...]) -> None:
-    with torch.no_grad(), LabelingMode(tracker):
-        outputs = find_tensors(call_with_arguments(model, arguments))
+def output_tensors(output: Any) -> list[Tensor]:
+    """Return the tensors in a model's output, without those that transformers returns to generate the next token.
+
+    These are the encoder's state and the cache of keys and values, which shrink with the model.
+    """
+    if isinstance(output, Mapping):
+        output = [each for key, each in output.items() if key != "encoder_last_hidden_state"]
+    parts = output if isinstance(output, list | tuple) else [output]
+    return find_tensors([each for each in parts if not type(each).__name__.endswith("Cache")])
+
+
+def _run_traced_forward(mode: LabelingMode, model: nn.Module, arguments: tuple[Any, ...]) -> list[torch.Size]:
+    with torch.no_grad(), mode:
+        outputs = output_tensors(call_with_arguments(model, arguments))
     if not outputs:
         raise ValueError("there is no tensor in its output")
-    for each in outputs:
-        tracker.tie(tracker.get(each).labels, OUTPUT_REASON)
+    mode.flow.use(outputs)
+    for axes in map(mode.tracker.get, outputs):
+        mode.tracker.tie(axes.labels, OUTPUT_REASON)
+        for summary in axes.summaries:
+            mode.tracker.tie([summary.labels], summary.why)
+    return [each.shape for each in outputs]
 
 
 def _unite_hidden_couplings(tracker: LabelTracker, model: nn.Module, found: dict[str, TensorAxes]) -> None:

@@ -13,7 +13,7 @@ from structlearn.structure.label_union_find import FIRST_FREE_LABEL, Labels
 
 if TYPE_CHECKING:
     from structlearn.structure.channel_tracing import TraceResult
-    from structlearn.structure.label_tracker import Role
+    from structlearn.structure.label_tracker import Role, Trait
 
 
 @dataclass
@@ -44,11 +44,28 @@ class Coupled:
         name: The first layer that produces the units.
         size: The number of units.
         places: The tensor axes that hold the units, in the order of the forward pass.
+        traits: What sets the units apart from plain channels.
     """
 
     name: str
     size: int
     places: list[Place] = field(default_factory=list)
+    traits: frozenset[Trait] = frozenset()
+
+    @property
+    def is_heads(self) -> bool:
+        """Whether the units are attention heads. With grouped queries, a unit is a key with all its queries."""
+        return "attention" in self.traits
+
+    @property
+    def is_normalized(self) -> bool:
+        """Whether a normalization takes statistics across the units, so that even unused ones affect the output."""
+        return "normalized" in self.traits
+
+    @property
+    def is_grouped(self) -> bool:
+        """Whether each unit is a group of channels, such as a head."""
+        return not self.traits.isdisjoint({"attention", "grouped", "norm_groups"})
 
 
 @dataclass

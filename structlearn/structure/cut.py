@@ -9,11 +9,13 @@ import torch
 from torch import Tensor, nn
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from structlearn.structure.coupled_sets import Axis
     from structlearn.structure.label_union_find import Labels
     from structlearn.structure.plan import Plan
+    from structlearn.structure.residual_blocks import Block
+    from structlearn.structure.size_attributes import SizeAttribute
 
 
 class Cut:
@@ -25,6 +27,9 @@ class Cut:
         axes: All prunable axes, before the cut.
         sets: The unit range of each set, before the cut.
         parameters: The model's parameters by name.
+        attributes: The integer attributes of modules that follow the width of a set.
+        blocks: The blocks that are removed, by name.
+        emptied: The parameters and buffers of these blocks, by name.
     """
 
     def __init__(
@@ -34,8 +39,16 @@ class Cut:
         axes: list[Axis],
         sets: dict[str, range],
         parameters: Mapping[str, nn.Parameter],
+        *,
+        attributes: Iterable[SizeAttribute] = (),
+        blocks: Mapping[str, Block] | None = None,
+        emptied: Mapping[str, Tensor] | None = None,
     ) -> None:
-        self.plan, self.version = plan, version
+        self.plan, self.version, self.blocks = plan, version, blocks or {}
+        self.attributes = {
+            each: each.per_unit * len(plan.keep[each.follows]) for each in attributes if each.follows in plan.keep
+        }
+        """The new value of each attribute that changes."""
         self.name_of = {parameter: name for name, parameter in parameters.items()}
         """The name of each parameter."""
         self.factors: dict[str, Tensor] = {}
@@ -48,7 +61,7 @@ class Cut:
         source = np.arange(count)  # for each old position: the unit now there, or -1 if the position is gone
         for name, units in plan.keep.items():
             start = sets[name].start
-            source[start : start + len(units)] = start + np.array(units)
+            source[start : start + len(units)] = start + np.array(units, np.int64)
             source[start + len(units) : sets[name].stop] = -1
         number = np.cumsum(source >= 0) - 1  # the new index of each remaining position
         self._index: dict[str, dict[int, Tensor]] = {}
@@ -64,6 +77,9 @@ class Cut:
             self.units.append(now)
             if index is not None:
                 self._index.setdefault(each.tensor, {})[each.axis] = index
+        for name, tensor in (emptied or {}).items():
+            if tensor.numel() > 1:
+                self._index[name] = {axis: torch.arange(0) for axis, size in enumerate(tensor.shape) if size > 1}
 
     @property
     def names(self) -> list[str]:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -17,6 +17,29 @@ if TYPE_CHECKING:
 
 Role = Literal["out", "in", "along"]
 _ROLE_PRIORITY: Final = {"along": 0, "out": 1, "in": 2}
+Trait = Literal["attention", "normalized", "norm_groups", "grouped", "indirect"]
+"""What sets units apart from plain channels.
+
+"attention": they are attention heads. "normalized": a normalization takes statistics across them. "norm_groups": each
+is a whole group of a GroupNorm. "grouped": each is several channels that a reshape puts together. "indirect": they pass
+an operator that convolutional and recurrent networks do without.
+"""
+
+
+class Note(NamedTuple):
+    """Labels with a trait, and the reason that is given if units with it are not to be pruned."""
+
+    labels: Labels
+    trait: Trait
+    why: str
+
+
+class AxisProduct(NamedTuple):
+    """One axis that a reshape makes of several, or splits into several. Only one of these factors can be pruned."""
+
+    grid: Labels
+    """The labels of the one axis, in the shape of the factors."""
+    factors: list[Labels | None]
 
 
 @dataclass
@@ -29,15 +52,27 @@ class TensorAxes:
             length.
         data: Whether the tensor depends on the model's input. A labeled tensor that does not is computed from
             parameters.
+        positional: Whether it is a constant whose values depend on their positions, such as a range. Units that
+            meet it get other values after a cut, as the heads do from ALiBi's slopes.
+        summaries: The labels that it is a mean or a sum over. They stay prunable if it is only used to normalize them.
+        met: For the axes of a constant, the labels that they have been matched with.
     """
 
     labels: list[Labels | None]
     data: bool
+    positional: bool = False
+    summaries: list[Note] = field(default_factory=list)
+    met: dict[int, Labels] = field(default_factory=dict)
 
     @property
     def weight(self) -> bool:
         """Whether the tensor is computed from parameters alone."""
-        return not self.data and any(each is not None for each in self.labels)
+        return not self.is_rigid and any(each is not None for each in self.labels)
+
+    @property
+    def is_rigid(self) -> bool:
+        """Whether its axes without labels keep their lengths."""
+        return self.data or self.positional
 
 
 class LabelTracker:
@@ -49,10 +84,19 @@ class LabelTracker:
 
     def __init__(self, same: LabelUnionFind) -> None:
         self.same = same
-        self.owner: list[tuple[str, int]] = []
-        """Parameters' axes, as (name, axis), in the order of their labels."""
         self.starts: list[int] = []
-        """The first label of each of these axes."""
+        """The first label of each range of fresh labels."""
+        self.owner: list[list[tuple[str, int]]] = []
+        """For each range, the parameters' axes that it stands for, as (name, axis)."""
+        self.notes: list[Note] = []
+        self.products: list[AxisProduct] = []
+        self.positional: list[Labels] = []
+        """The labels that have met a constant whose values depend on their positions."""
+        self._repeated: dict[int, Labels] = {}
+        self.split_results: list[Tensor] = []
+        """The tensors in which an axis of units was split into several."""
+        self.normalized: list[tuple[Tensor, int]] = []
+        """The results of normalizations across units, each with the axis of these."""
         self.roles: dict[tuple[str, int], Role] = {}
         """The role of each axis, in the order in which roles were first seen."""
         self.why: list[str] = []
@@ -67,12 +111,34 @@ class LabelTracker:
         for axis, size in enumerate(tensor.shape):
             fresh = None
             if size > 1:
-                self.owner.append((name, axis))
+                self.owner.append([(name, axis)])
                 self.starts.append(len(self.same))
                 fresh = self.same.fresh(size)
                 self._axis_by_labels[id(fresh)] = fresh, (name, axis)
             labels.append(fresh)
         return self.put(tensor, TensorAxes(labels, data=False))
+
+    def derived(self, size: int, *sources: Labels) -> Labels:
+        """Return fresh labels for an axis that is made of others, and passes its roles on to these."""
+        owners = [key for each in sources for key in self._owning_axes(each)]
+        self.owner.append(owners)
+        self.starts.append(len(self.same))
+        return self.same.fresh(size)
+
+    def repetition(self, size: int, *, data: bool) -> Labels:
+        """Return fresh labels for an axis that repeats one value, and so can have any length."""
+        labels = self.derived(size)
+        self._repeated[id(labels)] = labels
+        self.note([labels] * data, "indirect", "it meets an axis of the input")
+        return labels
+
+    def is_repetition(self, labels: Labels | None) -> bool:
+        """Return whether :meth:`repetition` has made these labels."""
+        return id(labels) in self._repeated
+
+    def note(self, labels: Sequence[Labels | None], trait: Trait, why: str) -> None:
+        """Record a trait of these labels."""
+        self.notes += [Note(each, trait, why) for each in labels if each is not None]
 
     def put(self, tensor: Tensor, axes: TensorAxes) -> TensorAxes:
         """Record the axes of a tensor."""
@@ -113,7 +179,7 @@ class LabelTracker:
         if (whole := self._axis_by_labels.get(id(labels))) is not None:
             return [whole[1]]
         numbers = np.unique(np.searchsorted(self.starts, labels[labels >= FIRST_FREE_LABEL], side="right")) - 1
-        return [self.owner[number] for number in numbers]
+        return [key for number in numbers for key in self.owner[number]]
 
     def free(self, labels: Labels | None) -> bool:
         """Return whether any of these labels is still prunable, as far as is known."""
@@ -131,7 +197,7 @@ class LabelTracker:
         An axis computed from parameters gets fixed labels, since None would mark it as a constant.
         """
         self.tie([axes.labels[axis]], why)
-        return None if axes.data or axes.labels[axis] is None or size == 1 else self.tied(size, why)
+        return None if axes.is_rigid or axes.labels[axis] is None or size == 1 else self.tied(size, why)
 
     def tied(self, size: int, why: str) -> Labels:
         """Return `size` labels for entries that are never pruned."""
@@ -146,8 +212,13 @@ class LabelTracker:
             return None
         for other in found[1:]:
             self.same.unite(found[0], other)
-        if any(axes.data and axes.labels[axis] is None for axes, axis in places):
-            self.tie(found, why)
+        for axes, axis in places:
+            if axes.labels[axis] is None and axes.data:
+                self.tie(found, why)
+            elif axes.labels[axis] is None and axes.positional:
+                self.positional.append(found[0])
+            elif axes.labels[axis] is None:  # one constant has one length, wherever it is used
+                self.same.unite(found[0], axes.met.setdefault(axis % len(axes.labels), found[0]))
         return found[0]
 
 

@@ -8,6 +8,8 @@ from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
+from structlearn.structure.residual_blocks import Skip, is_removed
+from structlearn.torch_utils.attention import resize_attention
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
@@ -15,10 +17,17 @@ if TYPE_CHECKING:
 
 
 def update_layer_sizes(model: nn.Module, cut: Cut) -> None:
-    """Update the size attributes of all layers whose tensors a cut has changed."""
+    """Update the size attributes of all layers whose tensors a cut has changed, and skip the blocks that it removes."""
     modules = dict(model.named_modules())
+    for name, block in cut.blocks.items():
+        for module in modules[name].modules():
+            module.forward = Skip(block.outputs)
     for name in dict.fromkeys(name.rpartition(".")[0] for name in cut.names):
-        set_sizes(modules[name], depthwise=f"{name}.weight" in cut.along)
+        if not is_removed(modules[name]):
+            set_sizes(modules[name], depthwise=f"{name}.weight" in cut.along)
+    for attribute, value in cut.attributes.items():
+        attribute.place.write(model, value)
+    resize_attention(model)
 
 
 def set_sizes(module: nn.Module, *, depthwise: bool) -> None:  # noqa: C901  a case for each kind of layer
@@ -40,8 +49,10 @@ def set_sizes(module: nn.Module, *, depthwise: bool) -> None:  # noqa: C901  a c
             values = module.weight if module.weight is not None else module.running_mean
             if values is not None:
                 module.num_features = len(values)
-        case nn.GroupNorm() if module.num_groups == module.num_channels and module.weight is not None:
-            module.num_groups = module.num_channels = len(module.weight)
+        case nn.GroupNorm() if module.weight is not None:  # the trial cut finds whether `num_groups` follows
+            module.num_channels = len(module.weight)
+        case nn.LayerNorm() | nn.RMSNorm() if module.weight is not None:
+            module.normalized_shape = tuple(module.weight.shape)
         case nn.PReLU():
             module.num_parameters = len(module.weight)
         case nn.Embedding() | nn.EmbeddingBag():

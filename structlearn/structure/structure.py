@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -11,16 +12,20 @@ from torch import Tensor, nn
 
 from structlearn.checks import check_choice
 from structlearn.structure.channel_tracing import trace_channels
-from structlearn.structure.coupled_sets import Axis, Coupled, build_coupled_sets, resolve_coupled_sets
+from structlearn.structure.coupled_sets import Axis, Coupled, build_coupled_sets
 from structlearn.structure.cut import Cut
 from structlearn.structure.label_union_find import FIRST_FREE_LABEL
 from structlearn.structure.layer_sizes import update_layer_sizes
+from structlearn.structure.layout import ALL_UNITS, Layout, UnitKind
 from structlearn.structure.plan import Plan
+from structlearn.structure.residual_blocks import Block, choose_blocks, is_inside
 from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
+from structlearn.structure.trial_search import search
+from structlearn.torch_utils.example_inputs import example_arguments
 from structlearn.torch_utils.reductions import sum_except_axis, sum_squares_except_axis, upcast
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection, Iterable, Mapping
 
     from torch.optim import Optimizer
 
@@ -39,24 +44,42 @@ class Structure:
         plan = Plan({"features.0": (0, 3, 4)})    # keep three channels of that layer
         structure.apply(plan, optimizer)          # prunes all coupled tensors; training can continue
 
-    The forward pass must read sizes from tensors and not hard-code them. It may have residual sums, concatenations,
-    flattening, grouped convolutions, recurrent cells, and bare parameters. Units that cannot be pruned safely are left
-    alone (:attr:`fixed`): the model's output, values mixed by normalization or attention, entries selected by index.
+    The forward pass may have residual sums, concatenations, flattening, grouped convolutions, recurrent cells, bare
+    parameters, attention and normalizations. It may take sizes from tensors or from integer attributes, which then
+    follow the cuts. Units that cannot be pruned safely are left alone (:attr:`fixed`): the model's output, entries
+    selected by index, and sets whose size is hard-coded.
 
     Args:
         model: The model.
         example: A batch for the model, or a tuple or dict of its arguments. Only shapes matter.
+        units: What may be removed. "channels": those of convolutions, linear and recurrent layers. "heads": attention
+            heads. "width": channels under LayerNorm, RMSNorm or GroupNorm, such as a transformer's embedding width;
+            see :func:`~structlearn.structure.correct_normalizations`. "blocks": whole residual blocks.
 
     Raises:
         ValueError: the model cannot be copied, or cannot be run with the example.
     """
 
-    def __init__(self, model: nn.Module, example: Example) -> None:
+    def __init__(self, model: nn.Module, example: Example, units: Collection[UnitKind] = ALL_UNITS) -> None:
+        for kind in units:
+            check_choice("kind of units", kind, ALL_UNITS)
         self.model = model
-        traced = trace_channels(model, example)
-        self._axes, self._sets = resolve_coupled_sets(traced)
-        self.fixed = _fixed_layer_reasons(traced)
+        layout = Layout(trace_channels(model, example)).only(units)
+        layout, attributes, failed = search(model, example_arguments(model, example), layout)
+        self._axes, self._sets = layout.axes, layout.sets
+        self._traits = {name: frozenset(each) for name, each in layout.traits.items()}
+        self.attributes = attributes
+        """The integer attributes that follow the width of a set."""
+        self.fixed = _fixed_layer_reasons(layout.traced)
         """Layers whose outputs are never pruned, each with the reason."""
+        self.failed = failed
+        """Those of them that could be pruned if the forward pass were written otherwise, with what went wrong."""
+        self.norms_across_units = layout.traced.norms
+        """The modules that normalize across channels, each with the axis of these, counted from the end."""
+        heads = [name for name, traits in self._traits.items() if "attention" in traits]
+        residual = layout.traced.residual if "blocks" in units else {}
+        self.blocks = choose_blocks(model, residual, layout.tensors, heads)
+        """The residual blocks that can be removed or have been, by the module's name."""
         self.plan = Plan()
         """All cuts since the start, as one plan."""
         self.version = 0
@@ -74,7 +97,8 @@ class Structure:
 
     def sets_on(self, device: torch.device) -> dict[str, Coupled]:
         """Return the coupled sets with their index tensors on `device`, wherever the model is."""
-        return build_coupled_sets(self._axes, self._sets, device)
+        found = build_coupled_sets(self._axes, self._sets, device)
+        return {name: replace(each, traits=self._traits[name]) for name, each in found.items()}
 
     @property
     def axes(self) -> list[Axis]:
@@ -137,11 +161,38 @@ class Structure:
         """Return all parameters and buffers by name."""
         return {**dict(self.model.named_parameters()), **dict(self.model.named_buffers())}
 
+    def fix(self, reasons: Mapping[str, str]) -> None:
+        """Never prune these sets, each for its reason. Call it before the first cut, and before making a pruner."""
+        stays = np.repeat([name not in reasons for name in self._sets], list(self.widths.values()))
+        number = np.append(np.where(stays, np.cumsum(stays) - 1, -1), -1).astype(np.int64)
+        axes = [replace(each, units=number[each.units]) for each in self._axes]
+        self._axes = [each for each in axes if (each.units >= 0).any()]
+        self._number_sets({name: width for name, width in self.widths.items() if name not in reasons})
+        self.fixed = {**self.fixed, **reasons}
+        inner = {name: tuple(each for each in block.sets if each in self._sets) for name, block in self.blocks.items()}
+        self.blocks = {name: self.blocks[name]._replace(sets=sets) for name, sets in inner.items() if sets}
+
+    def without_blocks(self, names: Iterable[str]) -> Plan:
+        """Return the plan that removes these of the :attr:`blocks`."""
+        names = list(names)
+        for name in names:
+            check_choice("block", name, self.blocks)
+        return Plan({each: () for name in names for each in self.blocks[name].sets})
+
+    def blocks_removed_by(self, plan: Plan) -> dict[str, Block]:
+        """Return the blocks of whose sets a plan keeps no unit."""
+        return {
+            name: block for name, block in self.blocks.items() if all(plan.keep.get(each) == () for each in block.sets)
+        }
+
     def check(self, plan: Plan) -> None:
         """Raise ValueError if the plan does not fit the model's current shape."""
+        in_removed_blocks = {name for block in self.blocks_removed_by(plan).values() for name in block.sets}
         for name, units in plan.keep.items():
             check_choice("set of units", name, self._sets)
             size = len(self._sets[name])
+            if not units and (name in in_removed_blocks or not size):
+                continue
             if not units:
                 raise ValueError(f"the plan leaves no unit of {name}, which has {size}; leave one")
             if len(set(units)) < len(units) or min(units) < 0 or max(units) >= size:
@@ -153,7 +204,13 @@ class Structure:
     def cut_for(self, plan: Plan) -> Cut:
         """Return the cut that :meth:`apply` would make, without changing anything."""
         self.check(plan)
-        return Cut(plan, self.version + 1, self._axes, self._sets, dict(self.model.named_parameters()))
+        blocks, parameters = self.blocks_removed_by(plan), dict(self.model.named_parameters())
+        tensors = self.tensors() if blocks else {}
+        emptied = {name: each for name, each in tensors.items() if any(is_inside(name, block) for block in blocks)}
+        return Cut(
+            plan, self.version + 1, self._axes, self._sets, parameters,
+            attributes=self.attributes, blocks=blocks, emptied=emptied,
+        )  # fmt: skip
 
     @torch.no_grad()
     def apply(self, plan: Plan, optimizer: Optimizer | None = None) -> Cut:
@@ -184,11 +241,15 @@ class Structure:
 
     def _renumber_units(self, plan: Plan, cut: Cut) -> None:
         self._axes = [
-            Axis(each.tensor, each.axis, each.role, units) for each, units in zip(self._axes, cut.units, strict=True)
+            Axis(each.tensor, each.axis, each.role, units)
+            for each, units in zip(self._axes, cut.units, strict=True)
+            if not any(is_inside(each.tensor, block) for block in cut.blocks)
         ]
+        self._number_sets({name: len(plan.keep.get(name, numbers)) for name, numbers in self._sets.items()})
+
+    def _number_sets(self, widths: Mapping[str, int]) -> None:
         start, sets = 0, {}
-        for name, numbers in self._sets.items():
-            size = len(plan.keep.get(name, numbers))
+        for name, size in widths.items():
             sets[name] = range(start, start + size)
             start += size
         self._sets = sets

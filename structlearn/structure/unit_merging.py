@@ -65,17 +65,20 @@ def merging_shifts(structure: Structure, plan: Plan, run_model: Callable[[], obj
         sizes = list(accumulate(len(leaving[name]) ** 2 for name in waiting))
         count = max(1, bisect_right(sizes, MAX_COVARIANCE_ENTRIES))
         group = {name: _Regression(model.get_submodule(name), leaving[name], own) for name in waiting[:count]}
-        _observe(model, group.values(), run_model)
+        observe_calls(model, [(each.layer, each.observe) for each in group.values()], run_model)
         found |= {f"{name}.{key}": shift for name, each in group.items() for key, shift in each.shifts().items()}
         del waiting[:count], group
     return {name: shift for name, shift in found.items() if shift.isfinite().all()}
 
 
-def _observe(model: nn.Module, regressions: Iterable[_Regression], run_model: Callable[[], object]) -> None:
+def observe_calls(
+    model: nn.Module, hooks: Iterable[tuple[nn.Module, Callable[..., None]]], run_model: Callable[[], object]
+) -> None:
+    """Run a model with these forward hooks on its modules, without dropout and without changing its state."""
     training = [each for each in tracking_batch_norms(model).values() if each.training]
     with trial_pass(model), evaluating(model), ExitStack() as stack, torch.no_grad():
-        for each in regressions:
-            stack.enter_context(each.layer.register_forward_hook(each.observe, with_kwargs=True))
+        for module, hook in hooks:
+            stack.enter_context(module.register_forward_hook(hook, with_kwargs=True))
         for norm in training:
             norm.training = True
             if isinstance(norm, nn.SyncBatchNorm):  # no other rank takes part; `trial_pass` undoes this

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from structlearn.structure.label_tracker import find_tensors
+from structlearn.structure.channel_tracing import output_tensors
 from structlearn.structure.plan import Plan
 from structlearn.structure.structure import Structure
 from structlearn.torch_utils.backend_precision import full_precision
@@ -60,9 +60,8 @@ OUTPUT_TOLERANCE = 1e-3
 def verify(model: nn.Module, example: Example, seed: int = 0) -> None:
     """Prune a copy of a model, first at random and then to one unit per set, and compare its outputs each time.
 
-    This detects hard-coded sizes in a forward pass (`x.view(-1, 400)`, `x[:, :64]` on a prunable axis), which tracing
-    cannot see. It takes four forward passes of the example, in evaluation mode. Call it before training: otherwise such
-    a size only fails at the first cut, possibly hours later.
+    This detects hard-coded sizes in a forward pass (`x.view(-1, 400)`), for which :class:`Structure` fixes a set,
+    and values that depend on a unit's position. It takes four forward passes of the example, in evaluation mode.
 
     A model may multiply or divide by a function of its widths, as in `x / x.shape[1] ** 0.5`. Pruning is meant to
     change such a factor, so outputs are compared using the factors from before the cut.
@@ -73,41 +72,60 @@ def verify(model: nn.Module, example: Example, seed: int = 0) -> None:
         seed: Seed of the random plan.
 
     Raises:
-        ValueError: the model cannot be pruned.
+        ValueError: some of the model's channels cannot be pruned.
     """
-    trial = copy_model(model)
-    arguments = example_arguments(model, example)
-    structure = Structure(trial, arguments)
-    _perturb_weights(trial, seed)
+    structure = Structure(model, example)
+    if problems := structure.failed or wrong_sets(structure, example, seed):
+        raise ValueError(cannot_cut_message(next(iter(problems.values()))))
+
+
+def wrong_sets(structure: Structure, example: Example, seed: int = 0) -> dict[str, str]:
+    """Return the sets for which the check of :func:`verify` fails, each with what went wrong; for `Structure.fix`.
+
+    Raises:
+        ValueError: the example shows nothing, because the output is always 0.
+    """
+    arguments = example_arguments(structure.model, example)
+
+    def problems(names: list[str]) -> dict[str, str]:
+        if (problem := _check_sets(structure, names, arguments, seed)) is None:
+            return {}
+        half = len(names) // 2
+        return (problems(names[:half]) | problems(names[half:]) if half else {}) or dict.fromkeys(names, problem)
+
     with full_precision():
-        outputs = _check_cut(structure, random_plan(structure, np.random.default_rng(seed)), arguments)
-        if not any(bool(each.any()) for each in outputs):
-            raise ValueError("this network's output for the example is 0 whatever its weights; give another example")
-        _check_cut(structure, Plan(dict.fromkeys(structure.sets, (0,))), arguments)
+        return problems(list(structure.sets))
+
+
+def _check_sets(structure: Structure, names: list[str], arguments: tuple[Any, ...], seed: int) -> str | None:
+    """Cut these sets of a copy at random, and then to one unit. Normalized sets are only permuted."""
+    trial, chance = structure.of(copy_model(structure.model)), np.random.default_rng(seed)
+    _perturb_weights(trial.model, seed)
+    normalized = [name for name in names if structure.sets[name].is_normalized]
+    first = {name: units for name, units in random_plan(trial, chance).keep.items() if name in names}
+    first |= {name: tuple(chance.permutation(structure.widths[name]).tolist()) for name in normalized}
+    second = {name: (0,) for name in names if name not in normalized and structure.widths[name]}
+    return _check_cut(trial, Plan(first), arguments, is_first=True) or _check_cut(trial, Plan(second), arguments)
 
 
 @torch.no_grad()
-def _check_cut(structure: Structure, plan: Plan, arguments: tuple[Any, ...]) -> list[Tensor]:
-    """Zero the outgoing weights of the units that a plan removes, apply the plan, and return the output from before.
-
-    Raises:
-        ValueError: applying the plan changed the output.
-    """
+def _check_cut(structure: Structure, plan: Plan, arguments: tuple[Any, ...], *, is_first: bool = False) -> str | None:
+    """Zero the outgoing weights of the units that a plan removes, and apply it. Say how the output has changed."""
     trial = structure.model
     zero_entries(outgoing_entries(structure, plan))
     with ScalarFactorMode() as factors:
-        before = find_tensors(call_with_arguments(trial, arguments))
+        before = output_tensors(call_with_arguments(trial, arguments))
+    if is_first and not any(bool(each.any()) for each in before):
+        raise ValueError("this network's output for the example is 0 whatever its weights; give another example")
     structure.apply(plan)
     try:
-        after = find_tensors(call_with_arguments(trial, arguments))
+        after = output_tensors(call_with_arguments(trial, arguments))
         if describe_difference(before, after):
             with ScalarFactorMode(factors):
-                after = find_tensors(call_with_arguments(trial, arguments))
-    except Exception as error:
-        raise ValueError(_cannot_cut_message(f"it fails when its layers are smaller ({error})")) from error
-    if problem := describe_difference(before, after):
-        raise ValueError(_cannot_cut_message(problem))
-    return before
+                after = output_tensors(call_with_arguments(trial, arguments))
+    except Exception as error:  # noqa: BLE001  a forward pass may raise any error
+        return f"it fails when its layers are smaller ({error})"
+    return describe_difference(before, after)
 
 
 def describe_difference(before: list[Tensor], after: list[Tensor]) -> str | None:
@@ -140,7 +158,7 @@ def random_plan(structure: Structure, chance: np.random.Generator, *, every: flo
     """
     keep = {}
     for name, size in structure.widths.items():
-        if chance.random() < every:
+        if size and chance.random() < every:
             left = int(chance.integers(max(1, int(least * size)), size + 1))
             keep[name] = tuple(chance.permutation(size)[:left].tolist())
     return Plan(keep)
@@ -171,7 +189,8 @@ def zero_entries(entries: Sequence[tuple[Tensor, int, Tensor]]) -> None:
         tensor.index_fill_(axis, which, 0.0)
 
 
-def _cannot_cut_message(what: str) -> str:
+def cannot_cut_message(what: str) -> str:
+    """Return the error for a model whose trial cut has gone wrong in this way."""
     return (
         f"this network cannot be cut: {what}; its forward pass has a hard-coded size of a hidden layer: take sizes "
         f"from tensors there (x.shape, x.flatten(1)), or train it without pruning"

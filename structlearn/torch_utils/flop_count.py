@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import FlopCounterMode
 
+from structlearn.torch_utils.attention import plain_attention_kernels
 from structlearn.torch_utils.example_inputs import Example, KeywordArguments, call_with_arguments, example_arguments
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
@@ -85,12 +85,10 @@ def batch_size_of(arguments: tuple[Any, ...]) -> int:
 def _countable_kernels() -> Iterator[None]:
     """Turn off the fused kernels for recurrent layers and attention, for which the counter has no formula."""
     backends = torch.backends
-    before = backends.mkldnn.enabled, backends.cudnn.enabled, backends.mha.get_fastpath_enabled()
+    before = backends.mkldnn.enabled, backends.cudnn.enabled
     backends.mkldnn.enabled = backends.cudnn.enabled = False  # type: ignore[assignment]
-    backends.mha.set_fastpath_enabled(False)
     try:
-        with sdpa_kernel(SDPBackend.MATH):
+        with plain_attention_kernels():
             yield
     finally:
-        backends.mkldnn.enabled, backends.cudnn.enabled = before[:2]
-        backends.mha.set_fastpath_enabled(before[2])
+        backends.mkldnn.enabled, backends.cudnn.enabled = before

@@ -64,7 +64,7 @@ class PreparedModel:
         self._step_cuts: StepCuts | None = None
         for each in (each for each in self.methods if isinstance(each, Sparsity)):
             with attribute_errors_to(each, model):
-                self.structure = Structure(model, self._example_on_device())
+                self.structure = Structure(model, self._example_on_device(), ["channels"])
                 self.sparsifier = each.sparsifier(self.structure, setting, seed)
 
     # --- cuts ------------------------------------------------------------------------------------------

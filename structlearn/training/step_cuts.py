@@ -17,7 +17,7 @@ from structlearn.process_group import Collectives, is_first_rank
 from structlearn.pruning.cut_decision import Decision
 from structlearn.sizes import find_size
 from structlearn.structure.surgery import collect_optimizer_state
-from structlearn.structure.unit_merging import MERGING_SAMPLES, merging_shifts
+from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.train_eval_modes import eval_modules
 from structlearn.training.averaged_evaluation import AveragedEvaluation
@@ -72,7 +72,7 @@ class StepCuts:
     def keep_inputs(self) -> None:
         """Keep the latest training inputs if the pruner will merge units on them, and otherwise stop keeping them."""
         self._remove_hook()
-        if self._pruner.merges and self._pruner.next_cut is not None:
+        if self._pruner.needs_inputs and self._pruner.next_cut is not None:
             hook = EagerHook(self._inputs.keep, lambda: self._model.training and torch.is_grad_enabled())
             self._input_hook = self._model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
         else:
@@ -171,8 +171,8 @@ class StepCuts:
         if not is_above or not (plan := pruner.final_plan()):
             return
         structure = pruner.structure.of(model)
-        if pruner.merges:
-            Decision(plan, merging_shifts(structure, plan, partial(self._run, model))).shift(structure)
+        if pruner.needs_inputs:
+            Decision(plan, pruner.shifts(structure, plan, partial(self._run, model))).shift(structure)
         structure.apply(plan)
         last = pruner.progress.reached * pruner.schedule.stage_steps + pruner.schedule.until_step
         message = (

@@ -13,8 +13,6 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor, nn
-
 from structlearn.alrao import Alrao
 from structlearn.budget import StepPruner
 from structlearn.checks import check_count
@@ -24,10 +22,11 @@ from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision
 from structlearn.schedule_free import ScheduleFreeAdamW, ScheduleFreeAverage
 from structlearn.sparse.sparsifier import reset_optimizer_state
-from structlearn.structure import Plan, Structure, verify
+from structlearn.structure import Plan
 from structlearn.structure.plan import plan_between
 from structlearn.training.averaged_evaluation import AveragedEvaluation
 from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_for_optimizer, reserve_until_optimizer
+from structlearn.training.checked_structure import checked_structure
 from structlearn.training.compatibility import (
     attribute_errors_to,
     check_methods,
@@ -49,6 +48,7 @@ from structlearn.training.uncut_teacher import find_self_distillation
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from torch import Tensor, nn
     from torch.optim import Optimizer
 
     from structlearn.methods.method import Method, Setting
@@ -160,15 +160,13 @@ class Training(PreparedModel):
         return optimizer
 
     def _create_pruner(self, method: UnitRemoval, optimizer: Optimizer) -> None:
-        self.structure = Structure(self.model, self._example_on_device())
+        self.structure = checked_structure(self.model, self._example_on_device(), self._samples(), method.unit_kinds)
         pruned_copy = partial(self._exporter.pruned_copy, self.structure)
         setting = replace(self.setting, pruned_copy=pruned_copy, typical_inputs=self._samples)
         if method.size_target is None:
             self.pruner = method.prune(self.structure, setting, optimizer)
             self._tracker.watch(self.pruner, method, setting.steps, optimizer)
-        typical = self._samples()
-        verify(self.model, typical[:2] if isinstance(typical, Tensor) else typical)
-        if method.size_target is not None:  # it runs pruned copies, which fail less clearly than `verify`
+        else:
             self.pruner = method.prune(self.structure, setting, optimizer)
             assert isinstance(self.pruner, StepPruner)
             self._step_cuts = StepCuts(self.pruner, method.size_target, setting, self.regularizers, self.acting)

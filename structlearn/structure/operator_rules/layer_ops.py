@@ -1,20 +1,17 @@
-"""Rules for the operators of layers: matrix products, convolutions, embeddings, attention, normalization."""
+"""Rules for the operators of layers: matrix products, convolutions, embeddings and attention."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 import numpy as np
-from torch import Tensor
 
-from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes, find_tensors
-from structlearn.structure.operator_rules.pointwise_ops import unknown_op_rule
+from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.operator_rules.pointwise_ops import pointwise_rule, unknown_op_rule
 from structlearn.structure.operator_rules.rule_registry import register_rule
 
 if TYPE_CHECKING:
     from structlearn.structure.label_union_find import Labels
-
-# --- products ----------------------------------------------------------------------------------------------
 
 
 def contract_axes(tracker: LabelTracker, one: tuple[TensorAxes, int], other: tuple[TensorAxes, int], what: str) -> None:
@@ -35,6 +32,8 @@ def _matmul_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     left, right = tracker.get(call.args[0]), tracker.get(call.args[1])
     contract_axes(tracker, (left, -1), (right, -2), call.name)
     batch = [tracker.meet([(left, 0), (right, 0)], "it meets the batch")] if call.args[0].dim() == 3 else []
+    if left.data and right.data and any(map(tracker.free, batch)):
+        tracker.note(batch, "attention", "they are attention heads")
     return [TensorAxes([*batch, left.labels[-2], right.labels[-1]], left.data or right.data)]
 
 
@@ -45,6 +44,9 @@ def _addmm_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     if bias.weight and product.data:
         for each in bias.labels:
             tracker.mark(each, "out")
+    if call.name == "aten.baddbmm" and call.args[0].dim() == 3:  # a mask or a bias for each head
+        tracker.put(call.results[0], product)
+        return pointwise_rule(tracker, call.of(call.results[0], call.args[0]))
     if bias.labels and call.args[0].shape[-1] == call.results[0].shape[-1]:
         product.labels[-1] = tracker.meet([(product, -1), (bias, -1)], "it meets an axis of the input")
     return [product]
@@ -139,42 +141,3 @@ def _attention_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxe
     tracker.tie(values.labels[:-1], "attention operates along them")
     output = TensorAxes([*[None] * (call.results[0].dim() - 1), values.labels[-1]], data=True)
     return [output, *[TensorAxes([None] * result.dim(), data=True) for result in call.results[1:]]]
-
-
-# --- normalization -----------------------------------------------------------------------------------------
-
-
-@register_rule(
-    "native_batch_norm", "cudnn_batch_norm", "miopen_batch_norm", "_native_batch_norm_legit",
-    "_native_batch_norm_legit_no_training", "_native_batch_norm_legit_functional", "_batch_norm_no_update",
-    "_batch_norm_with_update",
-)  # fmt: skip
-def _batch_norm_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
-    given = tracker.get(call.args[0])
-    beside = [tracker.get(each) for each in call.args[1:5] if isinstance(each, Tensor)]
-    for axes in beside:
-        tracker.mark(axes.labels[0], "along")
-    labels = list(given.labels)
-    labels[1] = tracker.meet([(given, 1), *[(axes, 0) for axes in beside]], "they are the input's channels")
-    return [
-        TensorAxes(labels, data=True),
-        *[TensorAxes([None] * result.dim(), data=True) for result in call.results[1:]],
-    ]
-
-
-@register_rule("native_layer_norm", "native_group_norm", "_fused_rms_norm", "rms_norm")
-def _layer_norm_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
-    """Fix channels that are normalized together, since their statistics depend on how many there are.
-
-    A channel that is normalized on its own can be pruned.
-    """
-    given = tracker.get(call.args[0])
-    if "group" in call.name and call.args[6] == call.args[4]:
-        return _batch_norm_rule(tracker, call.of(*call.args[:3]))
-    tied = given.labels[1:2] if "group" in call.name else given.labels[-len(call.args[1]) :]
-    beside = [tracker.get(each) for each in find_tensors(call.args[1:], call.kwargs)]
-    tracker.tie([*tied, *[each for axes in beside for each in axes.labels]], f"{call.name} operates along them")
-    return [
-        TensorAxes(list(given.labels), data=True),
-        *[TensorAxes([None] * each.dim(), data=True) for each in call.results[1:]],
-    ]

@@ -31,6 +31,7 @@ def pointwise_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes
     given = [(each, tracker.get(each)) for each in call.tensors]
     given.sort(key=lambda pair: -pair[0].dim())  # a weight times its scale keeps the weight's labels
     data = any(axes.data for _, axes in given)
+    is_rigid = any(axes.is_rigid for _, axes in given)
     results = []
     for result in call.results:
         labels: list[Labels | None] = []
@@ -38,6 +39,9 @@ def pointwise_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes
             back = axis - result.dim()
             matching = [(axes, back) for each, axes in given if each.dim() >= -back and each.shape[back] == size]
             labels.append(tracker.meet(matching, "it meets an axis of the input") if size > 1 else None)
+            if size > 1 and labels[-1] is None and is_rigid and not any(axes.is_rigid for axes, _ in matching):
+                labels[-1] = tracker.repetition(size, data=data)  # only constants have it, such as zeros for each head
+                tracker.meet([(TensorAxes(labels, data), -1), *matching], "")
         weights = [axes for _, axes in given if axes.weight]
         if data or len(weights) > 1:  # of a weight and its scale, the next product says what the weight is for
             for axes in weights:
@@ -77,7 +81,12 @@ def spatial_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
 @register_rule("constant_pad_nd")
 def _pad_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     axes = tracker.get(call.args[0])
-    tracker.tie(axes.labels[len(axes.labels) - len(call.args[1]) // 2 :], "others are put beside them")
+    why, amounts = "others are put beside them", call.args[1]
+    for labels, before, after in zip(reversed(axes.labels), amounts[::2], amounts[1::2], strict=False):
+        if before or after:
+            tracker.tie([labels], why)
+        else:
+            tracker.note([labels], "indirect", why)
     return same_axes_rule(tracker, call)
 
 
@@ -97,10 +106,29 @@ register_rule(
 
 
 @register_rule("_softmax", "_log_softmax", "softmax", "log_softmax", "logcumsumexp", "cumsum", "cumprod")
+@register_rule("_safe_softmax", indirect=True)
 def _softmax_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     axes = tracker.get(call.args[0])
     tracker.tie([axes.labels[call.args[1]]], f"{call.name} operates along them")
     return same_axes_rule(tracker, call)
+
+
+@register_rule("roll", "flip", "tril", "triu", indirect=True)
+def _reordering_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle operators that move or mask entries by their position on some axes, and leave the others alone."""
+    axes = tracker.get(call.args[0])
+    along = [-2, -1] if "tri" in call.name else call.argument(1 + ("roll" in call.name), "dims", ())
+    tracker.tie([axes.labels[axis] for axis in along] or axes.labels, f"{call.name} operates along them")
+    return same_axes_rule(tracker, call)
+
+
+@register_rule("as_strided_", indirect=True)
+def _restride_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle the strides that global pooling gives to its axes of length one."""
+    labels, result = tracker.get(call.args[0]).labels, call.results[0]
+    sizes = [1 if each is None else len(each) for each in labels]
+    is_same = len(sizes) == result.dim() and sizes[1:] == list(result.shape[1:]) and result.is_contiguous()
+    return same_axes_rule(tracker, call) if is_same else unknown_op_rule(tracker, call)
 
 
 @register_rule("copy_")
@@ -114,5 +142,6 @@ def _copy_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     "scalar_tensor", "empty_strided", "new_empty_strided", "eye", "linspace", "fill_", "zero_",
 )  # fmt: skip
 def _factory_rule(_: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
-    """Handle factory functions: the new constant can have any length."""
-    return [TensorAxes([None] * result.dim(), data=False) for result in call.results]
+    """Handle factory functions: the new constant can have any length, unless its values depend on their positions."""
+    positional = call.name in {"aten.arange", "aten.eye", "aten.linspace"}
+    return [TensorAxes([None] * result.dim(), data=False, positional=positional) for result in call.results]

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from structlearn.structure.operator_rules import layer_ops, shape_ops  # importing them registers their rules
+from structlearn.structure.operator_rules import index_ops, layer_ops, norm_ops, shape_ops  # they register rules
 from structlearn.structure.operator_rules.pointwise_ops import pointwise_rule, unknown_op_rule
 from structlearn.structure.operator_rules.rule_registry import OPERATOR_RULES
 
 if TYPE_CHECKING:
     from structlearn.structure.operator_rules.rule_registry import Rule
 
-__all__ = ["layer_ops", "rule_of", "shape_ops"]
+__all__ = ["index_ops", "layer_ops", "norm_ops", "rule_of", "shape_ops"]
 
 
 def rule_of(op: Any) -> Rule:

@@ -13,14 +13,17 @@ if TYPE_CHECKING:
     """Returns the axes of a call's results; the tracker knows those of its arguments."""
 
 OPERATOR_RULES: Final[dict[str, Rule]] = {}
+INDIRECT_OPERATORS: Final[set[str]] = set()
+"""The operators that give all units that pass them the trait "indirect"."""
 
 
-def register_rule(*names: str) -> Callable[[Rule], Rule]:
+def register_rule(*names: str, indirect: bool = False) -> Callable[[Rule], Rule]:
     """Register a function as the rule for operators. Names without a namespace, such as "mm", are ATen's."""
 
     def register(function: Rule) -> Rule:
         full = [name if "." in name else f"aten.{name}" for name in names]
         OPERATOR_RULES.update(dict.fromkeys(full, function))
+        INDIRECT_OPERATORS.update(full if indirect else ())
         return function
 
     return register

@@ -1,4 +1,4 @@
-"""Rules for operators that permute, merge, split, concatenate, index or reduce axes."""
+"""Rules for operators that permute, merge, split, or concatenate axes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.label_tracker import AxisProduct, LabelTracker, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.rule_registry import register_rule
 
 if TYPE_CHECKING:
@@ -42,13 +42,28 @@ def _singleton_axes_rule(tracker: LabelTracker, call: OperatorCall) -> list[Tens
         labels = [each for axis, each in enumerate(labels) if axis not in at]
     else:
         labels = [*[None] * (call.results[0].dim() - len(labels)), *labels]
+        labels = _with_repetitions(tracker, call, labels)
     return [TensorAxes(labels, axes.data)]
+
+
+def _with_repetitions(tracker: LabelTracker, call: OperatorCall, labels: list[Labels | None]) -> list[Labels | None]:
+    """Label the axes along which an operator repeats a single entry: a mask or a key for every head."""
+    if not (axes := tracker.get(call.args[0])).is_rigid:
+        return labels
+    before = [*[1] * (len(labels) - call.args[0].dim()), *call.args[0].shape]
+    sizes = zip(labels, before, call.results[0].shape, strict=True)
+    return [
+        tracker.repetition(new, data=axes.data) if old == 1 < new and each is None else each for each, old, new in sizes
+    ]
 
 
 @register_rule("view", "_unsafe_view", "reshape", "_reshape_alias", "view_copy")
 def _view_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
-    axes = tracker.get(call.args[0])
-    return [TensorAxes(reshape_labels(tracker, list(call.args[0].shape), axes, list(call.results[0].shape)), axes.data)]
+    axes, products = tracker.get(call.args[0]), len(tracker.products)
+    labels = reshape_labels(tracker, list(call.args[0].shape), axes, list(call.results[0].shape))
+    if axes.data and len(tracker.products) > products:
+        tracker.split_results.append(call.results[0])
+    return [TensorAxes(labels, axes.data)]
 
 
 def reshape_labels(tracker: LabelTracker, before: list[int], axes: TensorAxes, after: list[int]) -> list[Labels | None]:
@@ -70,7 +85,7 @@ def reshape_labels(tracker: LabelTracker, before: list[int], axes: TensorAxes, a
             else:
                 right += 1
         flat = _merge_axes(tracker, before[start:left], axes.labels[start:left])
-        found += _split_axis(tracker, flat, after[at:right], data=axes.data)
+        found += _split_axis(tracker, flat, after[at:right], data=axes.is_rigid)
         start, at = left, right
     return found
 
@@ -80,8 +95,14 @@ def _merge_axes(tracker: LabelTracker, sizes: list[int], labels: list[Labels | N
     if not those:
         return None
     those = [axis for axis in those if tracker.free(labels[axis])] or those[:1]
+    if len(own := [axis for axis in those if not tracker.is_repetition(labels[axis])]) == 1:
+        tracker.tie([labels[axis] for axis in those if axis not in own], "they are merged with each other")
+        those = own
     if len(those) > 1:
-        tracker.tie(labels, "they are merged with each other")
+        flat = tracker.derived(prod(sizes), *(each for each in labels if each is not None))
+        tracker.products.append(AxisProduct(flat.reshape(sizes), labels))
+        tracker.note([flat], "indirect", "they are merged with each other")
+        return flat
     shape = [1] * len(sizes)
     shape[those[0]] = sizes[those[0]]
     chosen = labels[those[0]]
@@ -94,16 +115,24 @@ def _split_axis(tracker: LabelTracker, flat: Labels | None, sizes: list[int], *,
     if flat is None:
         return labels
     why = "they are split into several axes"
-    grid = flat.reshape(sizes)
-    for axis, size in enumerate(sizes):
-        line = np.moveaxis(grid, axis, 0).reshape(size, -1)
-        if size > 1 and (line == line[:, :1]).all():
-            labels[axis] = line[:, 0]
-            break
-    else:
-        tracker.tie([flat], why)
     if not data and not tracker.free(flat):  # made of parameters: none of its axes is a constant
         return [tracker.tied(size, why) if size > 1 else None for size in sizes]
+    grid = flat.reshape(sizes)
+    lines = {axis: np.moveaxis(grid, axis, 0).reshape(size, -1) for axis, size in enumerate(sizes) if size > 1}
+    for axis, line in lines.items():
+        if (line == line[:, :1]).all():
+            labels[axis] = line[:, 0]
+            return labels
+    if not lines or not tracker.free(flat):
+        tracker.tie([flat], why)
+        return labels
+    for axis, line in lines.items():  # equal lines get one label: the batch may have been merged with the heads
+        numbers: dict[bytes, int] = {}
+        index = [numbers.setdefault(each.tobytes(), len(numbers)) for each in line]
+        if len(numbers) > 1:
+            labels[axis] = tracker.derived(len(numbers), flat)[index]
+    tracker.products.append(AxisProduct(grid, labels))
+    tracker.note([flat], "grouped", why)
     return labels
 
 
@@ -152,6 +181,8 @@ def _split_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     if whole is not None and len(sizes) > 1:
         if len(set(sizes)) == 1:
             tracker.same.unite(whole.reshape(len(sizes), -1), whole[None, : sizes[0]])
+        elif "with_sizes" in call.name:  # queries, and fewer keys and values
+            tracker.note([whole], "indirect", "they are split into pieces of several lengths")
         else:
             tracker.tie([whole], "they are split into pieces of several lengths")
     edges = np.cumsum([0, *sizes])
@@ -170,7 +201,7 @@ def _repeat_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     times = list(call.args[1])
     labels: list[Labels | None] = [*[None] * (len(times) - len(axes.labels)), *axes.labels]
     found = [each if each is None else np.tile(each, many) for each, many in zip(labels, times, strict=True)]
-    return [TensorAxes(found, axes.data)]
+    return [TensorAxes(_with_repetitions(tracker, call, found), axes.data)]
 
 
 @register_rule("channel_shuffle", "native_channel_shuffle")
@@ -199,49 +230,9 @@ def _glu_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     return [TensorAxes(labels, axes.data)]
 
 
-@register_rule("select", "unbind", "slice", "select_copy", "slice_copy", "index_select")
-def _select_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
-    """Handle selection by index. The axis is fixed, since pruning would change which entries are selected."""
-    axes = tracker.get(call.args[0])
-    dim = call.argument(1, "dim", 0) % call.args[0].dim()
-    labels = list(axes.labels)
-    if "slice" not in call.name and "index" not in call.name:
-        tracker.tie([labels.pop(dim)], "one of them is chosen by its number")
-    elif "index" in call.name or call.results[0].shape[dim] != call.args[0].shape[dim]:
-        size = call.results[0].shape[dim]
-        labels[dim] = tracker.lose(axes, dim, size, "some of them are chosen by their numbers")
-    data = any(tracker.get(each).data for each in call.tensors)
-    return [TensorAxes(list(labels), data) for _ in call.results]
-
-
-@register_rule("topk")
-def _topk_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
-    """Handle `topk`, for values and indices: its axis is fixed, and the others keep their labels."""
-    axes = tracker.get(call.args[0])
-    dim = call.argument(2, "dim", -1) % call.args[0].dim()
-    tracker.tie([axes.labels[dim]], f"{call.name} operates along them")
-    kept = [each if axis != dim else None for axis, each in enumerate(axes.labels)]
-    return [TensorAxes(list(kept), axes.data) for _ in call.results]
-
-
 @register_rule("_pack_padded_sequence")
 def _pack_sequence_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     """Handle packed sequences, which merge the time and batch axes and keep the others."""
     labels = tracker.get(call.args[0]).labels
     tracker.tie(labels[:2], f"{call.name} operates along them")
     return [TensorAxes([None, *labels[2:]], data=True), TensorAxes([None], data=True)]
-
-
-@register_rule(
-    "mean", "sum", "amax", "amin", "var", "std", "logsumexp", "prod", "any", "all", "var_mean", "argmax", "argmin"
-)
-def _reduction_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
-    axes = tracker.get(call.args[0])
-    gone = call.argument(1, "dim", None)
-    many = [gone] if isinstance(gone, int) else list(gone or range(call.args[0].dim()))
-    at = {axis % call.args[0].dim() for axis in many if call.args[0].dim()}
-    tracker.tie([axes.labels[axis] for axis in at], f"{call.name} operates along them")
-    kept = [each if axis not in at else None for axis, each in enumerate(axes.labels)]
-    if call.results[0].dim() < call.args[0].dim():
-        kept = [each for axis, each in enumerate(axes.labels) if axis not in at]
-    return [TensorAxes(list(kept), axes.data) for _ in call.results]

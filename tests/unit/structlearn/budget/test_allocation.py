@@ -2,8 +2,12 @@
 
 import numpy as np
 import pytest
+import torch
+from torch import nn
 
 from structlearn.budget.allocation import Allocation
+from structlearn.budget.shapes import Shapes, ShapeSearch
+from structlearn.structure import Structure
 
 
 class CostPerUnit:
@@ -31,7 +35,7 @@ def test_the_units_with_the_least_importance_for_their_cost_are_removed(prices, 
 
 def test_an_earlier_cut_stops_above_its_limit_and_the_last_one_below():
     chosen = allocation([1], [1] * 128)
-    assert (chosen.approach(98, 50).tolist(), chosen.fit(98).tolist()) == ([104], [96])
+    assert (chosen.last_above(98).tolist(), chosen.fit(98).tolist()) == ([104], [96])
 
 
 @pytest.mark.parametrize(
@@ -58,7 +62,9 @@ def test_an_expensive_set_goes_below_eight_units_before_cheap_ones_are_emptied()
 
 
 def test_an_earlier_cut_keeps_the_units_for_which_the_limit_has_room():
-    chosen = allocation([100, 1], [1] * 16, [1e-6] * 64)
+    model = nn.Sequential(nn.Linear(2, 16), nn.Linear(16, 64), nn.Linear(64, 2))
+    shapes = Shapes(Structure(model, torch.zeros(2, 2)))
+    chosen = ShapeSearch(shapes, CostPerUnit(100, 1), [np.ones(16), np.full(64, 1e-6)], None, 8)
     assert chosen.approach(1000, 870).tolist() == [16, 64]
     assert chosen.fit(870).tolist() == [8, 64]
 

@@ -338,7 +338,7 @@ def test_what_is_never_cut_is_reported() -> None:
     }
     layer = nn.TransformerEncoderLayer(8, 2, 16, batch_first=True)
     structure = Structure(layer, torch.randn(2, 5, 8))
-    assert structure.widths == {"linear1": 16}
+    assert structure.widths == {"self_attn": 2, "linear1": 16}
     assert set(structure.fixed) >= {"linear2", "self_attn.out_proj"}
     verify(layer, torch.randn(2, 5, 8))
 

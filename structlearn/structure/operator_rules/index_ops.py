@@ -1,0 +1,70 @@
+"""Rules for operators that select entries by their numbers."""
+
+from __future__ import annotations
+
+import torch
+
+from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.operator_rules.pointwise_ops import unknown_op_rule
+from structlearn.structure.operator_rules.rule_registry import register_rule
+
+
+@register_rule("select", "unbind", "slice", "select_copy", "slice_copy", "index_select")
+def _select_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle selection by index. The axis is fixed, since pruning would change which entries are selected."""
+    axes = tracker.get(call.args[0])
+    dim = call.argument(1, "dim", 0) % call.args[0].dim()
+    labels = list(axes.labels)
+    if "slice" not in call.name and "index" not in call.name:
+        tracker.tie([labels.pop(dim)], "one of them is chosen by its number")
+    elif "index" in call.name or call.results[0].shape[dim] != call.args[0].shape[dim]:
+        size = call.results[0].shape[dim]
+        labels[dim] = tracker.lose(axes, dim, size, "some of them are chosen by their numbers")
+    data = any(tracker.get(each).data for each in call.tensors)
+    return [TensorAxes(list(labels), data) for _ in call.results]
+
+
+@register_rule("topk")
+def _topk_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle `topk`, for values and indices: its axis is fixed, and the others keep their labels."""
+    axes = tracker.get(call.args[0])
+    dim = call.argument(2, "dim", -1) % call.args[0].dim()
+    tracker.tie([axes.labels[dim]], f"{call.name} operates along them")
+    kept = [each if axis != dim else None for axis, each in enumerate(axes.labels)]
+    return [TensorAxes(list(kept), axes.data) for _ in call.results]
+
+
+@register_rule("index", indirect=True)
+def _index_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle indexing by tensors: a table of relative positions, or each sequence's last token."""
+    axes, result = tracker.get(call.args[0]), call.results[0]
+    indexed: list[bool] = []
+    for index in call.args[1]:
+        indexed += [index is not None] * (index.dim() if index is not None and index.dtype == torch.bool else 1)
+    first, end = indexed.index(True), len(indexed) - indexed[::-1].index(True)
+    if not all(indexed[first:end]):
+        return unknown_op_rule(tracker, call)
+    for each in call.tensors[1:]:
+        tracker.tie(tracker.get(each).labels, f"{call.name} needs all of it")
+    tracker.tie(axes.labels[first:end], "some of them are chosen by their numbers")
+    before, after = axes.labels[:first], axes.labels[end:]
+    if axes.weight:
+        for labels in (*before, *after):
+            tracker.mark(labels, "along")
+    return [TensorAxes([*before, *[None] * (result.dim() - len(before) - len(after)), *after], data=True)]
+
+
+@register_rule("gather", indirect=True)
+def _gather_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle `gather`. The other axes keep their labels if the index is only repeated along them."""
+    given, dim, index = call.args[:3]
+    axes, chosen = tracker.get(given), tracker.get(index)
+    why = "some of them are chosen by their numbers"
+    labels = []
+    for axis in range(given.dim()):
+        if axis == dim % given.dim() or given.shape[axis] != index.shape[axis]:
+            tracker.tie([axes.labels[axis], chosen.labels[axis]], why)
+            labels.append(None)
+        else:
+            labels.append(tracker.meet([(axes, axis), (chosen, axis)], why))
+    return [TensorAxes(labels, data=True)]

@@ -1,0 +1,78 @@
+"""Integer attributes of modules that may be sizes, such as `num_heads`: where they are, and how they are changed."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from types import FunctionType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.modules.conv import _ConvNd
+
+from structlearn.torch_utils.transposed_linear import TransposedLinear
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_SIZED_BY_WEIGHTS = (nn.Linear, TransposedLinear, _ConvNd, _NormBase, nn.Embedding, nn.RNNBase, nn.MultiheadAttention)
+
+
+@dataclass(frozen=True)
+class AttributePlace:
+    """Where an integer is: a module's name, and the attributes, keys and indices that lead from the module to it."""
+
+    module: str
+    path: tuple[str | int, ...]
+
+    def write(self, model: nn.Module, value: int) -> None:
+        """Set the integer in a model."""
+        _replace(model.get_submodule(self.module), self.path, value)
+
+
+@dataclass(frozen=True)
+class SizeAttribute:
+    """An integer that the forward pass needs to be `per_unit` times the width of the set that it `follows`."""
+
+    place: AttributePlace
+    follows: str
+    per_unit: int
+
+
+def integer_attributes(name: str, module: nn.Module) -> dict[AttributePlace, int]:
+    """Return a module's integers above 1, then those in its tuples, lists, dicts and objects (a configuration)."""
+    if isinstance(module, _SIZED_BY_WEIGHTS) and type(module).__module__.startswith(("torch.", "transformers.")):
+        return {}
+    found = sorted(_integers(vars(module), depth=3), key=lambda each: len(each[0]))
+    return {AttributePlace(name, path): value for path, value in found}
+
+
+def _integers(holder: Any, depth: int) -> Iterator[tuple[tuple[str | int, ...], int]]:
+    for key, value in _entries(holder).items():
+        if type(value) is int and value > 1:
+            yield (key,), value
+        elif depth > 1:
+            yield from (((key, *path), each) for path, each in _integers(value, depth - 1))
+
+
+def _entries(holder: Any) -> dict[Any, Any]:
+    if isinstance(holder, tuple | list):
+        is_shape = len(holder) <= 8 and all(type(each) is int for each in holder)
+        return dict(enumerate(holder)) if is_shape else {}
+    if isinstance(holder, nn.Module | Tensor | type | ModuleType | FunctionType | MethodType):
+        return {}
+    entries = holder if isinstance(holder, dict) else getattr(holder, "__dict__", {})
+    return entries if len(entries) <= 256 else {}
+
+
+def _replace(holder: Any, path: tuple[Any, ...], value: int) -> Any:
+    """Set an integer below `holder`. Return the holder, which is a new one if it is a tuple."""
+    if not path:
+        return value
+    key = path[0]
+    if isinstance(holder, tuple):
+        entries = [_replace(each, path[1:], value) if index == key else each for index, each in enumerate(holder)]
+        return getattr(holder, "_make", type(holder))(entries)
+    entries = holder if isinstance(holder, list | dict) else vars(holder)
+    entries[key] = _replace(entries[key], path[1:], value)
+    return holder

@@ -1,0 +1,127 @@
+"""One trial: a copy of the model is cut, and its forward pass must give the shapes that the trace predicts."""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from structlearn.structure.channel_tracing import output_tensors
+from structlearn.structure.cut import Cut
+from structlearn.structure.label_tracker import find_tensors
+from structlearn.structure.layer_sizes import update_layer_sizes
+from structlearn.structure.meta_device_shortcuts import OperatorRunner
+from structlearn.structure.module_calls import watch_modules
+from structlearn.structure.plan import Plan
+from structlearn.structure.surgery import cut_tensors
+from structlearn.torch_utils.attention import plain_attention_kernels, use_prunable_attention
+from structlearn.torch_utils.example_inputs import arguments_to_device, call_with_arguments
+from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from structlearn.structure.layout import Layout
+    from structlearn.structure.module_calls import ShapeLabels
+
+
+class Failure(NamedTuple):
+    """Where and why a trial has failed."""
+
+    history: list[str]
+    """The modules whose calls began or ended before, in that order."""
+    running: list[str]
+    """The modules that were running, from the outermost on."""
+    problem: str
+
+
+class _ShapeRecorder(TorchDispatchMode):
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.seen: list[set[tuple[int, ...]]] = [set()]
+        """For each running module, the shapes of the tensors that it has made itself."""
+        self._runner = OperatorRunner()
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        output = self._runner.of(func, args, kwargs or {})
+        self.seen[-1].update(tuple(each.shape) for each in find_tensors(output))
+        return output
+
+
+class TrialCut:
+    """A cut copy of a model, which can be run again and again while its attributes are changed.
+
+    Args:
+        model: The model. It is not changed.
+        arguments: Its example.
+        layout: Its sets.
+        widths: The width of each set in the copy.
+    """
+
+    def __init__(self, model: nn.Module, arguments: tuple[Any, ...], layout: Layout, widths: Mapping[str, int]) -> None:
+        traced = layout.traced
+        self.layout, self.widths = layout, widths
+        self.model = copy_model(model, "meta" if traced.on_meta else None)
+        held = chain(model.parameters(), model.buffers())
+        self._device = next((each.device for each in held), torch.device("cpu"))
+        self._arguments = arguments_to_device(arguments, "meta" if traced.on_meta else self._device)
+        plan = Plan({name: tuple(range(width)) for name, width in widths.items()})
+        cut = Cut(plan, 1, layout.axes, layout.sets, dict(self.model.named_parameters()))
+        cut_tensors(self.model, cut, {})
+        update_layer_sizes(self.model, cut)
+        use_prunable_attention(self.model)
+        kept = [np.arange(len(units)) < widths[name] for name, units in layout.sets.items()]
+        self._stays = np.concatenate([*kept, [True]])  # the last entry is for units that are never cut
+        self._expected: dict[str, list[list[tuple[int, ...]]]] = {}
+        """For each call of each module, the shapes that must occur in it."""
+        for call in traced.calls:
+            self._expected.setdefault(call.name, []).append([self._shape(each) for each in call.splits])
+        self._history, self._running, self._calls = list[str](), list[str](), dict[str, int]()
+        self._shapes = _ShapeRecorder()
+        watch_modules(self.model, self._enter, self._leave)
+
+    def _shape(self, axes: ShapeLabels) -> tuple[int, ...]:
+        units_of = self.layout.units_of
+        return tuple(size if labels is None else int(self._stays[units_of(labels)].sum()) for size, labels in axes)
+
+    def run(self) -> Failure | None:
+        """Run the copy in the modes in which the model was traced; return None if all is as expected."""
+        traced = self.layout.traced
+        self._history, self._running, self._calls, self._shapes = [], [], {}, _ShapeRecorder()
+        try:
+            with preserve_rng_state(self._device), preserve_python_rng_state(), plain_attention_kernels():
+                outputs = self._outputs(training=False)
+                for output, shape in zip(outputs, traced.outputs, strict=True):
+                    if output.shape != shape:
+                        problem = f"its output has the shape {tuple(output.shape)}, not {tuple(shape)}"
+                        return Failure(self._history, [""], problem)
+                if traced.needs_training:
+                    self._outputs(training=True)
+        except Exception as error:  # noqa: BLE001  a forward pass may raise any error
+            return Failure(self._history, self._running, f"it fails when its layers are smaller ({error})")
+        return None
+
+    @torch.no_grad()
+    def _outputs(self, *, training: bool) -> list[Tensor]:
+        self.model.train(training)
+        with self._shapes:
+            return output_tensors(call_with_arguments(self.model, self._arguments))
+
+    def _enter(self, name: str, *_: Any) -> None:
+        self._history.append(name)
+        self._running.append(name)
+        self._shapes.seen.append(set())
+
+    def _leave(self, name: str, *_: Any) -> None:
+        number, seen = self._calls.get(name, 0), self._shapes.seen.pop()
+        self._calls[name] = number + 1
+        for shapes in [] if self.model.training else self._expected.get(name, [])[number : number + 1]:
+            if missing := [each for each in shapes if each not in seen]:
+                raise ValueError(f"{name or 'the model'} makes no tensor of the shape {missing[0]}")
+        self._history.append(name)
+        self._running.pop()

@@ -1,0 +1,41 @@
+"""The structure that a training prunes: only the sets whose cuts have been tried."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from torch import Tensor, nn
+
+from structlearn.structure import Structure
+from structlearn.structure.verify import cannot_cut_message, wrong_sets
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from structlearn.structure import UnitKind
+    from structlearn.torch_utils.example_inputs import Example
+
+_LOG: Final = logging.getLogger("structlearn")
+
+
+def checked_structure(model: nn.Module, example: Example, typical: Example, units: Collection[UnitKind]) -> Structure:
+    """Return a model's structure without the sets whose cut changes the output for typical inputs, and warn of these.
+
+    Raises:
+        ValueError: no other set is left.
+    """
+    structure = Structure(model, example, units)
+    wrong = wrong_sets(structure, typical[:2] if isinstance(typical, Tensor) else typical)
+    structure.fix(wrong)
+    if failed := structure.failed | wrong:
+        problem = next(iter(failed.values()))
+        if not structure.sets:
+            raise ValueError(cannot_cut_message(problem))
+        _LOG.warning(
+            "the units of %s are not pruned, because the model is wrong without some of them: %s; take sizes from "
+            "tensors or attributes in the forward pass (x.shape, x.flatten(1))",
+            ", ".join(list(failed)[:3]) + ", ..." * (len(failed) > 3),
+            problem,
+        )
+    return structure
