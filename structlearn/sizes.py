@@ -1,4 +1,7 @@
-"""Model sizes as users write them: a fraction of the uncut model, or a number with a unit."""
+"""Model sizes as users write them: a fraction of the uncut model, or a number with a unit.
+
+The kinds of units that pruning removes are named here, too, because a configuration is read without torch.
+"""
 
 import math
 import re
@@ -6,6 +9,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
+UnitKind = Literal["channels", "heads", "width", "blocks"]
+ALL_UNITS: Final[tuple[UnitKind, ...]] = ("channels", "heads", "width", "blocks")
 MeasureName = Literal["flops", "parameters", "latency"]
 _PREFIXES: Final = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "b": 1e9, "t": 1e12}
 _UNITS: Final[dict[MeasureName, dict[str, float]]] = {

@@ -102,6 +102,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("batches_as_given_for_custom_task"),
         Derived("small_init_for_scaled_layers"),
     ),
+    6: (Changed("pruning.units", before=("channels",)),),
 }
 """What each set changed from the one before."""
 

@@ -25,6 +25,7 @@ from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
 from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.task.task_setup import needs_trial_batch
+from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.output_rescaling import rescale_outputs
 from structlearn.regularizers import Regularizers
 from structlearn.sizes import find_size
@@ -208,7 +209,8 @@ def _restore_training(config: Config, shared: Mapping[str, Any], on_build: Calla
     training = build_training(config, configured_methods(config), sizes, batch, data["task"], num_targets=1, load=load)
     model = training.model
     if plan := selected_plan_of(shared):
-        Structure(model, inputs[0]).apply(plan)
+        units = config.pruning.units if isinstance(config.pruning, UnitRemoval) else ("channels",)
+        Structure(model, inputs[0], units).apply(plan)
     if isinstance(model, Alrao) and len(shared["answer"]["switch.alive"]) < model.switch.count:
         model.keep(0)  # any head: the selected weights overwrite it
     with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights

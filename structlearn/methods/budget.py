@@ -7,7 +7,8 @@ from pydantic import Field
 from structlearn.methods.method import Setting
 from structlearn.methods.options import Flag, section
 from structlearn.methods.size_target import AnySize, SizeTarget
-from structlearn.methods.unit_pruning import UnitRemoval
+from structlearn.methods.unit_pruning import UnitRemoval, units_field
+from structlearn.sizes import ALL_UNITS, UnitKind
 
 if TYPE_CHECKING:
     from torch import nn
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
     from structlearn.budget import BudgetPruner
     from structlearn.regularizers import Regularizer
-    from structlearn.structure import Structure, UnitKind
+    from structlearn.structure import Structure
 
 
 @section
@@ -29,6 +30,10 @@ class budget(UnitRemoval, SizeTarget):
     distill: Flag | None = None
     """Also learn from the outputs of the uncut model, as with the regularizer `distill`. null: if the model is
     pretrained, has no other teacher, and distillation suits the task."""
+    units: Annotated[tuple[UnitKind, ...], *units_field(*ALL_UNITS)] = ALL_UNITS
+    """What may be removed. channels: those of convolutions, linear and recurrent layers; heads: attention heads; width:
+    channels under LayerNorm, RMSNorm or GroupNorm, such as a transformer's embedding width; blocks: whole residual
+    blocks."""
     uniform: Flag = False
     """All layers keep one shape, and the heads their proportion to the width, so that the model's own configuration
     can describe it: a model of transformers then loads with `from_pretrained`. false: each layer finds its own size."""
@@ -37,11 +42,6 @@ class budget(UnitRemoval, SizeTarget):
     def size_target(self) -> SizeTarget:
         """The size to prune to."""
         return self
-
-    @property
-    def unit_kinds(self) -> "tuple[UnitKind, ...]":
-        """What the method may remove."""
-        return ("channels", "heads", "width", "blocks")
 
     def _earlier_sizes(self) -> tuple[float | str, ...]:
         return self.sizes

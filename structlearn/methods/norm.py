@@ -1,11 +1,12 @@
 """The `norm` method: structured pruning by the norms of penalized weights."""
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, Fraction, NonNegative, section
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitPruning, units_field
+from structlearn.sizes import UnitKind
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -19,6 +20,7 @@ class norm(UnitPruning):
     """A penalty on the weights themselves, without scaling. Units whose weights have a small norm are removed."""
 
     name: Literal["norm"] = "norm"
+    units: Annotated[tuple[UnitKind, ...], *units_field("channels", "heads", "width")] = ("channels", "heads", "width")
     penalty: Literal["l2", "l1", "group_lasso", "sparse_group_lasso", "reversed_group_lasso"] = defaults.PRUNING_PENALTY
     """Penalty: the sum of squares (l2), of absolute values (l1), of the 2-norms of each unit's incoming weights
     (group_lasso), a mixture of the last two (sparse_group_lasso), or of the 2-norms of each unit's outgoing weights

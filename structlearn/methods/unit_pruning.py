@@ -1,12 +1,16 @@
 """Base classes of the structured pruning methods, with their common options."""
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypeGuard
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeGuard
+
+from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
+from pydantic_core import PydanticCustomError
 
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Positive, section
 from structlearn.methods.size_target import SizeTarget
+from structlearn.sizes import ALL_UNITS, UnitKind
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -15,7 +19,7 @@ if TYPE_CHECKING:
 
     from structlearn.pruning.penalty_pruner import StrengthPruner
     from structlearn.pruning.pruner import BasePruner
-    from structlearn.structure import Structure, UnitKind
+    from structlearn.structure import Structure
 
 MIN_LR = 1e-7
 """Learning rate below which pruning without fine-tuning ends by default (ShrinkNets draft, section 4.1.1)."""
@@ -23,20 +27,36 @@ EPOCH_OPTIONS: Final = ("patience", "fine_tuning", "min_lr", "every_epochs", "un
 """The options that schedule pruning by epochs, which a `target` does by steps."""
 
 
+def units_field(*supported: UnitKind) -> tuple[Any, ...]:
+    """Return the annotations of the option `units`, for a method that can remove these kinds. Order does not matter."""
+
+    def check(given: Any) -> tuple[UnitKind, ...]:
+        kinds, allowed = [given] if isinstance(given, str) else given, ", ".join(supported)
+        if not isinstance(kinds, list | tuple | set) or not kinds or any(each not in ALL_UNITS for each in kinds):
+            problem = f"give a list with one or more of: {allowed}"
+        elif others := [each for each in ALL_UNITS if each in kinds and each not in supported]:
+            problem = f"this method cannot remove {' or '.join(others)}; choose among {allowed}, or use budget"
+        elif "blocks" in kinds and not {"channels", "heads"} & set(kinds):
+            problem = "a block is weighed by the channels or heads in it; add one of these"
+        else:
+            return tuple(each for each in supported if each in kinds)
+        raise PydanticCustomError("units", problem)
+
+    schema = {"type": "array", "items": {"enum": list(supported), "type": "string"}, "minItems": 1}
+    return PlainValidator(check), PlainSerializer(list), WithJsonSchema(schema)
+
+
 class UnitRemoval(Method):
     """A method that removes units from the model during training."""
 
     key = "pruning"
+    units: tuple[UnitKind, ...] = ("channels",)
+    """What the method may remove. A subclass declares it as an option, with :func:`units_field`."""
 
     @property
     def size_target(self) -> "SizeTarget | None":
         """The size to prune to, by cuts between steps; None if the method cuts at the ends of epochs."""
         return None
-
-    @property
-    def unit_kinds(self) -> "tuple[UnitKind, ...]":
-        """What the method may remove."""
-        return ("channels",)
 
     def shrinks(self, *, sgd: bool) -> bool:
         """Return whether the method takes proximal steps, given whether the optimizer is torch's SGD."""
@@ -50,6 +70,10 @@ class UnitPruning(UnitRemoval):
     :class:`structlearn.pruning.Pruner` describes the two phases.
     """
 
+    units: Annotated[tuple[UnitKind, ...], *units_field("channels")] = ("channels",)
+    """What may be removed; by default all that the method can remove. channels: those of convolutions, linear and
+    recurrent layers; heads: attention heads; width: channels under LayerNorm, RMSNorm or GroupNorm, such as a
+    transformer's embedding width. Only `budget` removes whole blocks."""
     patience: Count = defaults.PRUNING_PATIENCE
     """Epochs without improvement that end pruning, and then each of the three stages of fine-tuning. Each stage has a
     tenth of the learning rate of the stage before. `schedule` multiplies the rate, too: leave it constant."""

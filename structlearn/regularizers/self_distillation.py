@@ -57,7 +57,7 @@ class SelfDistillation(Distillation):
             structure: The structure of the model, which is still uncut.
             remaining: Returns the fraction of the training that is left.
         """
-        self._features = FeatureMatching(structure, remaining)
+        self.match_features(structure, remaining)
         enabled = self.enabled and not (self.optional and has_teacher(self.model))
         if enabled and self.has_trained_outputs is None:
             self.has_trained_outputs = _has_trained_output_layer(self.model)
@@ -68,6 +68,10 @@ class SelfDistillation(Distillation):
         self.waits_for_cut = not self.has_trained_outputs
         if self.has_trained_outputs:
             self.set_teacher(self.model)
+
+    def match_features(self, structure: Structure, remaining: Callable[[], float]) -> None:
+        """Match the features of this structure, before its first cut. The arguments are those of :meth:`begin`."""
+        self._features = FeatureMatching(structure, remaining)
 
     def set_teacher(self, teacher: nn.Module) -> None:
         """Learn from a frozen copy of this model; in a torch.distributed group, of rank 0's. All ranks call this."""

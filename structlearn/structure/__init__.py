@@ -10,10 +10,10 @@ that plan as tensor indices. :class:`Structure` ties these together:
 4. ``cut.py`` turns a plan into indices, which ``surgery.py`` applies to parameters, buffers and optimizer state.
 """
 
+from structlearn.sizes import ALL_UNITS, UnitKind
 from structlearn.structure.coupled_sets import Coupled, Place
 from structlearn.structure.cut import Cut
 from structlearn.structure.cut_copies import cut_copy
-from structlearn.structure.layout import ALL_UNITS, UnitKind
 from structlearn.structure.norm_correction import correct_normalizations
 from structlearn.structure.plan import Plan
 from structlearn.structure.structure import Structure

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
@@ -11,12 +11,11 @@ from structlearn.structure.coupled_sets import resolve_coupled_sets
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
+    from structlearn.sizes import UnitKind
     from structlearn.structure.channel_tracing import TraceResult
     from structlearn.structure.label_tracker import Trait
     from structlearn.structure.label_union_find import Labels
 
-UnitKind = Literal["channels", "heads", "width", "blocks"]
-ALL_UNITS: Final[tuple[UnitKind, ...]] = ("channels", "heads", "width", "blocks")
 _KIND_OF_TRAIT: Final[dict[Trait, UnitKind]] = {"attention": "heads", "normalized": "width", "norm_groups": "width"}
 
 

@@ -36,12 +36,15 @@ class OptimizerHooks:
     def __init__(
         self, optimizer: Optimizer, regularizers: Regularizers, pruner: BasePruner | None, acting: Sequence[StepHook]
     ) -> None:
-        self._regularizers, self._pruner = regularizers, pruner
-        self._hooks: list[StepHook] = [*([] if pruner is None else [pruner]), *acting]
+        self._regularizers, self.pruner, self._acting = regularizers, pruner, list(acting)
         self._saved_lrs: list[Any] = []
         self._device = _parameters(optimizer)[0].device
         optimizer.register_step_pre_hook(self._pre_step)
         optimizer.register_step_post_hook(self._post_step)
+
+    @property
+    def _hooks(self) -> list[StepHook]:
+        return self._acting if self.pruner is None else [self.pruner, *self._acting]
 
     def _pre_step(self, optimizer: Optimizer, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run the pre-step hooks now, or, if there is a closure, after it has computed the gradients."""
@@ -66,10 +69,10 @@ class OptimizerHooks:
                 share = share * factor
         for each in self._hooks:
             each.share = share
-        if self._pruner is not None and self._pruner.factor != 1:
+        if self.pruner is not None and self.pruner.factor != 1:
             self._saved_lrs = [group["lr"] for group in optimizer.param_groups]
             for group in optimizer.param_groups:
-                group["lr"] = group["lr"] * self._pruner.factor
+                group["lr"] = group["lr"] * self.pruner.factor
 
     def _check_step(self, optimizer: Optimizer) -> None:
         """Raise RuntimeError if gradients or regularizer terms are missing, or the model has changed its device."""

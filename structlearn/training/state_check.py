@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
+
+    from structlearn.structure import Structure
 
 
 def check_state_fits(state: Mapping[str, Any], methods: list[str], head: int | None, optimizer: bool | None) -> None:
@@ -28,4 +30,14 @@ def check_state_fits(state: Mapping[str, Any], methods: list[str], head: int | N
         raise ValueError(
             "this training has removed output layers that the state has; prepare the model again, as it was at "
             "first, then load the state"
+        )
+
+
+def check_same_sets(structure: Structure, units: Sequence[str], saved: Sequence[str]) -> None:
+    """Raise ValueError unless a structure for these kinds of units is also the one for the saved kinds."""
+    is_plain = not structure.blocks and not any(each.is_heads or each.is_normalized for each in structure.sets.values())
+    if not is_plain or "channels" not in saved or not set(saved) <= set(units):
+        raise ValueError(
+            f"this state is of a training that prunes {', '.join(saved)}, and this one has begun to prune "
+            f"{', '.join(units)}; prepare the model again, as it was at first, then load the state"
         )

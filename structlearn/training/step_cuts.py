@@ -71,14 +71,15 @@ class StepCuts:
 
     def keep_inputs(self) -> None:
         """Keep the latest training inputs if the pruner will merge units on them, and otherwise stop keeping them."""
-        self._remove_hook()
+        self.remove_hook()
         if self._pruner.needs_inputs and self._pruner.next_cut is not None:
             hook = EagerHook(self._inputs.keep, lambda: self._model.training and torch.is_grad_enabled())
             self._input_hook = self._model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
         else:
             self._inputs.clear()
 
-    def _remove_hook(self) -> None:
+    def remove_hook(self) -> None:
+        """Stop keeping inputs."""
         if self._input_hook is not None:
             self._input_hook.remove()
         self._input_hook = None
@@ -87,7 +88,7 @@ class StepCuts:
     def detached(self) -> Iterator[None]:
         """Remove the hook on the model within the block, so that copies do not get it."""
         has_hook = self._input_hook is not None
-        self._remove_hook()
+        self.remove_hook()
         try:
             yield
         finally:
@@ -116,7 +117,7 @@ class StepCuts:
         self._pruner.schedule = replace(old, stage_steps=new.stage_steps, until_step=until_step)
         self._is_length_assumed = False
 
-    def check_first_step(self, optimizer: Optimizer, *_: Any) -> None:
+    def check_first_step(self, optimizer: Optimizer) -> None:
         """After the first step, say what the schedule assumes, and raise ValueError if the optimizer cannot be cut."""
         if self._pruner.steps != 1:
             return

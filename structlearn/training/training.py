@@ -40,7 +40,7 @@ from structlearn.training.optimizer_factory import create_optimizer
 from structlearn.training.optimizer_hooks import OptimizerHooks
 from structlearn.training.prepared_model import PreparedModel
 from structlearn.training.size_models import SizeModels
-from structlearn.training.state_check import check_state_fits
+from structlearn.training.state_check import check_same_sets, check_state_fits
 from structlearn.training.step_cuts import StepCuts
 from structlearn.training.training_loss import TrainingLoss
 from structlearn.training.uncut_teacher import find_self_distillation
@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from structlearn.methods.method import Method, Setting
+    from structlearn.sizes import UnitKind
     from structlearn.sparse.weight_scores import Batches
     from structlearn.torch_utils.example_inputs import Example
     from structlearn.training.task_losses import Criterion
@@ -91,6 +92,7 @@ class Training(PreparedModel):
         super().__init__(model, methods, setting, seed)
         self._tracker = EpochTracker()
         self._sizes: SizeModels | None = None
+        self._optimizer_hooks: OptimizerHooks | None = None
         self._initial_lrs: list[dict[str, Any]] = []
 
     # --- the optimizer ---------------------------------------------------------------------------------
@@ -138,9 +140,12 @@ class Training(PreparedModel):
             raise ValueError("this training has an optimizer already; prepare the model again for another one")
         check_optimizer(optimizer, self.model, self.methods)
         self._samples = samples or self._example_on_device
-        if method := next((each for each in self.methods if isinstance(each, UnitRemoval)), None):
-            with attribute_errors_to(method, self.model):
-                self._create_pruner(method, optimizer)
+        if method := self._unit_removal():
+            self._create_pruner(method, optimizer)
+            if distillation := find_self_distillation(self.regularizers):
+                assert isinstance(self.pruner, StepPruner)
+                with attribute_errors_to(method, self.model):
+                    distillation.begin(self.pruner.structure, self.pruner.remaining_share)
         collectives = Collectives(self._model_device())
         of_methods, hooks = create_step_hooks(self.model, self.methods, self.setting, self.sparsifier, collectives)
         for hook in of_methods:
@@ -148,35 +153,62 @@ class Training(PreparedModel):
         self.acting += of_methods
         self._optimizer = optimizer
         self._initial_lrs = [{"lr": copy.copy(each["lr"])} if "lr" in each else {} for each in optimizer.param_groups]
-        OptimizerHooks(optimizer, self.regularizers, self.pruner, hooks)
+        self._optimizer_hooks = OptimizerHooks(optimizer, self.regularizers, self.pruner, hooks)
         optimizer.register_step_post_hook(self._manual_updates.stop)
         if cuts and self._step_cuts is not None:
-            assert isinstance(self.pruner, StepPruner)
-            self._sizes = SizeModels(self.pruner, self._export)
-            self._step_cuts.keep_inputs()
-            optimizer.register_step_post_hook(self._step_cuts.check_first_step)
+            self._begin_step_cuts()
             optimizer.register_step_post_hook(self._cut_if_due)
         reserve_for_optimizer(self.model, optimizer)
         return optimizer
 
+    def _unit_removal(self) -> UnitRemoval | None:
+        return next((each for each in self.methods if isinstance(each, UnitRemoval)), None)
+
     def _create_pruner(self, method: UnitRemoval, optimizer: Optimizer) -> None:
-        self.structure = checked_structure(self.model, self._example_on_device(), self._samples(), method.unit_kinds)
-        pruned_copy = partial(self._exporter.pruned_copy, self.structure)
-        setting = replace(self.setting, pruned_copy=pruned_copy, typical_inputs=self._samples)
-        if method.size_target is None:
+        with attribute_errors_to(method, self.model):
+            self.structure = checked_structure(self.model, self._example_on_device(), self._samples(), method.units)
+            pruned_copy = partial(self._exporter.pruned_copy, self.structure)
+            setting = replace(self.setting, pruned_copy=pruned_copy, typical_inputs=self._samples)
             self.pruner = method.prune(self.structure, setting, optimizer)
+        if method.size_target is None:
             self._tracker.watch(self.pruner, method, setting.steps, optimizer)
         else:
-            self.pruner = method.prune(self.structure, setting, optimizer)
             assert isinstance(self.pruner, StepPruner)
             self._step_cuts = StepCuts(self.pruner, method.size_target, setting, self.regularizers, self.acting)
+
+    def _begin_step_cuts(self) -> None:
+        assert isinstance(self.pruner, StepPruner)
+        assert self._step_cuts is not None
+        self._sizes = SizeModels(self.pruner, self._export)
+        self._step_cuts.keep_inputs()
+
+    def _restore_units(self, units: tuple[UnitKind, ...]) -> None:
+        """Replace the pruner with one for the kinds of units that a saved training began with, if they are others."""
+        method, optimizer = self._unit_removal(), self._optimizer
+        if method is None or optimizer is None or method.units == units:
+            return
+        assert self.structure is not None
+        assert self._optimizer_hooks is not None
+        if self.structure.plan:
+            check_same_sets(self.structure, method.units, units)
+            return
+        restored = replace(method, units=units)  # type: ignore[type-var]  # it has the option, or they were the same
+        self.methods = [restored if each is method else each for each in self.methods]
+        if self._step_cuts is not None:
+            self._step_cuts.remove_hook()
+        with self._copyable():
+            self._create_pruner(restored, optimizer)
+        self._optimizer_hooks.pruner = self.pruner
+        if self._sizes is not None:
+            self._begin_step_cuts()
         if distillation := find_self_distillation(self.regularizers):
             assert isinstance(self.pruner, StepPruner)
-            distillation.begin(self.structure, self.pruner.remaining_share)
+            distillation.match_features(self.structure, self.pruner.remaining_share)
 
-    def _cut_if_due(self, *_: Any) -> None:
+    def _cut_if_due(self, optimizer: Optimizer, *_: Any) -> None:
         assert self._step_cuts is not None
         assert self._sizes is not None
+        self._step_cuts.check_first_step(optimizer)
         self._sizes.keep_if_due()
         if self._step_cuts.is_due:
             with self._training_weights():
@@ -358,6 +390,7 @@ class Training(PreparedModel):
             "model": self.model.state_dict(),
             "optimizer": None if self._optimizer is None else self._optimizer.state_dict(),
             "plan": None if self.structure is None else self.structure.plan.as_dict(),
+            **({"units": list(method.units)} if (method := self._unit_removal()) else {}),
             "head": self.head,
             "pruner": None if self.pruner is None else self.pruner.state_dict(),
             **({} if self.sparsifier is None else {"sparsity": self.sparsifier.state_dict()}),
@@ -372,6 +405,8 @@ class Training(PreparedModel):
     def load_state_dict(self, state: dict[str, Any], *, partial: bool = False) -> None:
         """Load the result of :meth:`state_dict` into a training prepared in the same way, with its optimizer.
 
+        A pruning method continues with the `units` that it began with.
+
         Args:
             state: The state.
             partial: It lacks the optimizer and tensors of the model, which a trainer saves and loads itself.
@@ -382,6 +417,7 @@ class Training(PreparedModel):
         """
         has_optimizer = None if partial else self._optimizer is not None
         check_state_fits(state, [each.name for each in self.methods], self.head, has_optimizer)
+        self._restore_units(tuple(state.get("units", ["channels"])))
         self.regularizers.load_state_dict(state.get("regularizers", {}))
         if self._sizes is not None:
             self._sizes.load_state_dict(state.get("sizes", []), lambda plan: self.follow(Decision(plan)))
