@@ -9,7 +9,15 @@ from typing import Any, Final
 
 from structlearn.hpc.config.data_files.locate import PUBLISHED_DATASETS, default_search_folders, locate_data_files
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, Digits, ImageFiles
-from structlearn.hpc.config.sections.model import MIN_IMAGE_SIDES, MODEL_SUMMARIES, CustomModel, Lstm, Mlp, ModelConfig
+from structlearn.hpc.config.sections.model import (
+    MIN_IMAGE_SIDES,
+    MODEL_SUMMARIES,
+    CustomModel,
+    Gpt,
+    Lstm,
+    Mlp,
+    ModelConfig,
+)
 from structlearn.hpc.config.sections.named_unions import section_names, section_types
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.options import field_docstrings
@@ -61,7 +69,7 @@ def list_models() -> Iterator[ModelEntry]:
         for name in section_names(section) if section is not CustomModel else [CUSTOM_NAME]:
             least, _ = MIN_IMAGE_SIDES.get(name, (1, 1))
             images = f"images, {least} x {least} or larger" if least > 1 else "images"
-            takes = {Lstm: "text", Mlp: "any samples", CustomModel: "what it is made for"}
+            takes = {Lstm: "text", Gpt: "text", Mlp: "any samples", CustomModel: "what it is made for"}
             yield ModelEntry(name, MODEL_SUMMARIES.get(name) or _summarize_section(section), takes.get(section, images))
 
 

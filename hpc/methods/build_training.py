@@ -9,7 +9,7 @@ from torch import nn
 from structlearn import methods
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import TextFiles
-from structlearn.hpc.config.sections.model import CustomModel, Lstm, ModelConfig
+from structlearn.hpc.config.sections.model import CustomModel, ModelConfig, TokenModel
 from structlearn.hpc.config.sections.pruning import MaskFile
 from structlearn.hpc.config.sections.regularization import CustomMethod
 from structlearn.hpc.data.batch_tree import Batch, describe_tree, iter_tensors, split_batch
@@ -84,16 +84,14 @@ def _check_model_fits_data(model: ModelConfig, example: Batch, data: DataSizes, 
             f"model.name: {model.name} takes one tensor, and predicts classes or numbers for each sample, but this is "
             f"a task of the kind {task} with batches of {describe_tree(example)}; use a custom model"
         )
-    tokens = not inputs[0].is_floating_point()
-    if isinstance(model, Lstm) == tokens and (task == "custom" or tokens == (task == "sequence")):
+    tokens, takes_tokens = not inputs[0].is_floating_point(), isinstance(model, TokenModel)
+    if takes_tokens == tokens and (task == "custom" or tokens == (task == "sequence")):
         return
-    if isinstance(model, Lstm) != tokens:
-        takes, given = (
-            ("int64 tokens", "numbers") if isinstance(model, Lstm) else ("numbers", "int64, which stands for tokens")
-        )
+    if takes_tokens != tokens:
+        takes, given = ("int64 tokens", "numbers") if takes_tokens else ("numbers", "int64, which stands for tokens")
         why = f"takes {takes}, but the inputs are {given}; convert them"
     else:
-        positions = "at each position" if isinstance(model, Lstm) else "for each sample"
+        positions = "at each position" if takes_tokens else "for each sample"
         why = f"has outputs {positions}, but this is a {task}; give other targets"
     raise ConfigError(f"model.name: {model.name} {why}, or use a custom model")
 

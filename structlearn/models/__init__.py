@@ -7,7 +7,7 @@ except for MaxMin and WELDON's pooling, so that `torch.fx` can trace it. Options
 
 - `width`: factor on all hidden sizes (channels, units, cells), rounded, at least 1.
 - `activation`: a name in `activations.ACTIVATIONS`.
-- `dropout`: rate before the output layer (`wideresnet28_10`: inside the blocks).
+- `dropout`: rate before the output layer (`wideresnet28_10`: inside the blocks; `vit` and `gpt`: in both places).
 
 `build` also takes `norm`: "batch", "layer" or "none", in place of the published network's (see `norms.with_norm`).
 
@@ -34,12 +34,14 @@ from structlearn.models.base import Net, scale_width
 from structlearn.models.cnn import cnn, cvnn, lenet
 from structlearn.models.densenet import densenet121
 from structlearn.models.googlenet import googlenet
+from structlearn.models.gpt import gpt
 from structlearn.models.lstm import lstm
 from structlearn.models.mlp import mlp
 from structlearn.models.mobilenet import mobilenet_v1, mobilenet_v2
 from structlearn.models.norms import Norm, with_norm
 from structlearn.models.resnet import resnet18, resnet50
 from structlearn.models.vgg import vgg11, vgg16, vgg19
+from structlearn.models.vit import vit
 from structlearn.models.wideresnet import wideresnet28_10
 
 if TYPE_CHECKING:
@@ -82,7 +84,9 @@ MODELS: Final[Mapping[str, Builder]] = {
     "resnet50": resnet50,
     "wideresnet28_10": wideresnet28_10,
     "densenet121": densenet121,
+    "vit": vit,
     "lstm": lstm,
+    "gpt": gpt,
 }
 
 

@@ -9,6 +9,7 @@ from torch import nn
 
 from structlearn.checks import check_choice
 from structlearn.models.base import Block, Net
+from structlearn.models.transformer import Transformer
 
 Norm: TypeAlias = Literal["batch", "layer", "none"]
 BATCH_NORMS: Final = (nn.BatchNorm1d, nn.BatchNorm2d)
@@ -28,6 +29,9 @@ def with_norm(net: Net, norm: Norm) -> Net:
         ValueError: the norm is unknown, or the network cannot take one.
     """
     check_choice("norm", norm, get_args(Norm))
+    if any(isinstance(layer, Transformer) for layer in net.modules()):
+        check_choice("norm of a transformer", norm, ("layer",))
+        return net
     if not any(isinstance(layer, BATCH_NORMS) for layer in net.modules()):
         if norm == "none":
             return net

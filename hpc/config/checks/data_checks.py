@@ -19,6 +19,7 @@ from structlearn.hpc.config.sections.model import (
     Lstm,
     Mlp,
     PooledModel,
+    TokenModel,
     min_image_side,
     uses_small_stem,
 )
@@ -44,10 +45,10 @@ def model_data_problems(config: Config) -> Iterator[str]:
         yield f"compute.channels_last: only images have channels, but data.name is {data.name}; leave it false"
     if isinstance(model, CustomModel) or isinstance(data, CustomData):  # what a function returns is checked when it has
         return
-    if isinstance(data, TextFiles) != isinstance(model, Lstm):
-        fitting = "lstm" if isinstance(data, TextFiles) else "any network but lstm"
+    if isinstance(data, TextFiles) != isinstance(model, TokenModel):
+        fitting = "lstm or gpt" if isinstance(data, TextFiles) else "any network but lstm and gpt"
         yield f"model.name: {model.name} does not take the data set {data.name}; use {fitting}"
-    elif not images and not isinstance(model, Mlp | Lstm):
+    elif not images and not isinstance(model, Mlp | TokenModel):
         yield (
             f"model.name: {model.name} needs images, but data.name is tabular; use mlp, or an npz file whose x is "
             f"(samples, channels, height, width)"

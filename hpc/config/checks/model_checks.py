@@ -12,11 +12,12 @@ from structlearn.hpc.config.sections.model import (
     Lstm,
     Mlp,
     PooledModel,
+    TransformerModel,
 )
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitRemoval
 
-RESIDUAL_MODELS: Final = ("mobilenet_v2", "resnet18", "resnet50", "wideresnet28_10")
+RESIDUAL_MODELS: Final = ("mobilenet_v2", "resnet18", "resnet50", "wideresnet28_10", "vit", "gpt")
 """Networks with residual blocks."""
 
 
@@ -51,7 +52,7 @@ def _norm_problems(config: Config, model: BuiltinModel) -> Iterator[str]:
             f"model.norm: got {model.norm}, which contradicts model.batch_norm: {str(model.batch_norm).lower()}; "
             f"leave batch_norm out"
         )
-    if model.norm == "layer" and isinstance(config.pruning, UnitRemoval):
+    if model.norm == "layer" and not isinstance(model, TransformerModel) and isinstance(config.pruning, UnitRemoval):
         yield (
             f"pruning.name: {config.pruning.name} removes units, but model.norm: layer normalizes a layer's units "
             f"together, so that none can go; take another norm, or prune single weights with the key sparsity"
@@ -79,6 +80,11 @@ def architecture_problems(config: Config) -> Iterator[str]:
     """Check that the architecture keys of a built-in model are consistent."""
     if isinstance(config.model, AlexNet) and config.model.kernel % 2 == 0:
         yield f"model.kernel: got {config.model.kernel}, but only odd filters keep the size of an image; use 3 or 5"
+    if isinstance(config.model, TransformerModel) and config.model.embedding % config.model.heads:
+        yield (
+            f"model.embedding: got {config.model.embedding}, which cannot be split among model.heads: "
+            f"{config.model.heads}; give a multiple of {config.model.heads}, or another number of heads"
+        )
     if isinstance(config.model, PooledModel) and config.model.pooling == "mean" and config.model.regions != 1:
         yield (
             f"model.regions: got {config.model.regions}, but the mean is over all positions; "

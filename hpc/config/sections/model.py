@@ -12,6 +12,7 @@ from structlearn.methods.options import Count, Flag, Fraction, PathText, Positiv
 Activation = Literal[
     "relu", "relu6", "leaky_relu", "elu", "selu", "silu", "swish", "gelu", "tanh", "sigmoid", "identity", "maxmin"
 ]  # fmt: skip
+ActivationName = Annotated[Activation, AfterValidator(lambda name: "silu" if name == "swish" else name)]
 InitScheme = Literal["he", "edge", "glorot", "orthogonal", "normal", "lsuv"]
 ResidualScale = Literal["none", "stable", "decreasing"]
 Norm = Literal["batch", "layer", "none"]
@@ -26,14 +27,14 @@ class BuiltinModel:
 
     width: Positive = 1.0
     """Factor on the width of every hidden layer."""
-    activation: Annotated[Activation, AfterValidator(lambda name: "silu" if name == "swish" else name)] = "relu"
+    activation: ActivationName = "relu"
     """Activation function of the hidden layers; swish is another name of silu."""
     dropout: Fraction = 0.0
     """Dropout probability, before the last layer and between hidden linear layers."""
     norm: Norm | None = None
     """Normalization of the hidden layers. batch: each unit over the batch; layer: each sample over the layer's units,
     and over all positions of a map; none. null: none for `mlp`, `cnn`, `cvnn`, `lenet` and `alexnet`, batch for the
-    other networks for images. Not for `lstm`; layer not with `pruning` that removes units."""
+    other convolutional networks. Not for `lstm`; layer not with `pruning` that removes units."""
     weights: PathText | None = None
     """Pretrained weights to start from: a finished run's folder, or a safetensors file of ``structlearn export``,
     torchvision or timm. If the classes differ, the output layer is reinitialized. The split, input scaling, columns and
@@ -48,7 +49,8 @@ class BuiltinModel:
     """
     residual_scale: ResidualScale = "none"
     """Constant factor on the branch of each residual block. stable: 1 / sqrt(L) for L blocks; decreasing:
-    1 / (sqrt(l) log(l + 1)) for block l. For `resnet18`, `resnet50`, `wideresnet28_10` and `mobilenet_v2`."""
+    1 / (sqrt(l) log(l + 1)) for block l. For `resnet18`, `resnet50`, `wideresnet28_10`, `mobilenet_v2`, `vit` and `gpt`.
+    """
     freeze: Annotated[
         tuple[Text, ...], BeforeValidator(lambda given: [given] if isinstance(given, str) else given)
     ] = ()
@@ -172,6 +174,49 @@ class Lstm(BuiltinModel):
 
 
 @section
+class TransformerModel(BuiltinModel):
+    """Keys common to the transformers."""
+
+    activation: ActivationName = "gelu"
+    """Activation function of the MLPs; swish is another name of silu."""
+    dropout: Fraction = 0.0
+    """Dropout probability, at the end of each residual branch and before the last layer."""
+    norm: Literal["layer"] | None = None
+    """A transformer always has LayerNorm, before each residual branch and after the last block."""
+    embedding: Count = 64
+    """Length of the vector at each position; a multiple of `heads`."""
+    layers: Count = 4
+    """Number of blocks, each of self-attention and an MLP."""
+    heads: Count = 4
+    """Number of attention heads in each block. `width` changes their size, not their number."""
+    hidden: Count | None = None
+    """Number of hidden units in each MLP; null: four times `embedding`."""
+
+
+@section
+class Vit(TransformerModel):
+    """A small vision transformer: self-attention among the patches of an image."""
+
+    name: Literal["vit"] = "vit"
+    patch: Count | None = None
+    """Side of a patch in pixels; null: an eighth of the image's longer side, rounded up, from 2 to 16. Images are
+    padded to whole patches."""
+
+
+@section
+class Gpt(TransformerModel):
+    """A small GPT: a causal transformer whose context is the length of a sample."""
+
+    name: Literal["gpt"] = "gpt"
+    tied: Flag = False
+    """Share one weight between the token embedding and the output layer."""
+
+
+TokenModel = Lstm | Gpt
+"""The models that take tokens, and have outputs at each position."""
+
+
+@section
 class CustomModel(CustomSection):
     """A function of your own that returns a module; all keys but ``name`` are passed to it.
 
@@ -210,7 +255,9 @@ ModelConfig = Annotated[
     | Annotated[Vgg, Tag("vgg")]
     | Annotated[WideResNet, Tag("wideresnet28_10")]
     | Annotated[Convolutional, Tag("convolutional")]
+    | Annotated[Vit, Tag("vit")]
     | Annotated[Lstm, Tag("lstm")]
+    | Annotated[Gpt, Tag("gpt")]
     | Annotated[CustomModel, Tag(CUSTOM_TAG)],
     name_discriminator(
         "mlp",
@@ -222,6 +269,8 @@ ModelConfig = Annotated[
 
 def default_norm(model: BuiltinModel) -> Norm:
     """Return the normalization that a model has if ``norm`` is not given."""
+    if isinstance(model, TransformerModel):
+        return "layer"
     return "batch" if isinstance(model, Vgg | PooledModel) or (isinstance(model, Mlp) and model.batch_norm) else "none"
 
 

@@ -11,7 +11,7 @@ from structlearn.models import MODELS, build
 from structlearn.shrinknets import Switch, adopt
 from structlearn.unit_table import UnitTable, build_unit_table, max_abs_per_unit
 
-SHAPES = {"mlp": (3, 4, 5), "lstm": (6,), "cvnn": (3, 16, 16), "lenet": (1, 12, 12)}
+SHAPES = {"mlp": (3, 4, 5), "lstm": (6,), "gpt": (6,), "cvnn": (3, 16, 16), "lenet": (1, 12, 12)}
 NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.LayerNorm, nn.GroupNorm)
 
 

@@ -64,7 +64,8 @@ def factors(network):
 def test_the_choices_are_those_of_the_library():
     assert (get_args(InitScheme), get_args(ResidualScale)) == (tuple(STARTS), tuple(SCALES))
     with torch.device("meta"):
-        built = {name: models.build(name, (3, 32, 32), 2, width=0.1) for name in models.MODELS if name != "lstm"}
+        shapes = {"lstm": (6,), "gpt": (6,)}
+        built = {name: models.build(name, shapes.get(name, (3, 32, 32)), 2, width=0.1) for name in models.MODELS}
     assert {name for name, network in built.items() if factors(network)} == set(RESIDUAL_MODELS)
 
 

@@ -38,8 +38,11 @@ SMALL = {
     "resnet50": (3, 8, 9),
     "wideresnet28_10": (3, 4, 5),
     "densenet121": (3, 8, 9),
+    "vit": (3, 4, 5),
     "lstm": (6,),
+    "gpt": (6,),
 }
+FOR_TOKENS = {"lstm", "gpt"}
 TWO_FORMS = [
     "alexnet",
     "vgg11",
@@ -56,7 +59,7 @@ TWO_FORMS = [
 
 def batch(name: str, shape: tuple[int, ...] | None = None, examples: int = 4) -> Tensor:
     shape = shape or SMALL[name]
-    if name == "lstm":
+    if name in FOR_TOKENS:
         return torch.randint(0, 5, (examples, *shape))
     return torch.randn(examples, *shape)
 
@@ -87,7 +90,7 @@ def maxmin(monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def test_every_model_is_in_the_tables_of_this_file() -> None:
-    assert len(MODELS) == 16
+    assert len(MODELS) == 18
     assert set(SMALL) == set(MODELS)
     with_stem = {name for name, builder in MODELS.items() if "stem" in signature(builder).parameters}
     assert with_stem == set(TWO_FORMS)
@@ -98,7 +101,7 @@ def test_forward_gives_scores_for_each_example(name: str) -> None:
     model = shared_model(name)
     x = batch(name)
     y = model(x)
-    assert y.shape == ((4, 6, 5) if name == "lstm" else (4, 5))
+    assert y.shape == ((4, 6, 5) if name in FOR_TOKENS else (4, 5))
     assert y.isfinite().all()
     # No constant function, and no mixing of examples.
     assert not torch.allclose(y[0], y[1], rtol=1e-4, atol=1e-7)
@@ -141,8 +144,8 @@ def test_width_scales_every_hidden_size(name: str, on_meta: OnMeta) -> None:
     assert hidden == [3 * n for n in sizes(one)[:-1]]
     assert last == 5
     thin = on_meta(name, SMALL[name], 5, width=1e-6)
-    # DenseNet's sizes follow from a growth rate of 1, and MobileNetV2 widens 1 to 6.
-    assert max(sizes(thin)[:-1]) <= (16 if name == "densenet121" else 6)
+    # DenseNet's sizes follow from a growth rate of 1, MobileNetV2 widens 1 to 6, and a transformer keeps its 4 heads.
+    assert max(sizes(thin)[:-1]) <= {"densenet121": 16, "vit": 16, "gpt": 16}.get(name, 6)
 
 
 def test_width_rounds_half_up() -> None:
@@ -185,7 +188,7 @@ def test_the_last_linear_layer_is_the_head(name: str) -> None:
 def test_channel_doubling_activation_fits_every_model(name: str, maxmin: str) -> None:
     model = build(name, SMALL[name], 5, width=0.25, activation=maxmin)
     plain = shared_model(name)
-    assert model(batch(name)).shape == (4, 5)
+    assert model(batch(name)).shape == ((4, 6, 5) if name in FOR_TOKENS else (4, 5))
     assert sum(p.numel() for p in model.parameters()) > sum(p.numel() for p in plain.parameters())
 
 
@@ -232,7 +235,7 @@ def test_the_activation_asked_for_is_the_only_one(name: str, on_meta: OnMeta) ->
     model = on_meta(name, SMALL[name], 5, activation="gelu")
     assert layers(model, nn.GELU)
     assert not layers(model, (nn.ReLU, nn.ReLU6))
-    assert len(layers(model, nn.GELU)) == len(layers(on_meta(name, SMALL[name], 5), nn.ReLU))
+    assert len(layers(model, nn.GELU)) == len(layers(on_meta(name, SMALL[name], 5), (nn.ReLU, nn.GELU)))
 
 
 @pytest.mark.parametrize("name", MODELS)

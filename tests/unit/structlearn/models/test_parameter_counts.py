@@ -52,6 +52,8 @@ COUNTS = [
     ("densenet121", IMAGENET, 1000, {}, 7_978_856),
     ("lstm", (70,), 50, {}, 171_650),
     ("lstm", (70,), 10_000, {}, 2_171_600),
+    ("vit", IMAGENET, 1000, {"embedding": 768, "layers": 12, "heads": 12}, 86_567_656 - 2 * 768),
+    ("gpt", (1024,), 50_257, {"embedding": 768, "layers": 12, "heads": 12, "tied": True}, 124_439_808 + 50_257),
 ]
 
 # Wolinski 2020, table 2.2: with Alrao's ten output layers, in thousands.
