@@ -93,9 +93,10 @@ Some keys are checked together, before a rank starts:
 - `penalties: [{{name: bn_lasso}}]` needs a network with BatchNorms, or one that `pruning` gives them to.
 - `model.initialisation` other than `he` is not for `lstm`, `model.weights` or scaled layers; `model.residual_scale`
   needs a network with residual blocks.
+- `model.embedding` of `vit` and `gpt` is a multiple of `model.heads`.
 - `model.regions` other than 1 needs `model.pooling: weldon`.
 - `schedule.milestones` increase; `schedule.warmup_epochs` is at most `epochs`.
-- `text` and `lstm` go together, and `tabular` goes with `mlp`, or with any network for images if it holds images; a
+- `text` goes with `lstm` and `gpt`, and `tabular` with `mlp`, or with any network for images if it holds images; a
   model of your own may take any of them.
 - `compute.channels_last` is for images.
 - There are at least `data.train_size` training samples, and `data.batch_size` for every rank; images are as large as

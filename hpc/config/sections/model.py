@@ -49,8 +49,8 @@ class BuiltinModel:
     """
     residual_scale: ResidualScale = "none"
     """Constant factor on the branch of each residual block. stable: 1 / sqrt(L) for L blocks; decreasing:
-    1 / (sqrt(l) log(l + 1)) for block l. For `resnet18`, `resnet50`, `wideresnet28_10`, `mobilenet_v2`, `vit` and `gpt`.
-    """
+    1 / (sqrt(l) log(l + 1)) for block l. For `resnet18`, `resnet50`, `wideresnet28_10`, `mobilenet_v2`, `vit` and
+    `gpt`."""
     freeze: Annotated[
         tuple[Text, ...], BeforeValidator(lambda given: [given] if isinstance(given, str) else given)
     ] = ()
