@@ -2,7 +2,8 @@
 
 :func:`prepare` adds any combination of them to any training loop. Each is plain PyTorch and can also be used alone:
 import the module that contains it. :func:`train` trains a whole run from a configuration, like the command
-``structlearn train``; :func:`evaluate` and :func:`predict` use its final model.
+``structlearn train``; :func:`evaluate` and :func:`predict` use its final model. :func:`save_pruned` and
+:func:`load_pruned` store a pruned model without pickle.
 """
 
 from typing import TYPE_CHECKING, Any, Final
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from structlearn.hpc.errors import ConfigError as ConfigError
     from structlearn.hpc.errors import RunError as RunError
     from structlearn.hpc.trained.predictions import predict as predict
+    from structlearn.hpc.trained.pruned_folder import load_pruned as load_pruned
+    from structlearn.hpc.trained.pruned_folder import save_pruned as save_pruned
     from structlearn.hpc.trained.score_samples import evaluate as evaluate
     from structlearn.jobs.ranks.python_api import train as train
     from structlearn.training import Training as Training
@@ -32,9 +35,11 @@ __all__ = [
     "RunError",
     "Training",
     "evaluate",
+    "load_pruned",
     "methods",
     "predict",
     "prepare",
+    "save_pruned",
     "train",
 ]
 
@@ -45,8 +50,10 @@ _LAZY_IMPORTS: Final = {
     "RunError": "hpc.errors",
     "Training": "training",
     "evaluate": "hpc.trained.score_samples",
+    "load_pruned": "hpc.trained.pruned_folder",
     "predict": "hpc.trained.predictions",
     "prepare": "training",
+    "save_pruned": "hpc.trained.pruned_folder",
     "train": "jobs.ranks.python_api",
 }
 """The module that defines each lazily imported name."""

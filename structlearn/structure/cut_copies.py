@@ -9,6 +9,7 @@ import torch
 
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.surgery import cut_tensors
+from structlearn.structure.uncut_sizes import record_uncut_sizes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -57,6 +58,7 @@ def cut_copy(copy: nn.Module, cut: Cut, shifts: Mapping[str, Tensor] | None = No
             )
     for name, shift in (shifts or {}).items():
         tensors[name].add_(shift.to(tensors[name]))
+    record_uncut_sizes(inner, (each.place for each in cut.attributes))
     cut_tensors(inner, cut, {})
     tensors = _named_tensors(inner)
     for name, factor in cut.factors.items():

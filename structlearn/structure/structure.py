@@ -22,6 +22,7 @@ from structlearn.structure.plan import Plan
 from structlearn.structure.residual_blocks import Block, choose_blocks, is_inside
 from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
 from structlearn.structure.trial_search import search
+from structlearn.structure.uncut_sizes import record_uncut_sizes
 from structlearn.torch_utils.example_inputs import example_arguments
 from structlearn.torch_utils.reductions import sum_except_axis, sum_squares_except_axis, upcast
 
@@ -233,6 +234,7 @@ class Structure:
         state = collect_optimizer_state(optimizer, {name: each for each, name in cut.name_of.items()})
         self.version += 1
         self.plan = self.plan.then(plan)
+        record_uncut_sizes(self.model, (each.place for each in cut.attributes))
         cut_tensors(self.model, cut, state)
         update_layer_sizes(self.model, cut)
         self._renumber_units(plan, cut)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from structlearn.alrao import Alrao
 from structlearn.methods.method import unwrap_alrao
+from structlearn.rebuild.block_deletion import delete_removed_blocks
+from structlearn.rebuild.stock_model import stock_model
+from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.scala import Scaled
 from structlearn.shrinknets import Switch
 from structlearn.structure.cut_copies import deep_copy
@@ -18,6 +22,7 @@ if TYPE_CHECKING:
 
     from torch import nn
 
+    from structlearn.methods.method import Method
     from structlearn.regularizers import Regularizers
     from structlearn.step_hook import StepHook
     from structlearn.structure import Plan, Structure
@@ -77,3 +82,18 @@ class ModelExporter:
             vars(model).pop("forward", None)
             vars(unwrap_alrao(model)).pop("forward", None)
         return model, regularizers
+
+
+def finish_export(model: nn.Module, example: Example | None, methods: Iterable[Method]) -> nn.Module:
+    """Return an exported model without its removed blocks, and with the configuration of its sizes, where possible."""
+    if is_transformers_model(model):
+        try:
+            return stock_model(model, example)
+        except ValueError as error:
+            if any(getattr(each, "uniform", False) for each in methods):
+                logging.getLogger(__name__).warning(
+                    "from_pretrained cannot load this model, because %s. Save it with structlearn.save_pruned", error
+                )
+    elif example is not None:
+        delete_removed_blocks(model, example)
+    return model

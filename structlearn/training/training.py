@@ -36,6 +36,7 @@ from structlearn.training.compatibility import (
 from structlearn.training.epoch_end import Epoch, EpochTracker
 from structlearn.training.method_setup import create_step_hooks
 from structlearn.training.model_conventions import is_causal_language_model
+from structlearn.training.model_export import finish_export
 from structlearn.training.optimizer_factory import create_optimizer
 from structlearn.training.optimizer_hooks import OptimizerHooks
 from structlearn.training.prepared_model import PreparedModel
@@ -356,7 +357,8 @@ class Training(PreparedModel):
         """Return the trained model as a copy made of standard torch layers, in evaluation mode.
 
         It has the averaged weights of `auto`, `ema` or `swa`, scalings and switches folded into the weights, Alrao's
-        best head, and no regularizers. Training can continue afterwards.
+        best head, and no regularizers. Removed blocks are deleted where that is safe, and a model of transformers gets
+        the configuration of its pruned sizes if there is one. Training can continue afterwards.
 
         Args:
             size: One of the `sizes` of `budget`; by default the current one. An earlier size's model is on the CPU.
@@ -368,7 +370,7 @@ class Training(PreparedModel):
             if self._sizes is None:
                 raise ValueError(f"got the size {size}, but this training has no sizes; see methods.budget(sizes=...)")
             if (kept := self._sizes.get(size)) is not None:
-                return kept
+                return finish_export(kept, self.setting.inputs, self.methods)
         self._manual_updates.check()
         has_stepped = self._optimizer is not None and bool(self._optimizer.state)
         never_cut = isinstance(self.pruner, Pruner) and not self._tracker.epochs
@@ -379,7 +381,8 @@ class Training(PreparedModel):
                 stacklevel=2,
             )
         cut = None if self._step_cuts is None else partial(self._step_cuts.cut_copy_to_budget, size=size)
-        return self._exporter.export(self._cut_followers(), self._example_if_given(), cut)
+        model = self._exporter.export(self._cut_followers(), self._example_if_given(), cut)
+        return finish_export(model, self.setting.inputs, self.methods)
 
     plain = export_model
 

@@ -1,0 +1,265 @@
+"""Save a pruned model to a folder and load it again, without pickle."""
+
+import json
+import logging
+import os
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict
+from importlib import import_module
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import torch
+from pydantic import TypeAdapter, ValidationError
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import save_file
+from torch import nn
+
+from structlearn.alrao import Alrao
+from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
+from structlearn.hpc.locks.atomic_write import sync_folder
+from structlearn.rebuild.pruned_shape import PrunedShape, all_tensors, describe_shape, restore_pruned
+from structlearn.rebuild.stock_model import stock_model
+from structlearn.rebuild.transformers_models import building_quietly, is_transformers_model, uncut_config
+from structlearn.scala import Scaled
+from structlearn.shrinknets import Switch
+from structlearn.structure import Example
+from structlearn.training import Training
+
+PRUNED_FILE: Final = "pruned.safetensors"
+"""Not the name that ``from_pretrained`` looks for, so that it fails at once."""
+STOCK_FILE: Final = "model.safetensors"
+CONFIG_FILE: Final = "config.json"
+PRUNED_KEY: Final = "structlearn.pruned"
+"""The metadata that describes a pruned model, as JSON."""
+FORMAT: Final = 1
+_MODEL_FILES: Final = re.compile(
+    r"(pruned|model(-\d+-of-\d+)?)\.safetensors(\.index\.json)?|(generation_)?config\.json"
+    r"|pytorch_model(-\d+-of-\d+)?\.bin(\.index\.json)?"
+)
+_KEYS_THAT_NAME_CODE: Final = re.compile(r"auto_map|quantization_config|.*(attn|experts)_implementation.*")
+
+ModelSource = nn.Module | Callable[[], nn.Module]
+
+
+def save_pruned(
+    model: nn.Module | Training,
+    folder: str | os.PathLike[str],
+    *,
+    example: Example | None = None,
+    overwrite: bool = False,
+) -> bool:
+    """Save a pruned model as safetensors and JSON, which :func:`load_pruned` loads.
+
+    A model of transformers is saved for stock ``from_pretrained`` if its configuration can express the pruned sizes,
+    as after ``budget(uniform=True)``. If not, the reason is logged. For example::
+
+        structlearn.save_pruned(run, "small")
+        model = structlearn.load_pruned("small", MyModel())
+
+    Args:
+        model: The result of :func:`structlearn.prepare` or of its ``export_model``, or a model that a `Structure` has
+            cut. It is not changed.
+        folder: The folder; it is created. Other files in it, such as a tokenizer's, stay.
+        example: A batch, for a model of transformers that needs more than text, one image or sound.
+        overwrite: Whether to replace a model that the folder holds.
+
+    Returns:
+        Whether ``from_pretrained`` loads the folder.
+
+    Raises:
+        FileExistsError: the folder holds a model.
+        ValueError: the model has layers that methods have added.
+    """
+    folder = Path(folder)
+    if not isinstance(model, nn.Module | Training):
+        raise TypeError(f"save_pruned takes a model or the result of structlearn.prepare, got a {type(model).__name__}")
+    earlier = sorted(each.name for each in folder.glob("*") if _MODEL_FILES.fullmatch(each.name))
+    if earlier and not overwrite:
+        raise FileExistsError(f"{folder} already has {', '.join(earlier)}; give another folder, or overwrite=True")
+    if isinstance(model, Training):
+        model, example = model.export_model(), model.setting.inputs if example is None else example
+    if added := next((each for each in model.modules() if isinstance(each, Alrao | Scaled | Switch)), None):
+        raise ValueError(
+            f"the model has a {type(added).__name__} of a method, which its class does not build; save the result of "
+            f"prepare or of run.export_model(), which folds it into the weights"
+        )
+    stock: Any = None
+    if is_transformers_model(model):
+        try:
+            stock = stock_model(model, example)
+        except ValueError as error:
+            logging.getLogger(__name__).warning(
+                "from_pretrained cannot load %s, because %s. Load it with structlearn.load_pruned", folder, error
+            )
+    folder.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(".tmp", ".saving.", folder) as staging:
+        if stock is None:
+            _write_pruned(model, Path(staging, PRUNED_FILE))
+        else:
+            with building_quietly():
+                stock.save_pretrained(staging)
+        _move_files(Path(staging), folder, earlier)
+    return stock is not None
+
+
+def _write_pruned(model: nn.Module, path: Path) -> None:
+    tied = describe_shape(model).tied
+    state = {name: each for name, each in (model.state_dict() | all_tensors(model)).items() if name not in tied}
+    tensors, metadata = to_flat_state(state)
+    save_file(tensors, path, metadata | {PRUNED_KEY: describe_pruned(model)})
+
+
+def _move_files(staging: Path, folder: Path, earlier: list[str]) -> None:
+    """Move complete files into a folder, and only then delete the other files of its earlier model."""
+    names = sorted(each.name for each in staging.iterdir())
+    for name in names:
+        with (staging / name).open("rb") as file:
+            os.fsync(file.fileno())
+    for name in names:
+        (staging / name).replace(folder / name)
+    for name in set(earlier) - set(names):
+        (folder / name).unlink()
+    sync_folder(folder)
+
+
+def describe_pruned(model: Any) -> str:
+    """Return the metadata with which :func:`load_pruned` builds a model again from its tensors."""
+    about = {"format": FORMAT, "class": type(model).__name__, "shape": asdict(describe_shape(model))}
+    if is_transformers_model(model):
+        about["config"] = uncut_config(model).to_dict()
+        if (generation := getattr(model, "generation_config", None)) is not None:
+            about["generation_config"] = json.loads(generation.to_json_string())
+    return json.dumps(about)
+
+
+def load_pruned(folder: str | os.PathLike[str], model: ModelSource | None = None) -> nn.Module:
+    """Load a model that :func:`save_pruned` or ``structlearn export`` has saved, in evaluation mode.
+
+    No code is run that the folder names: it can only choose among the classes of transformers, and lower the sizes
+    that a model has.
+
+    Args:
+        folder: The folder, or a safetensors file.
+        model: The model as it was built before pruning, or a class or function that builds it without arguments. It is
+            pruned in place; for a folder that ``from_pretrained`` loads, a new model of its class is returned.
+            A class of transformers needs none.
+
+    Raises:
+        FileNotFoundError: there is no saved model.
+        ValueError: the files are damaged, or do not fit the model. That is then not changed.
+    """
+    folder = Path(folder)
+    path = next((each for each in (folder, folder / PRUNED_FILE, folder / STOCK_FILE) if each.is_file()), None)
+    about, state = ({}, {}) if path is None else _read(path)
+    if not about:
+        if path is not None and not (folder / CONFIG_FILE).is_file():
+            raise ValueError(f"{path} does not describe a pruned model; write it with structlearn.save_pruned")
+        return _load_stock(folder, model)
+    try:
+        shape = TypeAdapter(PrunedShape).validate_python(about.get("shape"))
+    except ValidationError as error:
+        raise ValueError(f"{path} is damaged ({error.errors()[0]['msg']}); save the model again") from None
+    if model is None or (isinstance(model, type) and hasattr(model, "config_class")):
+        model = _build_uncut(folder, about, model, {*state, *shape.tied})
+    built = _as_module(model)
+    try:
+        restore_pruned(built, shape, state)
+    except ValueError as error:
+        raise ValueError(
+            f"{folder} holds a pruned {about.get('class')}, and this {type(built).__name__} does not fit: {error}; "
+            f"build the model as it was before pruning"
+        ) from None
+    if is_transformers_model(built) and isinstance(generation := about.get("generation_config"), dict):
+        built.generation_config = import_module("transformers").GenerationConfig.from_dict(generation)
+    return built.eval()
+
+
+def _as_module(model: ModelSource) -> nn.Module:
+    built = model() if callable(model) and not isinstance(model, nn.Module) else model
+    if not isinstance(built, nn.Module):
+        raise TypeError(f"load_pruned takes a model or a function that builds one, got a {type(built).__name__}")
+    return built
+
+
+def _read(path: Path) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the description and the state in a file; nothing if it has no description."""
+    try:
+        with safe_open(path, "pt") as file:
+            metadata = file.metadata() or {}
+            if PRUNED_KEY not in metadata:
+                return {}, {}
+            about = dict(json.loads(metadata[PRUNED_KEY]))
+            number = about["format"]
+            state = from_flat_state({name: file.get_tensor(name) for name in file.keys()}, metadata)  # noqa: SIM118
+    except (SafetensorError, ValueError, TypeError, KeyError) as error:
+        raise ValueError(f"{path} is damaged ({error}); save the model again") from None
+    if number != FORMAT:
+        raise ValueError(f"{path} has the format {number}, and this version reads {FORMAT}; upgrade structlearn")
+    return about, state
+
+
+def _transformers_class(folder: Path, name: object) -> Any:
+    """Return the model class of transformers that has this name. Raises ValueError."""
+    with suppress(ImportError, AttributeError, TypeError):
+        transformers = import_module("transformers")
+        if issubclass(found := getattr(transformers, str(name)), transformers.PreTrainedModel):
+            return found
+    raise ValueError(
+        f"{folder} holds a {name}, which is not a class of an installed transformers; give the model as it was built "
+        f"before pruning: load_pruned(folder, model)"
+    )
+
+
+def _without_code(values: Any) -> Any:
+    """Return a configuration without the keys by which transformers would load code from elsewhere."""
+    if not isinstance(values, dict):
+        return values
+    return {key: _without_code(each) for key, each in values.items() if not _KEYS_THAT_NAME_CODE.fullmatch(key)}
+
+
+def _build_uncut(folder: Path, about: dict[str, Any], kind: Any, saved: set[str]) -> Any:
+    """Build a model of transformers from its first configuration: without memory, if all its tensors were saved."""
+    if "config" not in about:
+        raise ValueError(
+            f"{folder} holds a pruned {about.get('class')}; give that model as it was built before pruning: "
+            f"load_pruned(folder, model)"
+        )
+    kind = kind or _transformers_class(folder, about.get("class"))
+    try:
+        with building_quietly():
+            config = kind.config_class.from_dict(_without_code(about["config"]))
+            with torch.device("meta"):
+                model = kind(config)
+            return model if all_tensors(model).keys() <= saved or model.state_dict().keys() - saved else kind(config)
+    except Exception as error:
+        raise ValueError(f"{folder}: {kind.__name__} cannot be built from its configuration ({error})") from error
+
+
+def _load_stock(folder: Path, model: ModelSource | None) -> nn.Module:
+    """Load a folder by ``from_pretrained``, and refuse it if any weight would be left out or made up."""
+    if not (path := folder / CONFIG_FILE).is_file():
+        raise FileNotFoundError(f"{folder} has no {PRUNED_FILE} or {CONFIG_FILE}; give a folder of save_pruned")
+    try:
+        values = _without_code(dict(json.loads(path.read_bytes())))
+        name = values["architectures"][0] if model is None else None
+    except (ValueError, TypeError, LookupError) as error:
+        raise ValueError(f"{path} is not the configuration of a model ({error!r}); save the model again") from None
+    given = model if model is None or hasattr(model, "config_class") else _as_module(model)
+    kind: Any = type(given) if isinstance(given, nn.Module) else given or _transformers_class(folder, name)
+    if getattr(getattr(kind, "config_class", None), "model_type", None) != values.get("model_type"):
+        raise ValueError(f"{folder} holds a model of the type {values.get('model_type')}, not a {kind.__name__}")
+    options = {"use_safetensors": True, "local_files_only": True, "trust_remote_code": False}
+    try:
+        with building_quietly():
+            config = kind.config_class.from_dict(values)
+            loaded, report = kind.from_pretrained(folder, config=config, output_loading_info=True, **options)
+    except Exception as error:
+        raise ValueError(f"{folder} cannot be loaded as a {kind.__name__} ({error}); save the model again") from error
+    if names := sorted({*report["missing_keys"], *report["unexpected_keys"]}):
+        raise ValueError(f"{folder} does not fit a {kind.__name__}: only one of them has {names[0]}")
+    moved: nn.Module = loaded.to(given.device) if isinstance(given, nn.Module) else loaded
+    return moved

@@ -1,0 +1,98 @@
+"""Turn a pruned model of transformers into one that its configuration describes, for stock ``from_pretrained``."""
+
+from __future__ import annotations
+
+import copy
+from contextlib import suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.output_equivalence import ReferenceOutputs
+from structlearn.rebuild.block_deletion import without_removed_blocks
+from structlearn.rebuild.config_search import matching_configs
+from structlearn.rebuild.constant_folding import TOLERANCE, fold_constants
+from structlearn.rebuild.pruned_shape import all_tensors, tied_names
+from structlearn.rebuild.transformers_models import building_quietly, random_inputs
+from structlearn.structure.uncut_sizes import was_cut
+from structlearn.torch_utils.backend_precision import full_precision
+from structlearn.torch_utils.example_inputs import arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.train_eval_modes import evaluating
+
+if TYPE_CHECKING:
+    from structlearn.torch_utils.example_inputs import Example
+
+MAX_CONFIGS: Final = 4
+"""The configurations with the right shapes whose outputs are compared."""
+
+
+def stock_model(model: nn.Module, example: Example | None = None) -> nn.Module:
+    """Return a model of the same class and with the same outputs, whose configuration has the pruned sizes.
+
+    It is built by ``from_pretrained``, has no removed blocks, and is in evaluation mode.
+
+    Args:
+        model: A model of transformers. It is not changed; if it was never cut, it is returned.
+        example: A batch for it. Outputs are also compared on random text, images or sound.
+
+    Raises:
+        ValueError: the configuration cannot describe the model; the message says why.
+    """
+    if not was_cut(model):
+        return model
+    with building_quietly(), evaluating(model), full_precision():
+        references: list[ReferenceOutputs] = []
+        for config in islice(matching_configs(model), MAX_CONFIGS):
+            references = references or _references(model, example)
+            stock = _load(model, config)
+            if not references[0].matches(stock, TOLERANCE):
+                with suppress(RuntimeError):  # the shapes are right, but it does not run
+                    fold_constants(stock, model, references[0].outputs_of)
+            if all(each.matches(stock, TOLERANCE) for each in references):
+                return stock
+    raise ValueError(
+        "with the new sizes its class computes other outputs: a constant depends on a size or on a layer's number"
+    )
+
+
+def _references(model: Any, example: Example | None) -> list[ReferenceOutputs]:
+    found = []
+    for inputs in (random_inputs(model) or None, example):
+        if inputs is not None:
+            with suppress(Exception):  # a forward pass may raise any error
+                arguments = arguments_to_device(example_arguments(model, inputs), model.device)
+                found.append(ReferenceOutputs(model, arguments, call_with_arguments))
+    if not found:
+        raise ValueError("its outputs cannot be compared without a batch that it takes; give one as example")
+    return found
+
+
+def _load(model: Any, config: Any) -> nn.Module:
+    """Return the model that ``from_pretrained`` builds from a configuration and a copy of a pruned model's weights."""
+    with without_removed_blocks(model):
+        state, tensors = model.state_dict(keep_vars=True), all_tensors(model)
+    tied = tied_names(state)
+    weights = {name: each.detach().to("cpu", copy=True) for name, each in state.items() if name not in tied}
+    attention = getattr(model.config, "_attn_implementation", None)
+    try:
+        stock = type(model).from_pretrained(
+            None, config=config, state_dict=weights, dtype=model.dtype, attn_implementation=attention
+        )
+    except Exception as error:
+        raise ValueError(f"from_pretrained fails with the new sizes ({error})") from error
+    stock.name_or_path = stock.config.name_or_path = model.name_or_path
+    if hasattr(model, "generation_config"):
+        stock.generation_config = copy.deepcopy(model.generation_config)
+    for name, each in all_tensors(stock).items():
+        _follow(each, tensors[name])
+    moved: nn.Module = stock.to(model.device).eval()
+    return moved
+
+
+def _follow(tensor: Tensor, original: Tensor) -> None:
+    """Freeze a tensor like the original, and round it like the original if a cast of the whole model has done that."""
+    tensor.requires_grad_(original.requires_grad)
+    if tensor.dtype != original.dtype and torch.equal(tensor.to(original), original):
+        tensor.data = tensor.data.to(original.dtype)

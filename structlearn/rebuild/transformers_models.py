@@ -1,0 +1,68 @@
+"""Recognize, build and call models of transformers. It is never imported here: who has such a model has done that."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.structure.size_attributes import AttributePlace
+from structlearn.structure.uncut_sizes import uncut_sizes
+from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_rng_state
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+def is_transformers_model(model: object) -> bool:
+    """Return whether something is a `PreTrainedModel`."""
+    module = sys.modules.get("transformers.modeling_utils")
+    return module is not None and isinstance(model, module.PreTrainedModel)
+
+
+def uncut_config(model: nn.Module) -> Any:
+    """Return a copy of the configuration that a model was built with. Cuts change those integers that it reads."""
+    other = copy_model(model, "meta")
+    for name, module in reversed(list(other.named_modules())):
+        for path, value in uncut_sizes(module).attributes.items():
+            AttributePlace(name, path).write(other, value)
+    return other.config
+
+
+@contextmanager
+def building_quietly() -> Iterator[None]:
+    """Build models without warnings and progress bars, and without changing torch's random state."""
+    logging = sys.modules["transformers"].logging
+    verbosity, has_bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    with warnings.catch_warnings(action="ignore"), preserve_rng_state(torch.device("cpu")):
+        logging.set_verbosity(logging.CRITICAL)
+        logging.disable_progress_bar()
+        try:
+            yield
+        finally:
+            logging.set_verbosity(verbosity)
+            if has_bars:
+                logging.enable_progress_bar()
+
+
+def random_inputs(model: Any) -> dict[str, Tensor]:
+    """Return random keyword arguments for a model of text, images or sound; none if its inputs are not known."""
+    config, generator, name = model.config, torch.Generator().manual_seed(0), model.main_input_name
+    tokens = torch.randint(min(100, getattr(config, "vocab_size", None) or 100), (2, 8), generator=generator)
+    try:
+        if name == "pixel_values":
+            side = getattr(config, "image_size", 224)
+            shape = (config.num_channels, *(side if isinstance(side, list | tuple) else (side, side)))
+        elif name == "input_features":
+            shape = (config.num_mel_bins, 2 * config.max_source_positions)
+        else:
+            shape = {"input_ids": (), "input_values": (4000,)}[name]
+    except (AttributeError, KeyError):
+        return {}
+    inputs = {name: torch.randn(1, *shape, generator=generator).to(model.dtype) if shape else tokens[:1]}
+    return inputs | ({"decoder_input_ids": tokens[1:]} if config.is_encoder_decoder else {})
