@@ -25,6 +25,8 @@ SMALL = {
     "mlp": {"widths": [12, 8]},
     "cnn": {"channels": [6, 8, 8], "hidden": [12]},
     "lstm": {"hidden": 12, "embedding": 6},
+    "vit": {"embedding": 8, "layers": 1},
+    "gpt": {"embedding": 8, "layers": 1, "tied": True},
 }
 
 
@@ -66,6 +68,8 @@ def trained(tmp_path: Path, user_module: Any) -> Any:
         (LINES[:, 0], LINES[:, 1, :2], "mlp", (5, 2)),
         (LINES, LINES * 2, "mine:linear", (5, 4, 5)),
         (TOKENS, TOKENS, "lstm", (5, 6, 7)),
+        (IMAGES, CLASSES, "vit", (5, 3)),
+        (TOKENS, TOKENS, "gpt", (5, 6, 7)),
         (TOKENS, CLASSES, "mine:embedded", (5, 3)),
     ],
 )
@@ -91,6 +95,8 @@ def test_networks_are_trained_and_exported(trained: Any, x: Any, y: Any, model: 
         ),
         (IMAGES, CLASSES, "lstm", {}, "model.name: lstm takes int64 tokens, but the inputs are numbers"),
         (TOKENS, CLASSES, "lstm", {}, "model.name: lstm has outputs at each position, but this is a classification"),
+        (IMAGES, CLASSES, "gpt", {}, "model.name: gpt takes int64 tokens, but the inputs are numbers"),
+        (LINES[:, 0], CLASSES, "vit", {}, r"model: vit takes inputs of shape \(channels, height, width\), got \(5,\)"),
         (LINES[:, 0], CLASSES, "cnn", {}, r"model: cnn takes inputs of shape \(channels, height, width\), got \(5,\)"),
         (LINES, LINES, "mlp", {}, r"its outputs have the shape \(8, 5\), but the targets are \(8, 4, 5\)"),
         (
