@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
+    from numpy.typing import NDArray
 
 MAX_PANELS = 12
 """Maximum number of settings to draw; later ones are omitted."""
@@ -64,12 +65,7 @@ def layer_widths(structure: pd.DataFrame, runs: pd.DataFrame, *, title: str = ""
             axes.set_title(heading, loc="left", fontsize=7)
         for row in rows:
             row[0].set_ylabel("units")
-        if max(table.to_numpy().max() for table in tables) > _LOG_SCALE_RATIO * min(
-            table.to_numpy().min() for table in tables
-        ):
-            cells[0].set_yscale("log")  # of all panels: they share it
-        else:
-            cells[0].set_ylim(bottom=0)
+        _set_width_scale(cells[0], np.concatenate([table.to_numpy().ravel() for table in tables]))  # all share it
         _draw_layer_legend(figure, cells, tables)
         return figure
 
@@ -88,6 +84,17 @@ def mean_widths(structure: pd.DataFrame, members: pd.DataFrame) -> pd.DataFrame:
     means = rows.pivot_table(index="epoch", columns="layer", values="width", aggfunc="mean")[layers]
     counts = rows.pivot_table(index="epoch", columns="layer", values="width", aggfunc="count")[layers]
     return means[(counts == len(together)).all(axis=1)]
+
+
+def _set_width_scale(axes: Axes, widths: NDArray[np.float64]) -> None:
+    """Choose a scale that shows all widths. Those of a removed block are 0."""
+    if widths.max() <= _LOG_SCALE_RATIO * widths[widths > 0].min(initial=np.inf):
+        axes.set_ylim(bottom=0)
+    elif widths.all():
+        axes.set_yscale("log")
+    else:
+        axes.set_yscale("symlog", linthresh=1, linscale=0.3)
+        axes.set_ylim(bottom=0)
 
 
 def _layer_styles(count: int) -> list[LineStyle]:

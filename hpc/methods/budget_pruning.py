@@ -21,7 +21,7 @@ from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
-from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example
 from structlearn.training import Training
 from structlearn.training.model_export import ModelExporter
 from structlearn.training.uncut_teacher import find_self_distillation
@@ -40,7 +40,7 @@ class BudgetPruning(UnitCuts[StepPruner]):
         steps_per_epoch: that of the run's length; None if the length is given in steps. With other ranks or batches an
             epoch has other steps, and the cuts keep their places in the epochs.
         epochs: epochs for each size, if there are several.
-        batches: returns the training inputs on which removed units are merged into the others.
+        batches: returns the training inputs on which normalizations are corrected, and removed units are merged.
     """
 
     def __init__(
@@ -51,8 +51,8 @@ class BudgetPruning(UnitCuts[StepPruner]):
         epochs: int,
         batches: Callable[[], Iterable[Example]],
     ) -> None:
-        super().__init__(pruner, training)
-        self._steps_per_epoch, self._epochs, self._batches = steps_per_epoch, epochs, batches
+        super().__init__(pruner, training, batches)
+        self._steps_per_epoch, self._epochs = steps_per_epoch, epochs
         self._levels = int(pruner.schedule.stages == 1)
         """The number of levels that have begun. A run with one size has no start of a level."""
         # As in the budget, Alrao's other heads, switches and the like do not count.
@@ -111,11 +111,6 @@ class BudgetPruning(UnitCuts[StepPruner]):
         limit = pruner.limit.limits[reached]
         within = f"after step {step} the model is within its budget: {self._describe_size(limit)}"
         return [within, *filter(None, [pruner.size_warning()])]
-
-    def _run_model(self) -> None:
-        model = self._pruner.structure.model
-        for inputs in self._batches():
-            call_with_arguments(model, example_arguments(model, inputs))
 
     def _describe_size(self, limit: float) -> str:
         """Return the model's size and widths. A latency is not measured again: the last cut has just done that."""

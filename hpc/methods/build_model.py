@@ -178,4 +178,10 @@ def _build_custom(config: CustomModel, data: DataSizes) -> nn.Module:
 def narrow_model(model: nn.Module, inputs: Any, widths: Mapping[str, int]) -> None:
     """Keep the first units of the coupled sets that are named, so that the weights of a pruned model fit."""
     if widths:
-        Structure(model, inputs).apply(Plan({name: tuple(range(width)) for name, width in widths.items()}))
+        apply_saved_plan(Structure(model, inputs), Plan({name: tuple(range(width)) for name, width in widths.items()}))
+
+
+def apply_saved_plan(structure: Structure, plan: Plan) -> None:
+    """Prune a new model as a training did. That may have fixed some sets of a block, which its plan does not name."""
+    removed = [name for name, block in structure.blocks.items() if any(plan.keep.get(one) == () for one in block.sets)]
+    structure.apply(Plan({**plan.keep, **structure.without_blocks(removed).keep}))

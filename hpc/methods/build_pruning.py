@@ -27,7 +27,12 @@ from structlearn.training.uncut_teacher import find_self_distillation
 
 
 def begin_training(
-    config: Config, training: Training, optimizer: Optimizer, samples: Callable[[], Any] | None, comm: Communicator
+    config: Config,
+    training: Training,
+    optimizer: Optimizer,
+    samples: Callable[[], Any] | None,
+    comm: Communicator,
+    notify: Callable[[str], None],
 ) -> None:
     """Hook the methods into the optimizer, which creates the pruner. Collective.
 
@@ -38,13 +43,13 @@ def begin_training(
     """
     section, target = size_target_of(config.pruning)
     if target is None:
-        training.begin(optimizer, samples, cuts=False)
+        training.begin(optimizer, samples, cuts=False, warn=notify)
         return
     if target.until_step is not None and is_resumable(Path(config.run_dir)):
         training.setting = replace(training.setting, steps=None)  # the saved schedule holds
     problem = ""
     try:
-        training.begin(optimizer, samples, cuts=False)
+        training.begin(optimizer, samples, cuts=False, warn=notify)
     except IncompatibleMethodError as error:
         if error.method is not config.pruning:
             raise
@@ -86,5 +91,5 @@ def build_pruning(
         example = samples if method.absorb else None
         last = min(length.total_epochs, method.until_epoch or length.total_epochs)
         forecast = CutForecast(pruner, last, prefix="pruning.") if isinstance(pruner, StrengthPruner) else None
-        return StructuredPruning(pruner, method.every_epochs, example, training, method.until_epoch, forecast)
+        return StructuredPruning(pruner, method.every_epochs, example, training, method.until_epoch, forecast, batches)
     return Restructuring(training)

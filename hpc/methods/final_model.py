@@ -19,7 +19,7 @@ from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
-from structlearn.hpc.methods.build_model import WIDTHS_KEY, narrow_model
+from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, narrow_model
 from structlearn.hpc.methods.build_training import build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
@@ -210,7 +210,7 @@ def _restore_training(config: Config, shared: Mapping[str, Any], on_build: Calla
     model = training.model
     if plan := selected_plan_of(shared):
         units = config.pruning.units if isinstance(config.pruning, UnitRemoval) else ("channels",)
-        Structure(model, inputs[0], units).apply(plan)
+        apply_saved_plan(Structure(model, inputs[0], units), plan)
     if isinstance(model, Alrao) and len(shared["answer"]["switch.alive"]) < model.switch.count:
         model.keep(0)  # any head: the selected weights overwrite it
     with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights

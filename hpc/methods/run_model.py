@@ -127,7 +127,7 @@ def build_run_model(
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
-        begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, comm)
+        begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, comm, notify)
     (probe, call, output, failed, _), about = plain[0], dataset.metadata() | widths
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
     task = build_task(config, data, model, call, training.regularizers, notify)

@@ -1,7 +1,7 @@
 """Structured pruning across ranks: rank 0 decides on a cut from the consensus model, and every rank applies it."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Generic, TypeVar
 
 import torch
@@ -18,6 +18,7 @@ from structlearn.pruning.cut_decision import Decision, decide_cut
 from structlearn.pruning.cut_forecast import CutForecast
 from structlearn.pruning.pruner import BasePruner
 from structlearn.structure import Plan
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.training import Training
 
 PrunerT = TypeVar("PrunerT", bound=BasePruner)
@@ -34,11 +35,12 @@ class UnitCuts(Restructuring, Generic[PrunerT]):
     Args:
         pruner: the pruning method, for this rank's model.
         training: the run's model and methods, which are updated after each cut.
+        batches: returns the training inputs on which normalizations are corrected, and removed units are merged.
     """
 
-    def __init__(self, pruner: PrunerT, training: Training | None) -> None:
+    def __init__(self, pruner: PrunerT, training: Training | None, batches: Callable[[], Iterable[Example]]) -> None:
         super().__init__(training)
-        self._pruner, self._parameters = pruner, 0
+        self._pruner, self._batches, self._parameters = pruner, batches, 0
         self._units = self._recorded_units = self._remaining_units
         self.phase, self._floor, self._changed = str(pruner.phase), 0, False
 
@@ -60,6 +62,11 @@ class UnitCuts(Restructuring, Generic[PrunerT]):
     def plan(self) -> Plan:  # type: ignore[override]
         """All cuts so far, composed into one plan."""
         return self._pruner.structure.plan
+
+    def _run_model(self) -> None:
+        model = self._pruner.structure.model
+        for inputs in self._batches():
+            call_with_arguments(model, example_arguments(model, inputs))
 
     def _check_structures_equal(self, when: str, exchange: Exchange) -> None:
         structure = self._pruner.structure
@@ -133,6 +140,7 @@ class StructuredPruning(UnitCuts[Pruner]):
         training: the run's model and methods, which are updated after each cut.
         until: the last epoch of pruning; None: only the pruner's patience ends it.
         forecast: warns if the method will remove nothing.
+        batches: returns the training inputs on which normalizations are corrected.
     """
 
     def __init__(
@@ -143,8 +151,9 @@ class StructuredPruning(UnitCuts[Pruner]):
         training: Training | None = None,
         until: int | None = None,
         forecast: CutForecast | None = None,
+        batches: Callable[[], Iterable[Example]] = tuple,
     ) -> None:
-        super().__init__(pruner, training)
+        super().__init__(pruner, training, batches)
         self._every, self._example = every, example
         self._until, self._epoch = until, 0
         self._warned_last_unit = False
@@ -179,7 +188,7 @@ class StructuredPruning(UnitCuts[Pruner]):
     def _decide_cut(self) -> list[Any]:
         """Plan a cut of the consensus model. Biases absorb the outputs of its units, not those of a single rank's."""
         self._warning = "" if self._forecast is None else self._forecast.observe(self._epoch)
-        decision, floor = decide_cut(self._pruner, self._example() if self._example else None)
+        decision, floor = decide_cut(self._pruner, self._example() if self._example else None, self._run_model)
         return [decision.as_dict(), floor]
 
     def after_epoch(self, valid: Score, best: Score) -> bool:

@@ -6,6 +6,7 @@ Ranks on different CPUs round differently, so they would prune different units i
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -13,9 +14,11 @@ from torch import Tensor
 
 from structlearn.structure import Plan
 from structlearn.structure.bias_absorption import absorb_into_biases
+from structlearn.structure.norm_correction import normalization_shifts
+from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from structlearn.pruning.pruner import Pruner
     from structlearn.structure import Structure
@@ -61,25 +64,36 @@ class Decision:
 
 
 @torch.no_grad()
-def decide_cut(pruner: Pruner, samples: Example | None) -> tuple[Decision, int]:
+def decide_cut(
+    pruner: Pruner, samples: Example | None, run_model: Callable[[], object] | None = None
+) -> tuple[Decision, int]:
     """Decide how to prune the current model, without changing it.
 
-    The bias shifts are computed from this model and returned as plain numbers. The other processes add the same numbers
-    to their models, so the mean of all models is the pruned consensus. That would not hold if each process computed the
-    shifts from its own weights.
+    The shifts of biases and normalizations are computed from this model and returned as plain numbers. The other
+    processes add the same numbers to their models, so the mean of all models is the pruned consensus. That would not
+    hold if each process computed the shifts from its own weights.
 
     Args:
         pruner: The pruning method.
         samples: Typical inputs, used to measure what the removed units still contribute, so that the next biases can
             absorb it. If None, that contribution is lost.
+        run_model: Calls the model on typical inputs, to correct the normalizations that lose channels; None: `samples`
+            serve, if there are any.
 
     Returns:
         The decision, and the number of sets that keep one unit only because they would otherwise be empty.
     """
-    plan, floor = pruner.judge()
-    return Decision(
-        plan, absorption_shifts(pruner.structure, plan, samples) if plan and samples is not None else {}
-    ), len(floor)
+    structure, (plan, floor) = pruner.structure, pruner.judge()
+    shifts: dict[str, tuple[Any, ...]] = {}
+    if plan and samples is not None:
+        shifts |= absorption_shifts(structure, plan, samples)
+        run_model = run_model or partial(
+            call_with_arguments, structure.model, example_arguments(structure.model, samples)
+        )
+    if run_model is not None:
+        corrections = normalization_shifts(structure, plan, run_model)
+        shifts |= {name: tuple(each.tolist()) for name, each in corrections.items()}
+    return Decision(plan, shifts), len(floor)
 
 
 @torch.no_grad()

@@ -77,9 +77,10 @@ class Cut:
             self.units.append(now)
             if index is not None:
                 self._index.setdefault(each.tensor, {})[each.axis] = index
-        for name, tensor in (emptied or {}).items():
-            if tensor.numel() > 1:
-                self._index[name] = {axis: torch.arange(0) for axis, size in enumerate(tensor.shape) if size > 1}
+        # Axes of length one are emptied, too. Otherwise shapes would depend on earlier cuts, which a resume joins.
+        self._emptied = {name: each.dim() for name, each in (emptied or {}).items() if each.dim()}
+        for name, dim in self._emptied.items():
+            self._index[name] = dict.fromkeys(range(dim), torch.arange(0))
 
     @property
     def names(self) -> list[str]:
@@ -96,6 +97,8 @@ class Cut:
         `value` may also broadcast to that shape; its axes of length one are left alone. The result is a new tensor in
         the same memory format, or `value` itself if nothing changes.
         """
+        if name in self._emptied:
+            return value.new_empty([0] * value.dim()) if value.dim() else value
         indices, shape = self._index.get(name, {}), value.shape
         axes = [axis for axis in indices if shape[axis] > 1]
         if not axes:

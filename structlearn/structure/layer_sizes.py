@@ -22,6 +22,8 @@ def update_layer_sizes(model: nn.Module, cut: Cut) -> None:
     for name, block in cut.blocks.items():
         for module in modules[name].modules():
             module.forward = Skip(block.outputs)
+        for parameter in modules[name].parameters():  # DistributedDataParallel would wait for their gradients
+            parameter.requires_grad_(False).grad = None
     for name in dict.fromkeys(name.rpartition(".")[0] for name in cut.names):
         if not is_removed(modules[name]):
             set_sizes(modules[name], depthwise=f"{name}.weight" in cut.along)

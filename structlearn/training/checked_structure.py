@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, Final
 
 from torch import Tensor, nn
 
+from structlearn.process_group import is_first_rank
 from structlearn.structure import Structure
 from structlearn.structure.verify import cannot_cut_message, wrong_sets
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable, Collection
 
     from structlearn.structure import UnitKind
     from structlearn.torch_utils.example_inputs import Example
@@ -19,7 +20,15 @@ if TYPE_CHECKING:
 _LOG: Final = logging.getLogger("structlearn")
 
 
-def checked_structure(model: nn.Module, example: Example, typical: Example, units: Collection[UnitKind]) -> Structure:
+def log_on_first_rank(warning: str) -> None:
+    """Log a warning once for all ranks."""
+    if is_first_rank():
+        _LOG.warning("%s", warning)
+
+
+def checked_structure(
+    model: nn.Module, example: Example, typical: Example, units: Collection[UnitKind], warn: Callable[[str], None]
+) -> Structure:
     """Return a model's structure without the sets whose cut changes the output for typical inputs, and warn of these.
 
     Raises:
@@ -32,10 +41,9 @@ def checked_structure(model: nn.Module, example: Example, typical: Example, unit
         problem = next(iter(failed.values()))
         if not structure.sets:
             raise ValueError(cannot_cut_message(problem))
-        _LOG.warning(
-            "the units of %s are not pruned, because the model is wrong without some of them: %s; take sizes from "
-            "tensors or attributes in the forward pass (x.shape, x.flatten(1))",
-            ", ".join(list(failed)[:3]) + ", ..." * (len(failed) > 3),
-            problem,
+        names = ", ".join(list(failed)[:3]) + ", ..." * (len(failed) > 3)
+        warn(
+            f"the units of {names} are not pruned, because the model is wrong without some of them: {problem}; take "
+            f"sizes from tensors or attributes in the forward pass (x.shape, x.flatten(1))"
         )
     return structure

@@ -72,6 +72,7 @@ class EpochTracker:
         method: UnitPruning,
         pruner: Pruner,
         samples: Callable[[], Example],
+        run_model: Callable[[], object],
         apply: Callable[[Decision], object],
     ) -> Epoch:
         """End an epoch of a training with a pruner: remove units if that is due, and update the phase.
@@ -82,6 +83,7 @@ class EpochTracker:
             method: The pruner's options.
             pruner: The pruner.
             samples: Returns typical inputs, for the option `absorb`.
+            run_model: Calls the model on typical inputs, to correct normalizations.
             apply: Applies a decision to the model, the optimizer and all methods.
         """
         self.epochs += 1
@@ -89,7 +91,7 @@ class EpochTracker:
             logging.getLogger("structlearn").warning("%s: %s", method.name, warning)
         decision = Decision()
         if pruner.phase == "pruning" and self.epochs % method.every_epochs == 0:
-            decision, _ = decide_cut(pruner, samples() if method.absorb else None)
+            decision, _ = decide_cut(pruner, samples() if method.absorb else None, run_model)
         message, score = broadcast_value([decision.as_dict(), float(score)], device)
         decision = Decision.from_dict(message)
         if decision.plan:

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from structlearn.step_hook import StepHook
     from structlearn.structure import Cut
     from structlearn.training.averaged_evaluation import AveragedEvaluation
+    from structlearn.training.recent_inputs import InputRecorder
     from structlearn.training.step_cuts import StepCuts
 
 
@@ -62,6 +63,8 @@ class PreparedModel:
         self._manual_updates = ManualUpdateDetector(model, "")
         self._evaluation: AveragedEvaluation | None = None
         self._step_cuts: StepCuts | None = None
+        self._inputs: InputRecorder | None = None
+        """The latest training inputs, for the cuts of a pruner."""
         for each in (each for each in self.methods if isinstance(each, Sparsity)):
             with attribute_errors_to(each, model):
                 self.structure = Structure(model, self._example_on_device(), ["channels"])
@@ -131,6 +134,17 @@ class PreparedModel:
             each.follow(cut)
         self._wrappers.follow(cut)
 
+    def _record_inputs(self) -> None:
+        """Keep the latest training inputs while a cut is to come that runs the model on them."""
+        pruner = self.pruner
+        if pruner is None or self._inputs is None:
+            return
+        if isinstance(pruner, StepPruner):
+            self._inputs.record(enabled=pruner.needs_inputs and pruner.next_cut is not None)
+        else:
+            is_normalized = any(each.is_normalized for each in pruner.structure.sets.values())
+            self._inputs.record(enabled=is_normalized and pruner.phase == "pruning")
+
     def _cut_followers(self) -> list[StepHook]:
         return self.acting if self.sparsifier is None else [*self.acting, self.sparsifier]
 
@@ -148,7 +162,7 @@ class PreparedModel:
 
     @contextmanager
     def _copyable(self) -> Iterator[None]:
-        without_input_hook = nullcontext() if self._step_cuts is None else self._step_cuts.detached()
+        without_input_hook = nullcontext() if self._inputs is None else self._inputs.detached()
         with self._manual_updates.detached(), self._training_weights(), without_input_hook:
             yield
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
@@ -10,6 +11,8 @@ from torch import Tensor, nn
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+
+    from torch.utils.hooks import RemovableHandle
 
 MAX_KEPT_BYTES: Final = 2**27
 """Limit on the memory of the inputs that are kept; the latest batch is always kept."""
@@ -74,6 +77,47 @@ class RecentInputs:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
         self._calls = deque(map(tuple, state["inputs"]))
+
+
+class InputRecorder(RecentInputs):
+    """Keeps the arguments of a model's latest calls in training, by a hook, while :meth:`record` says so."""
+
+    def __init__(self, model: nn.Module, samples: int) -> None:
+        super().__init__(model, samples)
+        self._model = model
+        self._hook: RemovableHandle | None = None
+
+    def record(self, *, enabled: bool) -> None:
+        """Begin to keep inputs, or stop and drop them."""
+        self._remove_hook()
+        if enabled:
+            hook = EagerHook(self.keep, lambda: self._model.training and torch.is_grad_enabled())
+            self._hook = self._model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
+        else:
+            self.clear()
+
+    def _remove_hook(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+        self._hook = None
+
+    @contextmanager
+    def detached(self) -> Iterator[None]:
+        """Remove the hook within the block, so that copies of the model do not get it."""
+        has_hook = self._hook is not None
+        self._remove_hook()
+        try:
+            yield
+        finally:
+            if has_hook:
+                self.record(enabled=True)
+
+    def run(self, model: nn.Module) -> int:
+        """Make the calls again, on the model or a copy, and return their number."""
+        calls = self.calls()
+        for call in calls:
+            self.replay(model, call)
+        return len(calls)
 
 
 class EagerHook:

@@ -4,24 +4,19 @@ from __future__ import annotations
 
 import logging
 import warnings
-from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
-
-import torch
+from typing import TYPE_CHECKING, Final
 
 from structlearn.process_group import Collectives, is_first_rank
 from structlearn.pruning.cut_decision import Decision
 from structlearn.sizes import find_size
 from structlearn.structure.surgery import collect_optimizer_state
-from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.train_eval_modes import eval_modules
 from structlearn.training.averaged_evaluation import AveragedEvaluation
-from structlearn.training.recent_inputs import EagerHook, RecentInputs
 from structlearn.training.uncut_teacher import copy_teacher_if_due
 
 if TYPE_CHECKING:
@@ -29,7 +24,6 @@ if TYPE_CHECKING:
 
     from torch import nn
     from torch.optim import Optimizer
-    from torch.utils.hooks import RemovableHandle
 
     from structlearn.budget import StepPruner
     from structlearn.methods.method import Setting
@@ -38,6 +32,7 @@ if TYPE_CHECKING:
     from structlearn.sparse.weight_scores import Batches
     from structlearn.step_hook import StepHook
     from structlearn.torch_utils.example_inputs import Example
+    from structlearn.training.recent_inputs import InputRecorder
 
 STATISTICS_BATCHES: Final = 32
 """The batches on which BatchNorm statistics are recomputed after a cut that no training follows."""
@@ -53,6 +48,7 @@ class StepCuts:
         setting: The training's setting.
         regularizers: The training's regularizers.
         hooks: The training's step hooks.
+        inputs: The latest training inputs.
     """
 
     def __init__(
@@ -62,51 +58,12 @@ class StepCuts:
         setting: Setting,
         regularizers: Regularizers,
         hooks: Sequence[StepHook],
+        inputs: InputRecorder,
     ) -> None:
         self._pruner, self._target, self._regularizers, self._hooks = pruner, target, regularizers, hooks
         self._model, self._batches = pruner.structure.model, setting.batches
         self._is_length_assumed = setting.steps is None and (target.until_step is None or pruner.schedule.stages > 1)
-        self._inputs = RecentInputs(self._model, MERGING_SAMPLES)
-        self._input_hook: RemovableHandle | None = None
-
-    def keep_inputs(self) -> None:
-        """Keep the latest training inputs if the pruner will merge units on them, and otherwise stop keeping them."""
-        self.remove_hook()
-        if self._pruner.needs_inputs and self._pruner.next_cut is not None:
-            hook = EagerHook(self._inputs.keep, lambda: self._model.training and torch.is_grad_enabled())
-            self._input_hook = self._model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
-        else:
-            self._inputs.clear()
-
-    def remove_hook(self) -> None:
-        """Stop keeping inputs."""
-        if self._input_hook is not None:
-            self._input_hook.remove()
-        self._input_hook = None
-
-    @contextmanager
-    def detached(self) -> Iterator[None]:
-        """Remove the hook on the model within the block, so that copies do not get it."""
-        has_hook = self._input_hook is not None
-        self.remove_hook()
-        try:
-            yield
-        finally:
-            if has_hook:
-                self.keep_inputs()
-
-    def _run(self, model: nn.Module) -> None:
-        for call in self._inputs.calls():
-            self._inputs.replay(model, call)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the latest training inputs."""
-        return self._inputs.state_dict()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of :meth:`state_dict`, after the pruner's state."""
-        self._inputs.load_state_dict(state)
-        self.keep_inputs()
+        self._inputs = inputs
 
     def set_steps(self, steps: int) -> None:
         """Fit the schedule to a training of this length. Pruning keeps its share, unless `until_step` was given."""
@@ -146,9 +103,8 @@ class StepCuts:
         pruner, reached = self._pruner, self._pruner.progress.reached
         copy_teacher_if_due(self._regularizers, pruner, self._hooks)
         collectives = Collectives(next(self._model.parameters()).device)
-        if decision := pruner.decide(pruner.steps, collectives, partial(self._run, self._model)):
+        if decision := pruner.decide(pruner.steps, collectives, partial(self._inputs.run, self._model)):
             apply(decision)
-        self.keep_inputs()
         if pruner.strength and is_first_rank():
             _LOG.debug("after step %d the strength is %.3g", pruner.steps, pruner.strength)
         if pruner.progress.reached > reached and is_first_rank():
@@ -173,7 +129,7 @@ class StepCuts:
             return
         structure = pruner.structure.of(model)
         if pruner.needs_inputs:
-            Decision(plan, pruner.shifts(structure, plan, partial(self._run, model))).shift(structure)
+            Decision(plan, pruner.shifts(structure, plan, partial(self._inputs.run, model))).shift(structure)
         structure.apply(plan)
         last = pruner.progress.reached * pruner.schedule.stage_steps + pruner.schedule.until_step
         message = (

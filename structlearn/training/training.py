@@ -24,9 +24,11 @@ from structlearn.schedule_free import ScheduleFreeAdamW, ScheduleFreeAverage
 from structlearn.sparse.sparsifier import reset_optimizer_state
 from structlearn.structure import Plan
 from structlearn.structure.plan import plan_between
+from structlearn.structure.unit_merging import MERGING_SAMPLES
+from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
 from structlearn.training.averaged_evaluation import AveragedEvaluation
 from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_for_optimizer, reserve_until_optimizer
-from structlearn.training.checked_structure import checked_structure
+from structlearn.training.checked_structure import checked_structure, log_on_first_rank
 from structlearn.training.compatibility import (
     attribute_errors_to,
     check_methods,
@@ -40,6 +42,7 @@ from structlearn.training.model_export import finish_export
 from structlearn.training.optimizer_factory import create_optimizer
 from structlearn.training.optimizer_hooks import OptimizerHooks
 from structlearn.training.prepared_model import PreparedModel
+from structlearn.training.recent_inputs import InputRecorder
 from structlearn.training.size_models import SizeModels
 from structlearn.training.state_check import check_same_sets, check_state_fits
 from structlearn.training.step_cuts import StepCuts
@@ -128,7 +131,12 @@ class Training(PreparedModel):
         return optimizer
 
     def begin(
-        self, optimizer: Optimizer, samples: Callable[[], Example] | None = None, *, cuts: bool = True
+        self,
+        optimizer: Optimizer,
+        samples: Callable[[], Example] | None = None,
+        *,
+        cuts: bool = True,
+        warn: Callable[[str], None] = log_on_first_rank,
     ) -> Optimizer:
         """Register the methods' hooks on an optimizer that was created for :attr:`model`, and return it.
 
@@ -136,13 +144,14 @@ class Training(PreparedModel):
             optimizer: The optimizer.
             samples: Returns typical inputs, for a trial pruning and for `absorb`; by default the example.
             cuts: Whether optimizer steps make the cuts towards a size. If not, the caller makes them.
+            warn: Shows a warning about units that cannot be pruned.
         """
         if self._optimizer is not None:
             raise ValueError("this training has an optimizer already; prepare the model again for another one")
         check_optimizer(optimizer, self.model, self.methods)
         self._samples = samples or self._example_on_device
         if method := self._unit_removal():
-            self._create_pruner(method, optimizer)
+            self._create_pruner(method, optimizer, warn)
             if distillation := find_self_distillation(self.regularizers):
                 assert isinstance(self.pruner, StepPruner)
                 with attribute_errors_to(method, self.model):
@@ -156,8 +165,10 @@ class Training(PreparedModel):
         self._initial_lrs = [{"lr": copy.copy(each["lr"])} if "lr" in each else {} for each in optimizer.param_groups]
         self._optimizer_hooks = OptimizerHooks(optimizer, self.regularizers, self.pruner, hooks)
         optimizer.register_step_post_hook(self._manual_updates.stop)
-        if cuts and self._step_cuts is not None:
-            self._begin_step_cuts()
+        if cuts:
+            self._record_inputs()
+        if cuts and isinstance(self.pruner, StepPruner):
+            self._sizes = SizeModels(self.pruner, self._export)
             optimizer.register_step_post_hook(self._cut_if_due)
         reserve_for_optimizer(self.model, optimizer)
         return optimizer
@@ -165,9 +176,11 @@ class Training(PreparedModel):
     def _unit_removal(self) -> UnitRemoval | None:
         return next((each for each in self.methods if isinstance(each, UnitRemoval)), None)
 
-    def _create_pruner(self, method: UnitRemoval, optimizer: Optimizer) -> None:
+    def _create_pruner(self, method: UnitRemoval, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
+        self._inputs = self._inputs or InputRecorder(self.model, MERGING_SAMPLES)
         with attribute_errors_to(method, self.model):
-            self.structure = checked_structure(self.model, self._example_on_device(), self._samples(), method.units)
+            example, typical = self._example_on_device(), self._samples()
+            self.structure = checked_structure(self.model, example, typical, method.units, warn)
             pruned_copy = partial(self._exporter.pruned_copy, self.structure)
             setting = replace(self.setting, pruned_copy=pruned_copy, typical_inputs=self._samples)
             self.pruner = method.prune(self.structure, setting, optimizer)
@@ -175,13 +188,9 @@ class Training(PreparedModel):
             self._tracker.watch(self.pruner, method, setting.steps, optimizer)
         else:
             assert isinstance(self.pruner, StepPruner)
-            self._step_cuts = StepCuts(self.pruner, method.size_target, setting, self.regularizers, self.acting)
-
-    def _begin_step_cuts(self) -> None:
-        assert isinstance(self.pruner, StepPruner)
-        assert self._step_cuts is not None
-        self._sizes = SizeModels(self.pruner, self._export)
-        self._step_cuts.keep_inputs()
+            self._step_cuts = StepCuts(
+                self.pruner, method.size_target, setting, self.regularizers, self.acting, self._inputs
+            )
 
     def _restore_units(self, units: tuple[UnitKind, ...]) -> None:
         """Replace the pruner with one for the kinds of units that a saved training began with, if they are others."""
@@ -195,16 +204,13 @@ class Training(PreparedModel):
             return
         restored = replace(method, units=units)  # type: ignore[type-var]  # it has the option, or they were the same
         self.methods = [restored if each is method else each for each in self.methods]
-        if self._step_cuts is not None:
-            self._step_cuts.remove_hook()
         with self._copyable():
-            self._create_pruner(restored, optimizer)
+            self._create_pruner(restored, optimizer, lambda _: None)
         self._optimizer_hooks.pruner = self.pruner
-        if self._sizes is not None:
-            self._begin_step_cuts()
-        if distillation := find_self_distillation(self.regularizers):
-            assert isinstance(self.pruner, StepPruner)
-            distillation.match_features(self.structure, self.pruner.remaining_share)
+        if isinstance(self.pruner, StepPruner):
+            self._sizes = self._sizes and SizeModels(self.pruner, self._export)
+            if distillation := find_self_distillation(self.regularizers):
+                distillation.match_features(self.structure, self.pruner.remaining_share)
 
     def _cut_if_due(self, optimizer: Optimizer, *_: Any) -> None:
         assert self._step_cuts is not None
@@ -214,6 +220,7 @@ class Training(PreparedModel):
         if self._step_cuts.is_due:
             with self._training_weights():
                 self._step_cuts.cut(self.follow)
+            self._record_inputs()
 
     def set_steps(self, steps: int) -> None:
         """Give the number of optimizer steps, if it was not known at :func:`prepare`; call it before the first step."""
@@ -291,9 +298,17 @@ class Training(PreparedModel):
             return Epoch(changed=False, best=self.pruner.best, phase=self.pruner.phase)
         method = next(each for each in self.methods if isinstance(each, UnitPruning))
         with self._training_weights():
-            return self._tracker.end_pruning_epoch(
-                score, self._model_device(), method=method, pruner=self.pruner, samples=self._samples, apply=self.follow
-            )
+            epoch = self._tracker.end_pruning_epoch(
+                score, self._model_device(), method=method, pruner=self.pruner, samples=self._samples,
+                run_model=self._run_model, apply=self.follow,
+            )  # fmt: skip
+        self._record_inputs()
+        return epoch
+
+    def _run_model(self) -> None:
+        """Call the model on the latest training inputs; on the typical ones if it has seen none."""
+        if self._inputs is None or not self._inputs.run(self.model):
+            call_with_arguments(self.model, example_arguments(self.model, self._samples()))
 
     def next_level(self, batches: Batches = ()) -> bool:
         """Prune a lottery ticket further and restart its training. After the last level, do nothing and return False.
@@ -399,7 +414,7 @@ class Training(PreparedModel):
             **({} if self.sparsifier is None else {"sparsity": self.sparsifier.state_dict()}),
             **({"regularizers": state} if (state := self.regularizers.state_dict()) else {}),
             **({"sizes": sizes} if self._sizes and (sizes := self._sizes.state_dict()) else {}),
-            **({} if self._step_cuts is None else {"step_cuts": self._step_cuts.state_dict()}),
+            **({} if self._inputs is None else {"step_cuts": self._inputs.state_dict()}),
             "acting": [each.state_dict() for each in self.acting],
             "epochs": self._tracker.epochs,
             "best": self._tracker.best_score,
@@ -435,8 +450,9 @@ class Training(PreparedModel):
             self._optimizer.load_state_dict(state["optimizer"])
         if self.pruner is not None:
             self.pruner.load_state_dict(state["pruner"])
-        if self._step_cuts is not None and "step_cuts" in state:
-            self._step_cuts.load_state_dict(state["step_cuts"])
+        if self._inputs is not None and "step_cuts" in state:
+            self._inputs.load_state_dict(state["step_cuts"])
+        self._record_inputs()
         if self.sparsifier is not None:
             self.sparsifier.load_state_dict(state["sparsity"])
         for each, hook_state in zip(self.acting, state["acting"], strict=True):

@@ -52,10 +52,12 @@ def _norm_problems(config: Config, model: BuiltinModel) -> Iterator[str]:
             f"model.norm: got {model.norm}, which contradicts model.batch_norm: {str(model.batch_norm).lower()}; "
             f"leave batch_norm out"
         )
-    if model.norm == "layer" and not isinstance(model, TransformerModel) and isinstance(config.pruning, UnitRemoval):
+    spares_width = isinstance(config.pruning, UnitRemoval) and "width" not in config.pruning.units
+    if model.norm == "layer" and not isinstance(model, TransformerModel) and spares_width:
         yield (
             f"pruning.name: {config.pruning.name} removes units, but model.norm: layer normalizes a layer's units "
-            f"together, so that none can go; take another norm, or prune single weights with the key sparsity"
+            f"together, so that none can go; take another norm, or the method budget or norm with width among "
+            f"pruning.units, or prune single weights with the key sparsity"
         )
 
 

@@ -16,6 +16,7 @@ from structlearn.hpc.methods.build_model import WIDTHS_KEY, narrow_model, pretra
 from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights, without_added_norms
 from structlearn.hpc.run_folder import WIDTHS_FILE
 from structlearn.structure import Structure
+from structlearn.structure.residual_blocks import is_inside
 
 
 def inherit_widths(
@@ -46,12 +47,17 @@ def inherit_widths(
 
 
 def _narrower_widths(structure: Structure, trained: Mapping[str, Tensor]) -> dict[str, int]:
-    """Return the width that the trained tensors have for each set, where it is less than the model's."""
+    """Return the width that the trained tensors have for each set, where it is less than the model's; 0 if removed."""
     names, widths, found = list(structure.widths), structure.widths, dict[str, int]()
     set_of_unit = np.repeat(np.arange(len(names)), list(widths.values()))
-    for axis in structure.axes:
+    emptied = {name for name, each in trained.items() if isinstance(each, Tensor) and not each.numel()}
+    blocks = structure.blocks.items()
+    removed = {one for name, block in blocks if any(is_inside(each, name) for each in emptied) for one in block.sets}
+    for axis in (each for each in structure.axes if each.tensor not in emptied):
         tensor, sets = trained.get(axis.tensor), np.unique(set_of_unit[axis.units])
         if tensor is not None and axis.axis < tensor.dim() and axis.units.min() >= 0 and len(sets) == 1:
             name = names[sets[0]]
             found.setdefault(name, widths[name] * tensor.shape[axis.axis] // len(axis.units))
-    return {name: width for name, width in found.items() if 0 < width < widths[name]}
+    return {name: width for name, width in found.items() if 0 < width < widths[name]} | dict.fromkeys(
+        sorted(removed), 0
+    )
