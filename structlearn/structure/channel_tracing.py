@@ -3,7 +3,7 @@
 A `TorchDispatchMode` propagates channel labels through about a hundred ATen operators, and unites labels that meet.
 Unlike a rule for each kind of layer, this works for any module with an example input, including bare parameters, tied
 weights, and recurrent layers, which torch decomposes itself. Whatever is not understood is not pruned. No values are
-computed, so ResNet-50 takes 0.05 s.
+computed, so ResNet-50 takes about 0.1 s.
 
 Rejected alternatives: torch.fx fails on control flow and bare parameters, and needs a rule for every kind of layer.
 torch.export would work, but takes 2 s for ResNet-50. Torch-Pruning keeps masks as Python lists, does not prune

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from types import FunctionType, MethodType, ModuleType
+from functools import cache
+from inspect import unwrap
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
@@ -40,11 +42,33 @@ class SizeAttribute:
 
 
 def integer_attributes(name: str, module: nn.Module) -> dict[AttributePlace, int]:
-    """Return a module's integers above 1, then those in its tuples, lists, dicts and objects (a configuration)."""
+    """Return a module's integers above 1, including those in its shapes.
+
+    Of the many in a configuration or another object that it holds, only those count whose names are in its code.
+    """
     if isinstance(module, _SIZED_BY_WEIGHTS) and type(module).__module__.startswith(("torch.", "transformers.")):
         return {}
-    found = sorted(_integers(vars(module), depth=3), key=lambda each: len(each[0]))
-    return {AttributePlace(name, path): value for path, value in found}
+    used = _names_in_code(type(module))
+    found = sorted(_integers(vars(module), depth=3), key=lambda each: each[0][0] not in used)
+    return {
+        AttributePlace(name, path): value
+        for path, value in found
+        if all(key in used for key in path[1:] if isinstance(key, str))
+    }
+
+
+@cache
+def _names_in_code(kind: type) -> frozenset[object]:
+    """Return the attribute names and the strings in the methods of a class, apart from its constructors."""
+    methods = [each for base in kind.__mro__ for key, each in vars(base).items() if key != "__init__"]
+    getters = [each.fget if isinstance(each, property) else each for each in methods]
+    functions = [unwrap(each) for each in getters if isinstance(each, FunctionType)]
+    waiting, found = [each.__code__ for each in functions if isinstance(each, FunctionType)], set[object]()
+    while waiting:
+        code = waiting.pop()
+        found.update(code.co_names, (each for each in code.co_consts if isinstance(each, str)))
+        waiting += [each for each in code.co_consts if isinstance(each, CodeType)]
+    return frozenset(found)
 
 
 def _integers(holder: Any, depth: int) -> Iterator[tuple[tuple[str | int, ...], int]]:

@@ -30,13 +30,20 @@ MAX_GUESSES: Final = 200
 """The combinations of one module's attributes that are tried."""
 MAX_SUSPECTS: Final = 6
 """The sets that are tried one by one as the cause of a failure: those that were used last before it."""
-UNUSUAL_SIZE: Final = -97
-"""A value that changes the course of a forward pass that reads it."""
 MAX_ROUNDS: Final = 4
 """How often the two trials are made at most, until neither changes an attribute."""
 
 Guess = dict[AttributePlace, int]
 """For attributes, the set that each follows. A set is given by one of its labels, which outlasts its name."""
+
+
+class _Tripwire(int):
+    """A value that changes the course of a forward pass that reads it, even if only to compare it."""
+
+    def __eq__(self, other: object) -> bool:
+        raise ValueError("an attribute was compared")
+
+    __ne__, __hash__ = __eq__, int.__hash__
 
 
 class SearchResult(NamedTuple):
@@ -120,24 +127,15 @@ class _Search:
         """Yield the guesses for the running modules, from the innermost on."""
         for module in failure.running[::-1]:
             options = self._options(trial.layout, module)
-            own = {
-                place: names
-                for place, names in options.items()
-                if not any(isinstance(key, str) for key in place.path[1:])
-            }
-            held = {place: names for place, names in options.items() if place not in own}
-            uses_held = self._is_any_read(trial, held, failure)
-            if self._is_any_read(trial, own, failure):
-                yield from ((module, each) for each in self._guesses(trial, own))
-            if uses_held:
-                yield from ((module, each) for each in self._guesses(trial, options) if each.keys() & held.keys())
+            if self._is_any_read(trial, options, failure):
+                yield from ((module, each) for each in self._guesses(trial, options))
 
     def _is_any_read(self, trial: TrialCut, places: Collection[AttributePlace], failure: Failure) -> bool:
         """Return whether a trial reads any of these attributes before it fails. If not, they are not the cause."""
         if not places:
             return False
         for place in places:
-            place.write(trial.model, UNUSUAL_SIZE)
+            place.write(trial.model, _Tripwire(-97))
         changed = trial.run() != failure
         self._undo(trial, places)
         return changed

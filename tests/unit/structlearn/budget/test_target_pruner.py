@@ -155,3 +155,17 @@ def test_without_a_target_only_a_method_that_will_cut_nothing_warns_early_and_on
             epochs.append(epoch)
     assert epochs == warned
     assert bool(run.structure.plan) != bool(warned)
+
+
+@pytest.mark.parametrize(("trained", "keeps_active"), [(True, True), (False, False)])
+def test_a_forced_cut_of_a_pretrained_model_keeps_the_units_that_the_loss_needs(trained, keeps_active):
+    """The units with the larger scales are never active."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(12, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, 3))
+    model[1].weight.data[16:], model[1].bias.data[16:] = 2.0, -20.0
+    run = prepare(model, m.bn_lasso(target={"parameters": 0.5}), example=X[:8], steps=20, trained=trained)
+    run.optimizer(SGD, lr=1e-4)
+    train(run, range(3))
+    run.load_state_dict(copy.deepcopy(run.state_dict()))
+    train(run, range(3, 12))
+    assert {unit < 16 for unit in run.structure.plan.keep["0"]} == {keeps_active}
