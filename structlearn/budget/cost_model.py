@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from structlearn.structure.residual_blocks import is_inside
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -64,19 +66,29 @@ class CostModel:
         for number, row in enumerate(rows):
             self._shares[number, : len(row)] = np.reshape(row, (len(row), len(widths)))
         self._costs, self._constant, self._widths = np.array([term.cost for term in terms]), constant, widths
+        index = {name: number for number, name in enumerate(structure.widths)}
+        blocks = [
+            next((index[block.sets[0]] for name, block in structure.blocks.items() if is_inside(term.tensor, name)), -1)
+            for term in terms
+        ]
+        self._blocks = np.array(blocks, np.int64)
+        """For each term, a set of its block, whose width is 0 once that is removed; -1 if it is in none."""
 
     def __call__(self, widths: Widths) -> float:
         """Return the cost with these widths."""
-        return float(
-            self._constant + self._costs @ self._lengths(widths).prod(1) + self._overhead * np.count_nonzero(widths)
-        )
+        terms = self._remaining_costs(widths) @ self._lengths(widths).prod(1)
+        return float(self._constant + terms + self._overhead * np.count_nonzero(widths))
 
     def changes(self, widths: Widths, others: Widths) -> NDArray[np.float64]:
         """Return, for each set, the change of the cost if it alone had its width from `others`, which is not 0."""
         lengths = self._lengths(widths)
         changed = lengths[..., None] + self._shares * (others - widths)
-        changes: NDArray[np.float64] = self._costs @ (changed.prod(1) - lengths.prod(1)[:, None])
+        changes: NDArray[np.float64] = self._remaining_costs(widths) @ (changed.prod(1) - lengths.prod(1)[:, None])
         return changes
+
+    def _remaining_costs(self, widths: Widths) -> NDArray[np.float64]:
+        """Return the terms' costs, with 0 for all of a removed block, whether its sets have axes in them or not."""
+        return np.where((self._blocks < 0) | (widths[self._blocks] > 0), self._costs, 0.0)
 
     def _lengths(self, widths: Widths) -> NDArray[np.float64]:
         """Return the length of each axis relative to its initial length, [terms, axes]."""

@@ -82,3 +82,39 @@ def stream():
             return ((torch.eye(8)[each % 8] + each % 5 / 10, each % 4) for each in itertools.count())
 
     return Endless()
+
+
+def bert(layers=3):
+    """Return a small BERT for the dicts of `tasks:texts`."""
+    import transformers
+
+    sizes = {"hidden_size": 16, "num_attention_heads": 4, "intermediate_size": 32, "num_hidden_layers": layers}
+    return transformers.BertForTokenClassification(transformers.BertConfig(vocab_size=11, num_labels=11, **sizes))
+
+
+class Residual(nn.Module):
+    """A block with 2,000 parameters that only its removal saves."""
+
+    def __init__(self):
+        super().__init__()
+        self.gains = nn.Parameter(torch.ones(2000))
+        self.branch = nn.Sequential(nn.Conv1d(16, 8, 1), nn.BatchNorm1d(8), nn.PReLU(), nn.Conv1d(8, 16, 1))
+
+    def forward(self, x):
+        return x + self.gains.mean() * self.branch(x.transpose(1, 2)).transpose(1, 2)
+
+
+class Deep(nn.Module):
+    """A model for digits with all kinds of units. It must lose blocks to reach 30 % of its parameters."""
+
+    def __init__(self):
+        super().__init__()
+        self.stem, self.head = nn.Linear(8, 16), nn.Linear(8 * 16, 10)
+        attention = nn.TransformerEncoderLayer(16, 4, 16, dropout=0, batch_first=True)
+        self.layers = nn.Sequential(attention, Residual(), Residual())
+
+    def forward(self, images):
+        return self.head(self.layers(self.stem(images[:, 0])).flatten(1))
+
+
+DEEP = {"model": {"name": "budget_runs:Deep"}, "data": {"train_size": 288}, "evaluation": {"samples": 32}}
