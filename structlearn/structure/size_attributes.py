@@ -48,7 +48,7 @@ def integer_attributes(name: str, module: nn.Module) -> dict[AttributePlace, int
     """
     if isinstance(module, _SIZED_BY_WEIGHTS) and type(module).__module__.startswith(("torch.", "transformers.")):
         return {}
-    used = _names_in_code(type(module))
+    used = _names_in_code(type(module).__mro__)
     found = sorted(_integers(vars(module), depth=3), key=lambda each: each[0][0] not in used)
     return {
         AttributePlace(name, path): value
@@ -58,9 +58,9 @@ def integer_attributes(name: str, module: nn.Module) -> dict[AttributePlace, int
 
 
 @cache
-def _names_in_code(kind: type) -> frozenset[object]:
-    """Return the attribute names and the strings in the methods of a class, apart from its constructors."""
-    methods = [each for base in kind.__mro__ for key, each in vars(base).items() if key != "__init__"]
+def _names_in_code(bases: tuple[type, ...]) -> frozenset[object]:
+    """Return the attribute names and the strings in the methods of classes, apart from their constructors."""
+    methods = [each for base in bases for key, each in vars(base).items() if key != "__init__"]
     getters = [each.fget if isinstance(each, property) else each for each in methods]
     functions = [unwrap(each) for each in getters if isinstance(each, FunctionType)]
     waiting, found = [each.__code__ for each in functions if isinstance(each, FunctionType)], set[object]()
@@ -95,8 +95,8 @@ def _replace(holder: Any, path: tuple[Any, ...], value: int) -> Any:
         return value
     key = path[0]
     if isinstance(holder, tuple):
-        entries = [_replace(each, path[1:], value) if index == key else each for index, each in enumerate(holder)]
-        return getattr(holder, "_make", type(holder))(entries)
-    entries = holder if isinstance(holder, list | dict) else vars(holder)
+        sizes = [value if index == key else each for index, each in enumerate(holder)]
+        return getattr(holder, "_make", type(holder))(sizes)
+    entries: Any = holder if isinstance(holder, list | dict) else vars(holder)
     entries[key] = _replace(entries[key], path[1:], value)
     return holder

@@ -43,7 +43,10 @@ class _Tripwire(int):
     def __eq__(self, other: object) -> bool:
         raise ValueError("an attribute was compared")
 
-    __ne__, __hash__ = __eq__, int.__hash__
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = int.__hash__
 
 
 class SearchResult(NamedTuple):

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import torch
 
 from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.pointwise_ops import unknown_op_rule
 from structlearn.structure.operator_rules.rule_registry import register_rule
+
+if TYPE_CHECKING:
+    from structlearn.structure.label_union_find import Labels
 
 
 @register_rule("select", "unbind", "slice", "select_copy", "slice_copy", "index_select")
@@ -60,7 +65,7 @@ def _gather_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     given, dim, index = call.args[:3]
     axes, chosen = tracker.get(given), tracker.get(index)
     why = "some of them are chosen by their numbers"
-    labels = []
+    labels: list[Labels | None] = []
     for axis in range(given.dim()):
         if axis == dim % given.dim() or given.shape[axis] != index.shape[axis]:
             tracker.tie([axes.labels[axis], chosen.labels[axis]], why)
