@@ -63,7 +63,7 @@ class Task(NamedTuple):
 
 TASKS: Final = {
     "minilm": Task("minilm", "classification", "bert.encoder.layer", (0.25, 0.5), 16, 100, 3e-4, (16, 600, 1.5e-4)),
-    "distilgpt2": Task("distilgpt2", "sequence", "transformer.h", (0.5,), 2, 70, 1e-4, (4, 80, 1e-4)),
+    "distilgpt2": Task("distilgpt2", "sequence", "transformer.h", (0.5,), 2, 55, 1e-4, (4, 80, 1e-4)),
 }
 
 
