@@ -18,6 +18,7 @@ from structlearn.scala import SCALED, Scaled, ScaledLinear, adopt, fold, scaling
 from structlearn.unit_table import build_unit_table
 
 SHAPES = {"mlp": (3, 4, 5), "lstm": (6,), "gpt": (6,), "cvnn": (3, 16, 16), "lenet": (1, 12, 12)}
+WITHOUT_BATCH_NORM = {"mlp", "cvnn", "cnn", "lenet", "alexnet", "vit", "gpt"}
 SEQUENCE = pytest.mark.parametrize("sequence", ["uniform", "sqrt_log", "inverse"])
 
 
@@ -307,7 +308,7 @@ def test_activations_are_normalised_where_they_are_not() -> None:
         assert y.var().item() == pytest.approx(1, abs=1e-2)
 
 
-@pytest.mark.parametrize("name", [name for name in MODELS if name not in {"mlp", "cvnn", "cnn", "lenet", "alexnet"}])
+@pytest.mark.parametrize("name", [name for name in MODELS if name not in WITHOUT_BATCH_NORM])
 def test_what_is_normalised_gets_no_more_of_it(name: str) -> None:
     model = small(name)
     before = norms(model)
