@@ -73,7 +73,7 @@ class Shadow(ABC):
         for layer in self.layers:
             weight = layer.weight
             assert isinstance(weight, Tensor)
-            if layer.training:
+            if layer.training and weight.numel():  # those of a removed block are empty
                 if id(weight) not in changed:
                     changed[id(weight)] = apply_layer_mask(layer, self.changed(layer, weight))
                 layer.__dict__["weight"] = changed[id(weight)]

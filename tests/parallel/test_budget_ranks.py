@@ -77,6 +77,20 @@ def merged_units(comm, folder):
         torch.testing.assert_close(train("one", None).answer.state_dict(), two.answer.state_dict(), rtol=0, atol=1e-4)
 
 
+def removed_blocks(comm, folder):
+    """Each kind of strategy follows cuts of heads and of the width, and a block whose tensors become empty."""
+    from budget_runs import DEEP, BudgetRun
+
+    for name in ("sync", "persyn", "gossip", "easgd"):
+        exchange = (SYNCHRONOUS | ASYNCHRONOUS)[name]
+        optimizer = {"name": "auto" if name in {"persyn", "gossip"} else "sgd"}
+        sections = DEEP | {"exchange": exchange, "optimizer": optimizer, "data": DATA, "epochs": 1}
+        run = BudgetRun(folder / f"deep, {name}", comm, **sections).train()
+        run.assert_within_budget()
+        assert 0 in run.pruner.structure.widths.values(), name
+        assert run.epochs["valid_loss"][-1] < 2.4, (name, run.epochs)
+
+
 def steered_penalty(comm, folder):
     """Ranks whose models differ follow rank 0's strength, and resume with the same bits."""
     from budget_runs import BudgetRun
@@ -112,7 +126,7 @@ if __name__ == "__main__":
 
     world = connect_ranks(60.0)
     try:
-        for check in (every_strategy, other_ranks, merged_units, steered_penalty, refusal_of_one_rank):
+        for check in (every_strategy, other_ranks, merged_units, removed_blocks, steered_penalty, refusal_of_one_rank):
             check(world, Path(sys.argv[1]))
     except BaseException:  # noqa: BLE001 - the other rank must not wait
         traceback.print_exc()

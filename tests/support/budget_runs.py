@@ -74,6 +74,17 @@ class Shortcut(nn.Module):
         return self.head(self.down(self.stem(x).relu()).relu().mean((2, 3)))
 
 
+class PartlyRigid(nn.Module):
+    """A model with a hard-coded size of one layer."""
+
+    def __init__(self):
+        super().__init__()
+        self.free, self.rigid, self.head = nn.Linear(64, 64), nn.Linear(64, 4), nn.Linear(4, 10)
+
+    def forward(self, x):
+        return self.head(self.rigid(self.free(x.flatten(1)).relu()).view(-1, 4))
+
+
 def stream():
     """Return an endless stream of samples."""
 

@@ -48,6 +48,11 @@ CASES = {
         "data": {"name": "tasks:texts", "collate": "tasks:pad", "batch_size": 2},
         "model": {"name": "budget_runs:Tagger"},
     },
+    "transformers' BERT": {
+        "data": {"name": "tasks:texts", "collate": "tasks:pad", "batch_size": 2},
+        "model": {"name": "budget_runs:bert", "layers": 2},
+        "epochs": 1,
+    },
     "carried state": {
         "data": {"name": "text", "root": ".", "length": 9, "batch_size": 5, "carry": True},
         "model": {"name": "lstm", "hidden": 16, "embedding": 6},
@@ -127,6 +132,42 @@ def test_flops_are_met_by_torchs_count_and_the_model_can_start_another_run(runs,
     shutil.rmtree(tmp_path / "first")
     second = runs.BudgetRun(tmp_path / "second", model=model, epochs=1).train()
     assert runs.count_parameters(second.answer) <= SHARE * runs.count_parameters(pruned)
+
+
+@pytest.mark.parametrize(
+    "sections",
+    [
+        {"optimizer": {"name": "auto"}, "regularizers": [{"name": "targeted_dropout"}]},
+        {"optimizer": {"name": "alrao", "lr_max": 0.1}, "ema": {"decay": 0.9}},
+    ],
+    ids=["auto", "alrao"],
+)
+def test_a_run_without_some_blocks_resumes_with_the_same_bits(runs, sections, tmp_path):
+    sections = runs.DEEP | sections | {"epochs": 1}
+    whole = runs.BudgetRun(tmp_path / "whole", **sections).train()
+    assert 0 in whole.pruner.structure.widths.values()
+    assert 0.9 < whole.epochs["parameters"][-1] / whole.pruner.limit.limits[0] <= 1
+    runs.BudgetRun(tmp_path / "broken", **sections).train(stop_after=whole.cuts[-1] + 1)
+    runs.BudgetRun(tmp_path / "broken", **sections).train().assert_same_bits(whole)
+
+
+def test_a_model_without_some_blocks_heads_and_channels_starts_another_run(runs, tmp_path):
+    first = runs.small(**runs.DEEP, epochs=1, compute={"threads": 1}, run_dir=str(tmp_path / "first"))
+    assert run_rank(validate_config(first), StopRequest(), progress="none") == 0
+    model = runs.DEEP["model"] | {"weights": first["run_dir"]}
+    second = runs.BudgetRun(tmp_path / "second", **runs.DEEP | {"model": model}, pruning={"parameters": 0.7}, epochs=1)
+    inputs, pruned = torch.randn(4, 1, 8, 8), load_finished_run(tmp_path / "first").model
+    torch.testing.assert_close(second.parts.model(inputs), pruned(inputs))
+    assert runs.count_parameters(second.train().answer) <= 0.7 * runs.count_parameters(pruned)
+
+
+def test_a_run_says_once_which_units_it_cannot_prune(runs, tmp_path, capsys, caplog):
+    sections = runs.small(model={"name": "budget_runs:PartlyRigid"}, epochs=1, run_dir=str(tmp_path))
+    assert run_rank(validate_config(sections), StopRequest(), progress="none") == 0
+    assert (capsys.readouterr().err + caplog.text).count("the units of rigid are not pruned") == 1
+    model = load_finished_run(tmp_path).model
+    assert model.rigid.out_features == 4
+    assert model.free.out_features < 64
 
 
 def test_epochs_above_the_budget_are_neither_selected_nor_counted_by_early_stopping(runs, tmp_path):
@@ -240,7 +281,13 @@ def test_a_narrow_strided_convolution_is_neither_channels_last_nor_compiled(runs
         ({"pruning": {"name": "budget"}}, "pruning: no size is given"),
         ({"pruning": {"flops": 0.5}}, "pruning: got flops and parameters"),
         ({"pruning": {"until_step": 9}, "steps": 9}, "pruning.until_step: got 9, but the run has 9"),
-        ({"model": {"name": "mlp", "norm": "layer"}}, "pruning.name: budget removes units"),
+        (
+            {"model": {"name": "mlp", "norm": "layer"}, "pruning": {"units": ["channels"]}},
+            "pruning.name: budget removes units",
+        ),
+        ({"pruning": {"units": ["layers"]}}, "pruning.units: got .* one or more of: channels, heads, width, blocks"),
+        ({"pruning": {"units": ["blocks"]}}, "pruning.units: got .* weighed by the channels or heads in it"),
+        ({"pruning": {"name": "norm", "units": ["heads", "blocks"]}}, "cannot remove blocks; .* or use budget"),
         ({"sparsity": {"name": "snip"}}, "each decide which units go"),
     ],
 )

@@ -57,6 +57,18 @@ for method, expected in zip(METHODS, alone):
         assert "run.wrap(DistributedDataParallel" in str(error), error
     else:
         raise AssertionError("a stale wrapper was used")
+
+class Block(nn.Sequential):
+    def forward(self, x):
+        return x + super().forward(x)
+
+torch.manual_seed(0)
+blocks = [Block(nn.Linear(4, 8), nn.PReLU(), nn.Linear(8, 4)) for _ in range(3)]
+net = nn.Sequential(*blocks, nn.Linear(4, 3)).double()
+run = structlearn.prepare(net, m.budget(parameters=40), example=torch.ones(2, 4).double(), steps=12, trained=False)
+optimizer = run.optimizer()
+train(run, optimizer, run.wrap(DistributedDataParallel), rank, 2)  # it must not wait for gradients of a removed block
+assert 0 in run.structure.widths.values()
 distributed.barrier()
 distributed.destroy_process_group()
 """
