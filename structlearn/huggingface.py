@@ -28,6 +28,7 @@ from structlearn.process_group import Collectives
 from structlearn.regularizers import Shade, Variational
 from structlearn.regularizers.shadow import Shadowed
 from structlearn.schedule_free import AutoRate, ScheduleFreeAverage
+from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.restore_state import override_attribute, preserve_values
 from structlearn.training import Training
 from structlearn.training.model_conventions import model_inputs
@@ -195,14 +196,15 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             if self.args.should_save:
                 self._save_methods(Path(output_dir))
             return
-        if self.run.structure is not None and self.run.structure.plan:
+        model = self.run.export_model()
+        if was_cut(model):
             warnings.warn(
-                "units were removed, so the model's configuration no longer has the sizes of its layers, and "
-                "from_pretrained cannot load it; use run.export_model(), or give remove_units=False to a method that "
-                "prunes single weights",
+                "units were removed, and no configuration has the sizes of the layers, so from_pretrained cannot load "
+                "the model; save it with structlearn.save_pruned(run, folder), or give uniform=True to budget, or "
+                "remove_units=False to a method that prunes single weights",
                 stacklevel=2,
             )
-        with override_attribute(self, "model", self.run.export_model()):
+        with override_attribute(self, "model", model):
             super().save_model(output_dir, _internal_call)
 
     def _save_methods(self, checkpoint: Path) -> None:

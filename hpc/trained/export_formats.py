@@ -19,9 +19,17 @@ from structlearn.hpc.data.batch_tree import iter_tensors, map_tensors
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.methods.pretrained.load_weights import BATCH_NORMS_KEY, METADATA_KEY, encode_merged_norms
+from structlearn.hpc.methods.pretrained.load_weights import (
+    BATCH_NORMS_KEY,
+    METADATA_KEY,
+    RECONFIGURED_KEY,
+    encode_merged_norms,
+)
 from structlearn.hpc.trained.export_inputs import DynamicAxes, Inputs, ModelSignature, TensorInterface
+from structlearn.hpc.trained.pruned_folder import PRUNED_KEY, describe_pruned
 from structlearn.output_equivalence import ReferenceOutputs
+from structlearn.rebuild.pruned_shape import resized_buffers
+from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.backend_precision import consistent_cudnn_switches
 from structlearn.torch_utils.restore_state import use_buffer_copies
 
@@ -55,6 +63,8 @@ class ExportableModel(NamedTuple):
     """The JSON with which transformers builds the model, if it can."""
     is_earlier_size: bool = False
     """Whether it is the model of a size before the run's last one."""
+    is_reconfigured: bool = False
+    """Whether its layers were renumbered or rescaled for `transformers_config`."""
 
     def tensor_module(self) -> nn.Module:
         """Return the model as a module from tensors to tensors. Raises RunError if it has no forward pass."""
@@ -180,7 +190,11 @@ def write_safetensors(network: ExportableModel, path: Path) -> None:
             "the layers that the run's methods have added cannot be folded into this network without changing its "
             "outputs, so its weights alone are not the trained network; take --format pt2 or onnx"
         )
-    tensors, metadata = to_flat_state(network.model.state_dict())
+    tensors, metadata = to_flat_state(network.model.state_dict() | resized_buffers(network.model))
+    if was_cut(network.model) and not network.merged:
+        metadata[PRUNED_KEY] = describe_pruned(network.model)
+    if network.is_reconfigured:
+        metadata[RECONFIGURED_KEY] = "true"
     metadata[METADATA_KEY] = json.dumps(network.metadata)
     if network.transformers_config:
         metadata["format"] = "pt"
@@ -195,7 +209,9 @@ def run_safetensors(network: ExportableModel, path: Path) -> list[Tensor]:
 
     with safe_open(path, "pt") as file:
         tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118  not a dict
-        network.model.load_state_dict(from_flat_state(tensors, file.metadata()))
+        state = from_flat_state(tensors, file.metadata())
+    unsaved = resized_buffers(network.model).keys() - network.model.state_dict().keys()
+    network.model.load_state_dict({name: each for name, each in state.items() if name not in unsaved})
     return network.reference.outputs_of(network.model)
 
 

@@ -4,6 +4,7 @@ Scaling layers, Alrao's switch and heads, residual scales and BatchNorms are fol
 torch layers at their pruned size. It is moved into place only if it reproduces the outputs of the run's model.
 """
 
+import copy
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -24,14 +25,20 @@ from structlearn.hpc.methods.build_model import describe_model
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
 from structlearn.hpc.trained.export_formats import EXPORT_FORMATS, ExportableModel, export_context
 from structlearn.hpc.trained.export_inputs import DynamicAxes, ModelSignature, find_signature, resize_inputs
+from structlearn.hpc.trained.pruned_folder import CONFIG_FILE, STOCK_FILE
 from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.output_rescaling import rescale_by_hook, rescale_outputs
+from structlearn.rebuild.stock_model import stock_model
+from structlearn.rebuild.transformers_models import is_transformers_model
+from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.backend_precision import full_precision
+from structlearn.torch_utils.example_inputs import KeywordArguments
 from structlearn.torch_utils.restore_state import use_buffer_copies
 from structlearn.training import plain
 
 _DOMINANT_HEAD_POSTERIOR: Final = 0.999
 """Posterior above which Alrao's best head is considered equivalent to the mixture of all heads."""
+_NAME_FOR_TRANSFORMERS: Final = f"for a folder that from_pretrained loads, give --out FOLDER/{STOCK_FILE}"
 
 
 class ExportResult(NamedTuple):
@@ -62,6 +69,8 @@ def export_run(run_dir: Path, kind: str, out: Path, size: float | str | None = N
 
 def write_export(network: ExportableModel, kind: str, out: Path) -> ExportResult:
     """Write a loaded model to a file, as :func:`export_run` does."""
+    if kind == "safetensors" and was_cut(network.model) and is_transformers_model(network.model):
+        network = _with_stock_model(network, out)
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(".tmp", f".{out.name}.", out.parent) as folder:
@@ -74,21 +83,47 @@ def write_export(network: ExportableModel, kind: str, out: Path) -> ExportResult
                 notes.append(f"the weights are in {out.with_name(weights.name)}; keep that file beside {out.name}")
             staged.replace(out)
         if kind == "safetensors" and network.transformers_config:
-            notes.append(_write_transformers_config(network.transformers_config, out))
+            notes.append(_write_transformers_config(network, out))
         sync_folder(out.parent)
     except OSError as error:
         raise RunError(f"{out} cannot be written ({error.strerror or error}); choose another --out") from None
     return ExportResult(size, sum(parameter.numel() for parameter in network.model.parameters()), tuple(notes))
 
 
-def _write_transformers_config(text: str, weights: Path) -> str:
+def _with_stock_model(network: ExportableModel, out: Path) -> ExportableModel:
+    """Return the export of a pruned model of transformers with the configuration of its sizes, or a note why not."""
+    signature, model = network.signature, network.model
+    example = network.example if signature is None else (*signature.positional, KeywordArguments(signature.keywords))
+    if network.merged or not network.is_plain:
+        return network
+    try:
+        stock = stock_model(model, example)
+    except ValueError as error:
+        note = f"from_pretrained cannot load this model, because {error}. Load {out} with structlearn.load_pruned"
+        return network._replace(notes=(*network.notes, note))
+    if out.name != STOCK_FILE:
+        return network._replace(notes=(*network.notes, _NAME_FOR_TRANSFORMERS))
+    before, after = model.state_dict(), stock.state_dict()
+    is_same = before.keys() == after.keys() and all(torch.equal(each, after[name]) for name, each in before.items())
+    return network._replace(
+        model=stock,
+        metadata=network.metadata | {"widths": layer_widths(stock)},
+        transformers_config=_transformers_config(stock),
+        is_reconfigured=not is_same,
+    )
+
+
+def _write_transformers_config(network: ExportableModel, weights: Path) -> str:
     """Write config.json beside a file with the name that ``from_pretrained`` looks for. Return a note."""
-    path = weights.with_name("config.json")
-    if weights.name != "model.safetensors":
-        return "for a folder that from_pretrained loads, give --out FOLDER/model.safetensors"
+    path = weights.with_name(CONFIG_FILE)
+    if weights.name != STOCK_FILE:
+        return _NAME_FOR_TRANSFORMERS
     if path.exists() and b'"transformers_version"' not in path.read_bytes():
         return f"{path} is no configuration of transformers, and is kept; from_pretrained needs another folder"
-    write_atomically(path, text)
+    write_atomically(path, network.transformers_config)
+    generation, other = getattr(network.model, "generation_config", None), weights.with_name("generation_config.json")
+    if generation is not None and not other.exists():
+        write_atomically(other, generation.to_json_string())
     return f"with {path}, from_pretrained loads the folder {weights.parent}"
 
 
@@ -233,10 +268,11 @@ def _weights(model: nn.Module, _: object) -> list[Tensor]:
 
 def _transformers_config(model: nn.Module) -> str:
     """Return the configuration of a model of transformers as JSON; empty for other models."""
-    config: Any = getattr(model, "config", None)
-    return (
-        str(config.to_json_string()) if hasattr(model, "save_pretrained") and hasattr(config, "to_json_string") else ""
-    )
+    config: Any = copy.copy(getattr(model, "config", None))
+    if not hasattr(model, "save_pretrained") or not hasattr(config, "to_json_string"):
+        return ""
+    config.architectures = [type(model).__name__]
+    return str(config.to_json_string())
 
 
 def layer_widths(model: nn.Module) -> dict[str, int]:

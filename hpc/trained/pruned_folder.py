@@ -153,12 +153,16 @@ def load_pruned(folder: str | os.PathLike[str], model: ModelSource | None = None
         ValueError: the files are damaged, or do not fit the model. That is then not changed.
     """
     folder = Path(folder)
-    path = next((each for each in (folder, folder / PRUNED_FILE, folder / STOCK_FILE) if each.is_file()), None)
-    about, state = ({}, {}) if path is None else _read(path)
+    paths = [each for each in (folder, folder / PRUNED_FILE, folder / STOCK_FILE) if each.is_file()]
+    if not paths:
+        return _load_stock(folder, model)  # its weights may be in several files
+    if len(paths) > 1:
+        raise ValueError(f"{folder} holds two models, {PRUNED_FILE} and {STOCK_FILE}; give the path of one")
+    about, state = _read(path := paths[0])
     if not about:
-        if path is not None and not (folder / CONFIG_FILE).is_file():
+        if path.name != STOCK_FILE or not path.with_name(CONFIG_FILE).is_file():
             raise ValueError(f"{path} does not describe a pruned model; write it with structlearn.save_pruned")
-        return _load_stock(folder, model)
+        return _load_stock(path.parent, model)
     try:
         shape = TypeAdapter(PrunedShape).validate_python(about.get("shape"))
     except ValidationError as error:

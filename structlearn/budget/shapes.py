@@ -44,7 +44,8 @@ class Shapes:
 
     def __init__(self, structure: Structure, *, uniform: bool = False) -> None:
         index, widths = {name: number for number, name in enumerate(structure.widths)}, widths_of(structure)
-        self.blocks = [np.array([index[name] for name in each.sets]) for each in structure.blocks.values()]
+        blocks = [each for name, each in structure.blocks.items() if not (uniform and _is_in_layer(structure, name))]
+        self.blocks = [np.array([index[name] for name in each.sets]) for each in blocks]
         links = _uniform_links(structure) if uniform else [[name] for name in index]
         self.links = [np.array([index[name] for name in each]) for each in links]
         self.grouped = np.array([each.is_grouped for each in structure.sets.values()])
@@ -65,6 +66,13 @@ class Shapes:
         for block in self.blocks:
             found[block] = 0
         return found
+
+
+def _is_in_layer(structure: Structure, block: str) -> bool:
+    """Return whether a block is one of several different parts of a repeated layer, as T5's feed-forward part is."""
+    parent = block.rpartition(".")[0]
+    is_repeated = any(each.isdigit() for each in parent.split("."))
+    return is_repeated and len({type(each) for each in structure.model.get_submodule(parent).children()}) > 1
 
 
 def _uniform_links(structure: Structure) -> list[list[str]]:

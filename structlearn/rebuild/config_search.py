@@ -40,6 +40,8 @@ MAX_KEY_CHOICES: Final = 1000
 """The subsets of keys that are tried where several keys have the same effect."""
 PER_LAYER_KEY: Final = re.compile(r"layer|block|attention|window")
 """Lists with such a name and one entry for each layer lose the entries of removed blocks."""
+STAGE_KEYS: Final = ("stage_names", "out_features", "out_indices")
+"""Keys of a backbone that name its layers. Where they forbid a smaller depth, they get their defaults."""
 
 Values = dict[str, Any]
 """A configuration as plain data."""
@@ -97,16 +99,12 @@ def _shapes(model: nn.Module) -> dict[str, tuple[int, ...]]:
     return {name: tuple(each.shape) for name, each in all_tensors(model).items()}
 
 
-def _sizes(model: nn.Module) -> Sizes:
+def _sizes(model: Any) -> Sizes:
     found: Sizes = {(name, axis): size for name, shape in _shapes(model).items() for axis, size in enumerate(shape)}
     for name, module in model.named_modules():
         found |= {(name, key): value for key, value in vars(module).items() if type(value) is int}
-    found |= {("config", str(key)): each for key, each in _leaves(_config_of(model).to_dict()) if type(each) is int}
+    found |= {("config", str(key)): each for key, each in _leaves(model.config.to_dict()) if type(each) is int}
     return {place: size for place, size in found.items() if size > 0}
-
-
-def _config_of(model: Any) -> Any:
-    return model.config
 
 
 def _leaves(values: Any, key: Key = ()) -> Iterator[tuple[Key, Any]]:
@@ -134,7 +132,10 @@ def _changed(values: Values, changes: Mapping[Key, Any]) -> Values:
 
 
 def _like(old: float, value: float) -> float:
-    """Return a value without rounding errors, as an integer if it is whole and replaces one."""
+    """Return a value without rounding errors, as an integer if it is whole and replaces one.
+
+    A fraction is rounded up, because classes truncate its product with a width.
+    """
     return type(old)(round(value)) if math.isclose(value, round(value)) else round(value, 12) + 1e-12
 
 
@@ -167,7 +168,8 @@ class _Search:
             for other, each in _holder(values, key).items() if isinstance(key[-1], str) else ():
                 if isinstance(each, list) and len(each) == length and PER_LAYER_KEY.search(other):
                     changes[*key[:-1], other] = [each[int(index)] for index in kept]
-            options.append(_changed(values, changes))
+            option = _changed(values, changes)
+            options += [option, {name: each for name, each in option.items() if name.lstrip("_") not in STAGE_KEYS}]
         for option in options:
             layers = dict(built.named_modules()).get(name) if (built := self.build(option)) is not None else None
             if layers is not None and len(entries_of(layers)) == len(kept):

@@ -46,6 +46,16 @@ def all_tensors(model: nn.Module) -> dict[str, Tensor]:
     return dict([*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)])
 
 
+def resized_buffers(model: nn.Module) -> dict[str, Tensor]:
+    """Return the buffers that cuts have made smaller. A new model cannot compute them, even if they are constants."""
+    return {
+        f"{name}.{key}".lstrip("."): each
+        for name, module in model.named_modules()
+        for key, each in module.named_buffers(recurse=False)
+        if uncut_sizes(module).shapes.get(key, list(each.shape)) != list(each.shape)
+    }
+
+
 def tied_names(tensors: Mapping[str, Any]) -> dict[str, str]:
     """Return the further names of tensors that have several, each with the first one."""
     first: dict[int, str] = {}

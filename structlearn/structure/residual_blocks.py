@@ -68,6 +68,10 @@ def choose_blocks(
     def is_listed(name: str) -> bool:
         return isinstance(model.get_submodule(name.rpartition(".")[0]), nn.ModuleList | nn.Sequential | nn.ModuleDict)
 
+    def has_attention(name: str) -> bool:  # also with heads that are not cut, if it has an index into a cache
+        indexed = any(hasattr(each, "layer_idx") for each in model.get_submodule(name).modules())
+        return indexed or any(each in heads for each in options[name].sets)
+
     chosen: list[str] = []
     for name in sorted(options, key=lambda name: (not is_listed(name), -name.count("."))):
         if not any(is_inside(name, other) or is_inside(other, name) for other in chosen):
@@ -75,5 +79,5 @@ def choose_blocks(
     return {
         name: block
         for name, block in options.items()
-        if name in chosen and not (name.endswith(".0") and any(each in heads for each in block.sets))
+        if name in chosen and not (name.endswith(".0") and has_attention(name))
     }

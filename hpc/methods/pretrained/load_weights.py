@@ -29,6 +29,8 @@ from structlearn.output_rescaling import find_last_linear, fold_into_last_layer
 
 METADATA_KEY: Final = "structlearn"
 """Metadata key in each export format: JSON with what is needed to use the model (pt2: with the suffix .json)."""
+RECONFIGURED_KEY: Final = "structlearn.reconfigured"
+"""Marks a file whose weights fit only the configuration of transformers that was written with it."""
 BATCH_NORMS_KEY: Final = "structlearn.batch_norms"
 """Metadata key for merged BatchNorms in a weights file (see :func:`encode_merged_norms`)."""
 WeightLoader = Callable[[nn.Module], bool | None]
@@ -302,6 +304,11 @@ def _read_file_weights(given: str) -> PretrainedWeights:
             about = file.metadata() or {}
     except (SafetensorError, OSError) as error:
         raise ConfigError(f"model.weights: {given} cannot be read ({error}); make the file again") from None
+    if RECONFIGURED_KEY in about:
+        raise ConfigError(
+            f"model.weights: {given} has layers that were renumbered or rescaled for its own config.json; give the "
+            f"run's folder, or build the model by from_pretrained"
+        )
     tensors = from_flat_state(tensors, about)
     scaler = _take_scaler(tensors)
     trained = (
