@@ -38,6 +38,12 @@ def bert():
     return BertForSequenceClassification(BertConfig(vocab_size=11, max_position_embeddings=16, **sizes, **plain))
 
 
+def deep_bert():
+    from tiny_transformers import transformer
+
+    return transformer("bert")[0].train()
+
+
 def gpt():
     from transformers import GPT2Config, GPT2LMHeadModel
 
