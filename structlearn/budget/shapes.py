@@ -149,7 +149,11 @@ class ShapeSearch:
     def approach(self, cost: float, limit: float) -> Widths:
         """Return widths on the way to a limit, about as costly as `cost`. At most one block is removed at a time."""
         final, removed = self._fit(limit)
-        return np.maximum(self._solve(removed[:1], cost, stays_above=True), final)
+        widths, steps = np.maximum(self._solve(removed[:1], cost, stays_above=True), final), self._shapes.steps
+        for link in self._shapes.links:  # a block that is removed later stays like the others until then
+            left = link[widths[link] > 0]
+            widths[left] = (widths[left] // steps[left]).max(initial=0) * steps[left]
+        return widths
 
     def _fit(self, limit: float) -> tuple[Widths, list[Widths]]:
         """Return the widths, and the blocks that they remove, the most dispensable first."""

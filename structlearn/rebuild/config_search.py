@@ -25,7 +25,7 @@ from torch import nn
 
 from structlearn.rebuild.block_deletion import entries_of, lists_with_removed_blocks, without_removed_blocks
 from structlearn.rebuild.pruned_shape import all_tensors
-from structlearn.rebuild.transformers_models import uncut_config
+from structlearn.rebuild.transformers_models import MASK_EMBEDDING, uncut_config
 from structlearn.structure.residual_blocks import is_removed
 from structlearn.structure.uncut_sizes import uncut_sizes
 
@@ -96,7 +96,7 @@ def _check_uniform(model: nn.Module) -> None:
 
 
 def _shapes(model: nn.Module) -> dict[str, tuple[int, ...]]:
-    return {name: tuple(each.shape) for name, each in all_tensors(model).items()}
+    return {name: tuple(each.shape) for name, each in all_tensors(model).items() if not MASK_EMBEDDING.search(name)}
 
 
 def _sizes(model: Any) -> Sizes:

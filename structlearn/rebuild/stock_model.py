@@ -15,7 +15,7 @@ from structlearn.rebuild.block_deletion import without_removed_blocks
 from structlearn.rebuild.config_search import matching_configs
 from structlearn.rebuild.constant_folding import TOLERANCE, fold_constants
 from structlearn.rebuild.pruned_shape import all_tensors, tied_names
-from structlearn.rebuild.transformers_models import building_quietly, random_inputs
+from structlearn.rebuild.transformers_models import MASK_EMBEDDING, building_quietly, random_inputs
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.example_inputs import arguments_to_device, call_with_arguments, example_arguments
@@ -75,6 +75,10 @@ def _load(model: Any, config: Any) -> nn.Module:
         state, tensors = model.state_dict(keep_vars=True), all_tensors(model)
     tied = tied_names(state)
     weights = {name: each.detach().to("cpu", copy=True) for name, each in state.items() if name not in tied}
+    if masks := list(filter(MASK_EMBEDDING.search, weights)):
+        with torch.device("meta"):
+            new = type(model)(config).state_dict()
+        weights |= {name: torch.zeros(new[name].shape) for name in masks if new[name].shape != weights[name].shape}
     attention = getattr(model.config, "_attn_implementation", None)
     try:
         stock = type(model).from_pretrained(

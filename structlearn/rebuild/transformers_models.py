@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import warnings
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -17,6 +18,9 @@ from structlearn.torch_utils.restore_state import preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+MASK_EMBEDDING: Final = re.compile(r"(^|\.)(mask_token|masked_spec_embed)$")
+"""Embeddings that only masked pretraining reads. No other forward pass shows that they must be cut with the width."""
 
 
 def is_transformers_model(model: object) -> bool:
