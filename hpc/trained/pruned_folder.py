@@ -21,7 +21,7 @@ from torch import nn
 from structlearn.alrao import Alrao
 from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
 from structlearn.hpc.locks.atomic_write import sync_folder
-from structlearn.rebuild.pruned_shape import PrunedShape, all_tensors, describe_shape, restore_pruned
+from structlearn.rebuild.pruned_shape import PrunedShape, all_tensors, describe_shape, restore_pruned, tied_names
 from structlearn.rebuild.stock_model import stock_model
 from structlearn.rebuild.transformers_models import building_quietly, is_transformers_model, uncut_config
 from structlearn.scala import Scaled
@@ -81,7 +81,8 @@ def save_pruned(
     if earlier and not overwrite:
         raise FileExistsError(f"{folder} already has {', '.join(earlier)}; give another folder, or overwrite=True")
     if isinstance(model, Training):
-        model, example = model.export_model(), model.setting.inputs if example is None else example
+        example = model.setting.inputs if example is None else example
+        model = model.export_model()
     if added := next((each for each in model.modules() if isinstance(each, Alrao | Scaled | Switch)), None):
         raise ValueError(
             f"the model has a {type(added).__name__} of a method, which its class does not build; save the result of "
@@ -107,7 +108,7 @@ def save_pruned(
 
 
 def _write_pruned(model: nn.Module, path: Path) -> None:
-    tied = describe_shape(model).tied
+    tied = tied_names(all_tensors(model))
     state = {name: each for name, each in (model.state_dict() | all_tensors(model)).items() if name not in tied}
     tensors, metadata = to_flat_state(state)
     save_file(tensors, path, metadata | {PRUNED_KEY: describe_pruned(model)})
