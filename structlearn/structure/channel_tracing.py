@@ -39,6 +39,7 @@ from structlearn.torch_utils.restore_state import preserve_rng_state
 
 OUTPUT_REASON: Final = "they are the model's output"
 """The reason that `Structure.fixed` gives for output layers."""
+_INNER_OUTPUTS: Final = ("encoder_last_hidden_state", "_model_output")
 _SINGLETON_OPERATORS: Final = frozenset({"aten.unsqueeze", "aten.expand"})
 
 
@@ -97,7 +98,7 @@ class LabelingMode(TorchDispatchMode):
         if not results:
             return output
         changed = args[0] if args and isinstance(args[0], Tensor) and results[0] is args[0] else None
-        if changed is not None:
+        if changed is not None and name != "aten.index_put_":  # its axes do not align as in broadcasting
             track_inplace_write(tracker, name, changed, find_tensors(args[1:], kwargs))
         made, rule = OperatorCall(name, args, kwargs, results), rule_of(func)
         tensors = made.tensors
@@ -227,12 +228,12 @@ def _used_axes(tracker: LabelTracker, found: dict[str, TensorAxes]) -> dict[tupl
 
 
 def output_tensors(output: Any) -> list[Tensor]:
-    """Return the tensors in a model's output, without those that transformers returns to generate the next token.
+    """Return the tensors in a model's output, without the inner ones that transformers returns beside it.
 
-    These are the encoder's state and the cache of keys and values, which shrink with the model.
+    These are the cache of keys and values, and the states of an encoder or a tower. They shrink with the model.
     """
     if isinstance(output, Mapping):
-        output = [each for key, each in output.items() if key != "encoder_last_hidden_state"]
+        output = [each for key, each in output.items() if not str(key).endswith(_INNER_OUTPUTS)]
     parts = output if isinstance(output, list | tuple) else [output]
     return find_tensors([each for each in parts if not type(each).__name__.endswith("Cache")])
 

@@ -17,12 +17,13 @@ if TYPE_CHECKING:
 
 Role = Literal["out", "in", "along"]
 _ROLE_PRIORITY: Final = {"along": 0, "out": 1, "in": 2}
-Trait = Literal["attention", "normalized", "norm_groups", "grouped", "indirect"]
+Trait = Literal["attention", "normalized", "norm_groups", "grouped", "sliced", "indirect"]
 """What sets units apart from plain channels.
 
 "attention": they are attention heads. "normalized": a normalization takes statistics across them. "norm_groups": each
-is a whole group of a GroupNorm. "grouped": each is several channels that a reshape puts together. "indirect": they pass
-an operator that convolutional and recurrent networks do without.
+is a whole group of a GroupNorm. "grouped": each is several channels that a reshape puts together. "sliced": their axis
+is taken apart by index, which only heads survive. "indirect": they pass an operator that convolutional and recurrent
+networks do without.
 """
 
 
@@ -54,7 +55,8 @@ class TensorAxes:
             parameters.
         positional: Whether it is a constant whose values depend on their positions, such as a range. Units that
             meet it get other values after a cut, as the heads do from ALiBi's slopes.
-        summaries: The labels that it is a mean or a sum over. They stay prunable if it is only used to normalize them.
+        summaries: The labels that it is a statistic of, or that it was selected from. They stay prunable if it is not
+            used, or only to normalize them.
         met: For the axes of a constant, the labels that they have been matched with.
     """
 
@@ -184,6 +186,10 @@ class LabelTracker:
     def free(self, labels: Labels | None) -> bool:
         """Return whether any of these labels is still prunable, as far as is known."""
         return labels is not None and bool((self.same.find(labels) >= FIRST_FREE_LABEL).any())
+
+    def is_one_free_axis(self, labels: Labels | None) -> bool:
+        """Return whether these labels are still prunable, and all come from one axis of one parameter."""
+        return labels is not None and self.free(labels) and len(self._owning_axes(labels)) == 1
 
     def tie(self, labels: Sequence[Labels | None], why: str) -> None:
         """Fix these labels, so that they are never pruned, for the reason `why`."""

@@ -83,6 +83,8 @@ class Layout:
         for name, traits in self.traits.items():
             if traits and name in positional:
                 reasons[name] = "they meet values that depend on their position"
+            elif "sliced" in traits and "attention" not in traits:
+                reasons[name] = traits["sliced"]
             elif traits and name not in made:  # copies of the input
                 reasons[name] = "it meets an axis of the input"
             elif not kinds_of(traits) <= set(kinds) or (traits and (is_plain or len(self.sets[name]) == 1)):

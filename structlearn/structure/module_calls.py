@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
@@ -70,6 +71,7 @@ class DataFlow:
         self._clock = 0
         self._made: list[list[int]] = []
         """For each operator, the ids of its new tensors. The tracker keeps all tensors alive."""
+        self._is_softmax: list[bool] = []
         self._first_use: dict[int, int] = {}
         self._last_use: dict[int, int] = {}
         self._passed_on: dict[int, list[tuple[int, bool]]] = {}
@@ -80,10 +82,11 @@ class DataFlow:
     def operator(self, name: str, given: list[Tensor], results: list[Tensor], *, keeps_places: bool) -> None:
         """Record a call of an operator."""
         self.use(given)
+        self._is_softmax.append("softmax" in name)
         self._made.append([id(each) for each in results if not any(each is other for other in given)])
         if keeps_places:
             is_sum = name in {"aten.add", "aten.add_"} and sum(each.shape == results[0].shape for each in given) > 1
-            sources = [(id(each), is_sum) for each in given if each.shape == results[0].shape]
+            sources = [(id(each), is_sum) for each in given if each.numel() == results[0].numel()]
             self._passed_on.setdefault(id(results[0]), []).extend(sources)
         self._clock += 1
 
@@ -106,12 +109,15 @@ class DataFlow:
     def residual_modules(self, model: nn.Module) -> dict[str, int]:
         """Return the modules that add something to their input, and of which nothing else is used outside of them.
 
-        Each comes with the length of the tuple that it returns, or with 0 if it returns a tensor.
+        Each comes with the length of the tuple that it returns, or with 0 if it returns a tensor. The first attention
+        layer of a list is left out, because caches of keys and values take their length from it.
         """
         calls, found = Counter(each.name for each in self._spans), {}
         for span in self._spans:
             is_tuple = type(span.output) is tuple and len(span.output) > 0
             result = span.output[0] if is_tuple else span.output
+            if re.findall(r"\.(\d+)\b", span.name)[-1:] == ["0"] and any(self._is_softmax[span.start : span.end]):
+                continue
             if span.name and calls[span.name] == 1 and isinstance(result, Tensor) and self._adds_to_input(span, result):
                 module = model.get_submodule(span.name)
                 own = [id(each) for each in (*module.parameters(), *module.buffers())]

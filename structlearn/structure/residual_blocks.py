@@ -48,17 +48,14 @@ def is_inside(name: str, module: str) -> bool:
 
 
 def choose_blocks(
-    model: nn.Module, residual: Mapping[str, int], tensors: Mapping[str, Collection[str]], heads: Collection[str]
+    model: nn.Module, residual: Mapping[str, int], tensors: Mapping[str, Collection[str]]
 ) -> dict[str, Block]:
     """Return the blocks among residual modules: the innermost ones, preferably entries of a list of layers.
-
-    The first attention layer of a list stays, because caches of keys and values take their length from it.
 
     Args:
         model: The model.
         residual: The residual modules, each with the length of its output.
         tensors: The names of each set's tensors.
-        heads: The sets of attention heads.
     """
     options = {}
     for name, outputs in residual.items():
@@ -68,16 +65,8 @@ def choose_blocks(
     def is_listed(name: str) -> bool:
         return isinstance(model.get_submodule(name.rpartition(".")[0]), nn.ModuleList | nn.Sequential | nn.ModuleDict)
 
-    def has_attention(name: str) -> bool:  # also with heads that are not cut, if it has an index into a cache
-        indexed = any(hasattr(each, "layer_idx") for each in model.get_submodule(name).modules())
-        return indexed or any(each in heads for each in options[name].sets)
-
     chosen: list[str] = []
     for name in sorted(options, key=lambda name: (not is_listed(name), -name.count("."))):
         if not any(is_inside(name, other) or is_inside(other, name) for other in chosen):
             chosen.append(name)
-    return {
-        name: block
-        for name, block in options.items()
-        if name in chosen and not (name.endswith(".0") and has_attention(name))
-    }
+    return {name: block for name, block in options.items() if name in chosen}

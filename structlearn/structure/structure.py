@@ -78,9 +78,8 @@ class Structure:
         """Those of them that could be pruned if the forward pass were written otherwise, with what went wrong."""
         self.norms_across_units = layout.traced.norms
         """The modules that normalize across channels, each with the axis of these, counted from the end."""
-        heads = [name for name, traits in self._traits.items() if "attention" in traits]
         residual = layout.traced.residual if "blocks" in units else {}
-        self.blocks = choose_blocks(model, residual, layout.tensors, heads)
+        self.blocks = choose_blocks(model, residual, layout.tensors)
         """The residual blocks that can be removed or have been, by the module's name."""
         self.plan = Plan()
         """All cuts since the start, as one plan."""

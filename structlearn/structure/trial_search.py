@@ -250,19 +250,18 @@ class _Search:
 
     def _remedies(self, layout: Layout, failure: Failure) -> Iterator[tuple[bool, list[str]]]:
         """Yield sets to couple (True) or to fix (False), from the mildest change to the harshest."""
-        leaves = [each for each in failure.history[::-1] if not any(self._modules[each].children())]
         suspects: dict[str, None] = {}
-        for module in dict.fromkeys([*leaves, *failure.running[::-1]]):
-            if len(suspects) < MAX_SUSPECTS:
-                suspects |= dict.fromkeys(
-                    sorted(self._sets_near(layout, module), key=lambda each: len(layout.tensors[each]))
-                )
+        for module in dict.fromkeys([*failure.running[-1:], *failure.history[::-1]]):
+            if len(suspects) < MAX_SUSPECTS and len(near := self._sets_near(layout, module)) <= MAX_SUSPECTS:
+                suspects |= dict.fromkeys(sorted(near, key=lambda each: len(layout.tensors[each])))
         names = list(suspects)[:MAX_SUSPECTS]
         for heads in [each for each in names if "attention" in layout.traits[each]][:1]:
             fitting = [
                 each for each in names if each != heads and len(layout.sets[each]) % len(layout.sets[heads]) == 0
             ]
             yield from ((True, [heads, each]) for each in fitting)
+        pairs = combinations(names[:3], 2)  # the size of one may be taken from a tensor of the other
+        yield from ((True, [one, other]) for one, other in pairs if len(layout.sets[one]) == len(layout.sets[other]))
         yield from ((False, [each]) for each in names)
         yield from ((False, names[:count]) for count in range(2, len(names) + 1))
         yield False, [name for name, traits in layout.traits.items() if traits]

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.label_tracker import LabelTracker, Note, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.pointwise_ops import unknown_op_rule
 from structlearn.structure.operator_rules.rule_registry import register_rule
 
@@ -21,7 +21,14 @@ def _select_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     dim = call.argument(1, "dim", 0) % call.args[0].dim()
     labels = list(axes.labels)
     if "slice" not in call.name and "index" not in call.name:
-        tracker.tie([labels.pop(dim)], "one of them is chosen by its number")
+        gone, why = labels.pop(dim), "one of them is chosen by its number"
+        if gone is not None and axes.data and call.name == "aten.select":  # perhaps only its shape is wanted
+            tracker.note([gone], "indirect", why)
+            return [TensorAxes(labels, data=True, summaries=[Note(gone, "indirect", why)])]
+        tracker.tie([gone], why)
+    elif (whole := labels[dim]) is not None and _is_part_of_projection(tracker, call, dim):
+        tracker.note([whole], "sliced", "some of them are chosen by their numbers")
+        labels[dim] = whole[call.argument(2, "start", None) : call.argument(3, "end", None)]
     elif "index" in call.name or call.results[0].shape[dim] != call.args[0].shape[dim]:
         size = call.results[0].shape[dim]
         labels[dim] = tracker.lose(axes, dim, size, "some of them are chosen by their numbers")
@@ -37,6 +44,14 @@ def _topk_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     tracker.tie([axes.labels[dim]], f"{call.name} operates along them")
     kept = [each if axis != dim else None for axis, each in enumerate(axes.labels)]
     return [TensorAxes(list(kept), axes.data) for _ in call.results]
+
+
+def _is_part_of_projection(tracker: LabelTracker, call: OperatorCall, dim: int) -> bool:
+    """Return whether a slice may be the queries, keys or values of a fused projection."""
+    given, length = call.args[0], call.results[0].shape[dim]
+    is_range = call.name == "aten.slice" and call.argument(4, "step", 1) == 1 and 1 < length < given.shape[dim]
+    axes = tracker.get(given)
+    return is_range and dim == given.dim() - 1 and axes.data and tracker.is_one_free_axis(axes.labels[dim])
 
 
 @register_rule("index", indirect=True)
@@ -57,6 +72,25 @@ def _index_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
         for labels in (*before, *after):
             tracker.mark(labels, "along")
     return [TensorAxes([*before, *[None] * (result.dim() - len(before) - len(after)), *after], data=True)]
+
+
+@register_rule("index_put", "index_put_", indirect=True)
+def _index_put_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle writing at positions that are no units, such as a mask token: the other axes meet those of the values."""
+    given, indices, values = call.args[:3]
+    axes, written = tracker.get(given), tracker.get(values)
+    end = sum(each.dim() if each is not None and each.dtype == torch.bool else 1 for each in indices)
+    if not axes.data or any(each is None for each in indices):
+        return unknown_op_rule(tracker, call)
+    labels, why = list(axes.labels), "some of them are chosen by their numbers"
+    tracker.tie([*labels[:end], *(one for each in indices for one in tracker.get(each).labels)], why)
+    for axis in range(-values.dim(), 0):
+        if axis < end - given.dim():
+            tracker.tie([written.labels[axis]], why)
+        elif values.shape[axis] > 1:
+            labels[axis] = tracker.meet([(axes, axis), (written, axis)], "it meets an axis of the input")
+            tracker.mark(written.labels[axis] if written.weight else None, "along")
+    return [TensorAxes(labels, data=True)]
 
 
 @register_rule("gather", indirect=True)

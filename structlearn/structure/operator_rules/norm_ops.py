@@ -73,6 +73,18 @@ def _group_norm_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAx
     return results
 
 
+@register_rule("_weight_norm_interface", indirect=True)
+def _weight_norm_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle weight normalization, which takes norms over all axes of a weight but one."""
+    direction, magnitude = tracker.get(call.args[0]), tracker.get(call.args[1])
+    labels, kept = list(direction.labels), call.argument(2, "dim", 0) % call.args[0].dim()
+    why = f"{call.name} operates along them"
+    labels[kept] = tracker.meet([(direction, kept), (magnitude, kept)], why)
+    tracker.mark(magnitude.labels[kept], "along")
+    tracker.note([each for axis, each in enumerate(labels) if axis != kept], "normalized", why)
+    return [TensorAxes(labels, data=False), TensorAxes(list(magnitude.labels), data=False)]
+
+
 @register_rule(
     "mean", "sum", "amax", "amin", "var", "std", "logsumexp", "prod", "any", "all", "var_mean", "argmax", "argmin"
 )
@@ -108,7 +120,7 @@ def follow_summaries(tracker: LabelTracker, summaries: list[Note], result: Tenso
             for axis, each in enumerate(axes.labels)
             if each is not None and np.array_equal(tracker.same.find(each), units)
         ]
-        if not is_pointwise:
+        if not is_pointwise or summary.trait != "normalized":
             tracker.tie([summary.labels], summary.why)
         elif along:
             tracker.notes.append(summary)

@@ -23,6 +23,7 @@ def unknown_op_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxe
 @register_rule(
     "hardswish", "hardswish_", "_prelu_kernel", "log_sigmoid_forward", "rrelu_with_noise"
 )  # torch tags the others
+@register_rule("masked_fill_", indirect=True)
 def pointwise_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     """Handle pointwise operators with broadcasting, which couple the same channel of all arguments.
 

@@ -1,4 +1,4 @@
-"""Small transformers of several families, each with an example. They have three layers and four heads of 8 channels."""
+"""Small transformers of several families, each with an example. Each layer has four heads, or groups of them."""
 
 import pytest
 import torch
@@ -11,6 +11,7 @@ TEXT = {"input_ids": TOKENS, "attention_mask": MASK}
 IMAGES = {"pixel_values": torch.randn(2, 3, 16, 16, generator=torch.Generator().manual_seed(0))}
 SIZES = {"hidden_size": 32, "num_hidden_layers": 3, "num_attention_heads": 4, "intermediate_size": 128}
 TEXT_SIZES = SIZES | {"vocab_size": 50, "max_position_embeddings": 16}
+BART_SIZES = {"layers": 1, "attention_heads": 4, "ffn_dim": 128}
 FAMILIES = {
     "bert": ("BertForSequenceClassification", TEXT_SIZES, TEXT),
     "gpt2": ("GPT2LMHeadModel", {"n_embd": 32, "n_layer": 3, "n_head": 4, "vocab_size": 50, "n_positions": 16}, TEXT),
@@ -20,6 +21,13 @@ FAMILIES = {
         TEXT,
     ),
     "one key": ("LlamaForCausalLM", TEXT_SIZES | {"num_key_value_heads": 1}, TEXT),
+    "phi3": ("Phi3ForCausalLM", TEXT_SIZES | {"pad_token_id": 0}, TEXT),
+    "bart": (
+        "BartForConditionalGeneration",
+        {"d_model": 32, "vocab_size": 50, "max_position_embeddings": 16}
+        | {f"{side}coder_{key}": size for side in ("en", "de") for key, size in BART_SIZES.items()},
+        TEXT,
+    ),
     "t5": (
         "T5ForConditionalGeneration",
         {"d_model": 32, "d_kv": 8, "d_ff": 128, "num_layers": 3, "num_heads": 4, "vocab_size": 50},

@@ -13,7 +13,7 @@ from structlearn import methods, prepare
 from structlearn.structure import Plan, Structure, cut_copy, verify
 from structlearn.structure.verify import outgoing_entries, wrong_sets, zero_entries
 
-MODELS = ["plain", "torch", "bert", "gpt2", "llama", "one key", "t5", "vit", "swin"]
+MODELS = ["plain", "torch", "bert", "gpt2", "llama", "one key", "phi3", "bart", "t5", "vit", "swin"]
 
 
 def heads(structure):
@@ -100,6 +100,42 @@ def test_heads_that_take_their_size_from_the_input_are_coupled_with_the_width():
     assert structure.widths == {"0": 4, "1.mlp.1": 128, "2.mlp.1": 128}
     structure.apply(Plan({"0": (0, 3)}))
     assert (model[1].heads, model[2].out.weight.shape, model(TOKENS).shape) == (2, (16, 16), (2, 7, 5))
+
+
+def test_a_set_is_coupled_with_the_one_whose_size_it_takes():
+    class Reduced(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.first, self.second, self.head = nn.Linear(3, 8), nn.Linear(8, 8), nn.Linear(8, 2)
+
+        def forward(self, x):
+            x = self.first(x)
+            return self.head(self.second(x).view(x.shape))
+
+    assert Structure(Reduced(), torch.randn(2, 3)).widths == {"first": 8}
+    verify(Reduced(), torch.randn(2, 3))
+
+
+def test_the_width_passes_masking_in_place_weight_normalization_and_selection_of_tokens():
+    class Speech(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.first, self.head, self.token = nn.Linear(3, 8), nn.Linear(8, 2), nn.Parameter(torch.randn(8))
+            self.positions = nn.utils.parametrizations.weight_norm(nn.Conv1d(8, 8, 3, padding=1), dim=2)
+
+        def forward(self, x):
+            hidden, is_low = self.first(x), x[..., 0] < 0
+            if is_low.any():
+                hidden[is_low] = self.token
+            hidden = hidden + self.positions(hidden.mT).mT.roll(1, 1)
+            hidden.masked_fill_(is_low[..., None].expand_as(hidden), 0)
+            last = hidden.gather(1, is_low.long().argmin(1)[:, None, None].expand(-1, 1, hidden.shape[2]))
+            return self.head(hidden[torch.arange(len(x)), is_low.sum(1) // 2] + last[:, 0])
+
+    model, example = Speech(), torch.randn(2, 5, 3, generator=torch.Generator().manual_seed(0))
+    assert list(Structure(model, example).widths.values()) == [8]
+    assert Structure(model, example, ["channels"]).widths == {}
+    verify(model, example)
 
 
 def test_where_one_set_cannot_be_cut_the_others_still_are():
