@@ -10,6 +10,7 @@ included, and the scale and shift of the normalization that follows it.
 | Conv1d/2d/3d | filters (axis 0) | bias |
 | ConvTranspose1d/2d/3d | output channels (axis 1, group by group) | bias |
 | Embedding, EmbeddingBag | columns | |
+| transformers' Conv1D | columns; see :func:`build_unit_table` | bias |
 | LSTM, GRU, RNN | cells, of each layer and direction; rows of projections | all gate rows, and their biases |
 | MultiheadAttention | rows of the input projections | their biases |
 | BatchNorm, InstanceNorm, GroupNorm, LayerNorm, PReLU | the units that they normalize (:mod:`structlearn.fx_graph`) | |
@@ -28,6 +29,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from structlearn.fx_graph import trace_input_units
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -62,8 +64,12 @@ class UnitTable:
 
 
 def build_unit_table(model: nn.Module) -> UnitTable:
-    """Return the table that assigns each entry of a model's parameters to a unit. Shared parameters appear once."""
-    table = UnitTable()
+    """Return the table that assigns each entry of a model's parameters to a unit. Shared parameters appear once.
+
+    The units of ``Conv1D`` are its outputs in a model that Alrao has untied. Elsewhere they are the entries of each
+    tensor's first axis, as in the saved states of such models.
+    """
+    table, by_columns = UnitTable(), getattr(model, "untied", False)
     first = {parameter: name for name, parameter in reversed(list(model.named_parameters(remove_duplicate=False)))}
     norms: dict[str, nn.Module] = {}
     before: dict[str, Tensor | None] = {}
@@ -79,7 +85,11 @@ def build_unit_table(model: nn.Module) -> UnitTable:
         if isinstance(module, NORM_LAYERS) or getattr(module, "follows", False):
             norms[name], before[name] = module, last
             continue
-        _number_layer(table, name, module, parameters)
+        if by_columns and isinstance(module, TransposedLinear):
+            numbers = table.add(name, module.nf)
+            table.index |= {_join_name(name, key): numbers[None] if key == "weight" else numbers for key in parameters}
+        else:
+            _number_layer(table, name, module, parameters)
         last = _output_units(table, name, module)
     if norms:
         origins = trace_input_units(

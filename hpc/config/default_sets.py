@@ -102,7 +102,11 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("batches_as_given_for_custom_task"),
         Derived("small_init_for_scaled_layers"),
     ),
-    6: (Changed("pruning.units", before=("channels",)),),
+    6: (
+        Changed("pruning.units", before=("channels",)),
+        Changed("pruning.attention", before=False),
+        Changed("sparsity.attention", before=False),
+    ),
 }
 """What each set changed from the one before."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import logging
 import math
 from math import prod
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
     from torch.optim import Optimizer
 
+_LOG: Final = logging.getLogger("structlearn")
 LOSS_BOUND_FACTOR: Final = {"classification": 4.0, "regression": 100.0}
 """A loss above this factor times (1 + the loss of an uninformed prediction) indicates that a unit has diverged."""
 
@@ -53,7 +55,8 @@ class Alrao(nn.Module):
     Args:
         model: Any model whose output comes from a linear layer or a 1x1 convolution. It is changed in place: the
             heads replace its output layer. The first axis is the batch, and whatever follows the output layer (pooling,
-            reshaping) treats each example separately.
+            reshaping) treats each example separately. An output layer that is tied to an embedding is untied, since
+            each head learns by itself; the model's `config`, if it has one, then says so.
         task: "classification" (the loss is cross-entropy) or "regression" (normal densities of variance 1).
         heads: Number of heads, K.
         head: The output layer's name within the model; found automatically by default.
@@ -62,7 +65,7 @@ class Alrao(nn.Module):
         same: Start all heads with the same weights; by default each is drawn separately.
 
     Raises:
-        ValueError: there is no such output layer, or its weights are shared with another layer.
+        ValueError: there is no such output layer, or its weights are shared with a layer that is no embedding.
     """
 
     _evidence: Tensor
@@ -88,6 +91,10 @@ class Alrao(nn.Module):
         self.head, layer = _find_output_layer(model, head)
         if isinstance(layer, Scaled):
             fold(layer)  # a scaling makes one rate suit all layers, but heads have their own rates
+        self.untied = _is_tied_to_embedding(layer, model)
+        """Whether the output layer had the weight of an embedding."""
+        if self.untied:
+            _declare_untied(model)
         self.model = model
         new = Heads(layer, heads, same=same).to(layer.weight)
         new.train(model.training)  # the heads are new, and are trained whatever the layer's mode
@@ -322,6 +329,8 @@ def _find_output_layer(model: nn.Module, name: str | None) -> tuple[str, nn.Line
             f"{f'{found}: {type(layer).__name__}' if found else 'a model in which none was found'}; "
             f"name it: for example head='classifier.6'"
         )
+    if _is_tied_to_embedding(layer, model):
+        return found, layer
     for other, parameter in model.named_parameters(remove_duplicate=False):
         if any(parameter is mine for mine in layer.parameters()) and not other.startswith(f"{found}."):
             raise ValueError(
@@ -329,6 +338,18 @@ def _find_output_layer(model: nn.Module, name: str | None) -> tuple[str, nn.Line
                 f"its own"
             )
     return found, layer
+
+
+def _is_tied_to_embedding(layer: nn.Module, model: nn.Module) -> bool:
+    return any(isinstance(each, nn.Embedding) and each.weight is layer.weight for each in model.modules())
+
+
+def _declare_untied(model: nn.Module) -> None:
+    """Keep transformers from tying the output layer again when it saves or loads the model."""
+    _LOG.warning("alrao: the output layer is untied from the embedding, so the trained model has one matrix more")
+    config: Any = getattr(model, "config", None)
+    if getattr(config, "tie_word_embeddings", False):
+        config.tie_word_embeddings = False
 
 
 def is_pointwise(layer: nn.Conv2d) -> bool:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
-from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE
+from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, masked_weight
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -25,9 +25,7 @@ class Trained:
         if not self.parameters:
             raise ValueError("the network has no parameter that requires a gradient; give one that can be trained")
         layers = [layer for layer in model.modules() if MASK_ATTRIBUTE in vars(layer)]
-        self._masks: dict[Tensor, Tensor] = {
-            layer.get_parameter("weight"): vars(layer)[MASK_ATTRIBUTE] for layer in layers
-        }
+        self._masks: dict[Tensor, Tensor] = {masked_weight(layer): vars(layer)[MASK_ATTRIBUTE] for layer in layers}
 
     def gradients(self, outputs: Tensor, weights: Tensor | None = None) -> list[Tensor]:
         """Return the gradient of a scalar, or of outputs times weights, for each parameter. No ``grad`` changes."""

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from structlearn.initialisation.find_layers import LINEAR_LAYERS, NORM_LAYERS
 from structlearn.models.base import Block
-from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, apply_layer_mask
+from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, apply_layer_mask, masked_weight
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
@@ -177,10 +177,15 @@ def report(network: nn.Module, batch: Example) -> Report:
                 row.backward /= block.factor**2
     for row, after in zip(rows, [*rows[1:], None], strict=True):
         layer = trial.get_submodule(row.name)
-        weights = [each.grad for each in layer.parameters() if each.dim() > 1]
-        row.gradient = (
-            sum(_sum_of_squares(apply_layer_mask(layer, each)) for each in weights if each is not None) ** 0.5
-        )
+        gradients = [
+            apply_layer_mask(part, each.grad)
+            if MASK_ATTRIBUTE in vars(part) and each is masked_weight(part)
+            else each.grad
+            for part in layer.modules()
+            for each in part.parameters(recurse=False)
+            if each.dim() > 1 and each.grad is not None
+        ]
+        row.gradient = sum(map(_sum_of_squares, gradients)) ** 0.5
         row.chi = nan if after is None else _ratio_or_nan(row.backward, after.backward)
     return Report(tuple(rows), sparse=any(MASK_ATTRIBUTE in vars(each) for each in trial.modules()))
 

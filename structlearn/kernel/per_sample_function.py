@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from structlearn.kernel.input_checks import Values, as_finite_tensor
-from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE
+from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, masked_weight
 from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
@@ -51,7 +51,7 @@ class PerSampleFunction:
         if not self.parameters:
             raise ValueError("the network has no parameter that requires a gradient; call network.requires_grad_()")
         for layer in self.network.modules():
-            if MASK_ATTRIBUTE in vars(layer) and (weight := layer.get_parameter("weight")).requires_grad:
+            if MASK_ATTRIBUTE in vars(layer) and (weight := masked_weight(layer)).requires_grad:
                 weight.register_hook(vars(layer)[MASK_ATTRIBUTE].to(weight).mul)
         self._select = select
         self.device = self.parameters[0].device

@@ -46,6 +46,10 @@ class Scaled(Method):
     long, and is the default of a run with `sgd`, `adam` or `auto` that gives no learning rate. It has no effect
     on a pretrained model."""
 
+    attention: Flag = True
+    """In a model with attention, also scale its projections, GPT-2's ``Conv1D`` and a tied output layer, and add no
+    BatchNorm. false: treat it like any other model, which leaves torch's transformer layers unscaled."""
+
     key = "pruning"
 
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
@@ -55,6 +59,12 @@ class Scaled(Method):
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Insert a scaling of the inputs before each layer."""
+        from structlearn import scala
+
+        if self.attention and scala.has_attention(model, setting.inputs):
+            return scala.adopt_transformer(
+                model, setting.example, scaling=self.scaling, keep_function=setting.keeps(model)
+            )
         return add_scaling(model, self.scaling, setting, batch_norm=self.batch_norm, init_std=self.init_std)
 
 

@@ -1,12 +1,13 @@
 """The `scalp` method: structured pruning with ScaLa's scaling layers."""
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, NonNegative, section
 from structlearn.methods.scala import Scaled
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitPruning, units_field
+from structlearn.sizes import UnitKind
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -23,6 +24,7 @@ class scalp(UnitPruning, Scaled):
     """
 
     name: Literal["scalp"] = "scalp"
+    units: Annotated[tuple[UnitKind, ...], *units_field("channels", "heads")] = ("channels", "heads")
     penalty: Literal["l2", "l1", "group_lasso"] = defaults.PRUNING_PENALTY
     """Penalty: the sum of squares (l2), of absolute values (l1), or of the 2-norms of each unit's outgoing weights
     (group_lasso)."""

@@ -1,11 +1,12 @@
 """The `shrinknets` method: structured pruning with learned switches."""
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import Setting
 from structlearn.methods.options import Fraction, NonNegative, OneOrTwo, Positive, section
-from structlearn.methods.unit_pruning import UnitPruning
+from structlearn.methods.unit_pruning import UnitPruning, units_field
+from structlearn.sizes import UnitKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -22,6 +23,7 @@ class shrinknets(UnitPruning):
     """Multiply each unit by a learned switch with an L1 penalty, and remove the unit once its switch is off."""
 
     name: Literal["shrinknets"] = "shrinknets"
+    units: Annotated[tuple[UnitKind, ...], *units_field("channels", "heads")] = ("channels", "heads")
     strength: NonNegative = 3e-3
     """Factor of the switches' absolute values in the loss of a mini-batch."""
     weight_strength: Positive = 1e-4
@@ -51,7 +53,7 @@ class shrinknets(UnitPruning):
         from structlearn import shrinknets
 
         keep = setting.keeps(model)
-        model = shrinknets.adopt(model, setting.example, init=self.init)
+        model = shrinknets.adopt(model, setting.example, init=self.init, units=self.units)
         for each in model.modules() if keep else ():
             if isinstance(each, shrinknets.Switch):
                 each.theta.data.fill_(1.0)

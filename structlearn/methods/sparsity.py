@@ -27,6 +27,8 @@ class Sparsity(Method):
     """Names of the layers to prune; null: all linear layers and convolutions."""
     remove_units: Flag = True
     """Remove the units that are left without connections, so that the model gets smaller and faster."""
+    attention: Flag = True
+    """Count the projections of queries, keys and values in `nn.MultiheadAttention` among the linear layers."""
 
     key = "sparsity"
 
@@ -51,7 +53,7 @@ class AtStart(Sparsity):
     def _sparsifier_options(self, structure: "Structure", setting: Setting, seed: int | None) -> dict[str, Any]:
         rescale = not setting.keeps(structure.model) if self.rescale is None else self.rescale
         options = {"layers": self.layers, "remove_units": self.remove_units, "control": self.control}
-        return options | {"rescale": rescale, "seed": seed}
+        return options | {"attention": self.attention, "rescale": rescale, "seed": seed}
 
 
 @section
@@ -165,5 +167,5 @@ class ticket(Sparsity):
 
         return Ticket(
             structure, self.rates(), scope=self.scope, rewind=self.rewind, layers=self.layers, rescale=self.rescale,
-            remove_units=self.remove_units,
+            remove_units=self.remove_units, attention=self.attention,
         )  # fmt: skip

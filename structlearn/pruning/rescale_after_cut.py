@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from structlearn.scala import Scaled, rescale
+from structlearn.scala.transformer_layers import ScaledTiedHead
 
 if TYPE_CHECKING:
     from torch import nn
@@ -31,19 +32,24 @@ def rescale_cut_layers(structure: Structure, cut: Cut, optimizer: Optimizer | No
         optimizer: The optimizer whose state is adapted; see :func:`structlearn.scala.rescale`.
     """
     changed = set(cut.names)
-    layers = scaled_layers(structure.model)
+    layers = {name: each for name, each in scaled_layers(structure.model).items() if _can_rescale(each)}
     ranks = _input_ranks(structure, {name for name in layers if f"{name}.scale" in changed})
     for name, input_ranks in ranks.items():
         layer = layers[name]
         before = layer.scale.clone()
         rescale(layer, layer.sigma(input_ranks), optimizer)
-        cut.factors[f"{name}.weight"] = layer.spread(before / layer.scale)
+        cut.factors[f"{name}.{layer.weight_name}"] = layer.spread(before / layer.scale)
         cut.factors[f"{name}.scale"] = layer.scale / before
 
 
 def scaled_layers(model: nn.Module) -> dict[str, Scaled]:
     """Return the scaled layers of a model, by name."""
     return {name: module for name, module in model.named_modules() if isinstance(module, Scaled)}
+
+
+def _can_rescale(layer: Scaled) -> bool:
+    """Return whether a layer's weight is its own, and was not removed with a block."""
+    return not isinstance(layer, ScaledTiedHead) and layer.weight.numel() > 0
 
 
 def _input_ranks(structure: Structure, names: set[str]) -> dict[str, Tensor]:

@@ -1,6 +1,6 @@
 """ScaLa: a fixed scaling before each layer makes learning rate 1 suit any width (Wolinski 2020, section 3.3).
 
-:func:`adopt` converts any model::
+:func:`adopt` converts a model, and :func:`adopt_transformer` one with attention::
 
     net = adopt(net, scaling="sqrt_log", batch_norm=True)
     optimizer = torch.optim.SGD(net.parameters(), lr=1.0)
@@ -23,3 +23,5 @@ from structlearn.scala.scaled_layers import ScaledLinear as ScaledLinear
 from structlearn.scala.scaled_layers import rescale as rescale
 from structlearn.scala.scaling_sequences import SEQUENCES as SEQUENCES
 from structlearn.scala.scaling_sequences import scaling as scaling
+from structlearn.scala.transformer_conversion import adopt_transformer as adopt_transformer
+from structlearn.scala.transformer_conversion import has_attention as has_attention

@@ -16,6 +16,7 @@ from structlearn.scala.scaled_layers import SCALED, Scaled
 from structlearn.scala.scaling_sequences import SEQUENCES
 from structlearn.scala.scaling_sequences import scaling as factors
 from structlearn.scala.target_variance import target_variance
+from structlearn.torch_utils.attention import resize_attention
 from structlearn.unit_table import NORM_LAYERS
 
 if TYPE_CHECKING:
@@ -57,7 +58,7 @@ def adopt(
 
     Transposed convolutions, recurrent layers, attention and embeddings stay as they are, and so do layers that are not
     exactly torch's (subclasses, parametrized ones) and those inside a TransformerEncoderLayer, which reads their
-    weights itself.
+    weights itself. :func:`structlearn.scala.adopt_transformer` scales all of a transformer.
 
     Args:
         model: Any model.
@@ -95,7 +96,8 @@ def adopt(
     unnormalized = [name for name in layers if batch_norm and graph.is_unnormalised(name)]
     for name, layer in layers.items():
         std = init_std if name in unnormalized or graph.feeds_batch_norm(name) else 1.0
-        _convert_layer(layer, *rules[name], tau_b2, inputs.get(name), init_std=std, keep_function=keep_function)
+        kind, ranks = SCALED[type(layer)], inputs.get(name)
+        convert_layer(layer, kind, *rules[name], ranks, tau_b2=tau_b2, init_std=std, keep_function=keep_function)
     for name in unnormalized:
         _append_batch_norm(model, name)
     return model
@@ -104,21 +106,23 @@ def adopt(
 def unscaled(model: nn.Module) -> nn.Module:
     """Return a copy of the model with plain layers that compute the same, up to rounding."""
     plain = copy.deepcopy(model)
-    for layer in plain.modules():
-        if isinstance(layer, Scaled):
-            fold(layer)
+    layers = [each for each in plain.modules() if isinstance(each, Scaled)]
+    for layer in layers:
+        fold(layer)
+    if layers:
+        resize_attention(plain)
     return plain
 
 
 @torch.no_grad()
 def fold(layer: Scaled) -> nn.Module:
     """Fold a layer's scaling into its weight, in place. Its function and its parameter objects are preserved."""
-    layer.weight.mul_(layer.spread(layer.scale))
+    layer.fold_scale()
     del layer.scale
     for name in ("scaling", "s2", "tau_b2"):
         delattr(layer, name)
     vars(layer).pop("init_std", None)
-    layer.__class__ = layer.plain  # type: ignore[assignment]
+    layer.__class__ = vars(layer).pop("plain", None) or layer.plain  # type: ignore[assignment]
     return layer
 
 
@@ -231,14 +235,15 @@ def _output_ranks(module: nn.Module) -> Tensor | None:
 
 
 @torch.no_grad()
-def _convert_layer(
+def convert_layer(
     layer: nn.Module,
+    kind: type[Scaled],
     sequence: str,
     s2: float,
-    tau_b2: float,
     ranks: Tensor | None,
     *,
-    init_std: float,
+    tau_b2: float = 0.0,
+    init_std: float = 1.0,
     keep_function: bool,
 ) -> None:
     """Turn a plain layer into a scaled one, in place.
@@ -247,11 +252,13 @@ def _convert_layer(
     `isinstance` still holds. Rejected alternatives: a new layer; a separate scaling layer, which could not scale the
     weight when that is smaller than the input; torch's parametrization, which renames the trained weight.
     """
-    layer.__class__ = SCALED[type(layer)]
+    if type(layer) not in SCALED:
+        vars(layer)["plain"] = type(layer)
+    layer.__class__ = kind
     assert isinstance(layer, Scaled)
     layer.scaling, layer.s2, layer.tau_b2 = sequence, s2, tau_b2 if layer.bias is not None else 0.0
     layer.init_std = init_std
-    inputs = layer.weight.shape[1] * getattr(layer, "groups", 1)
+    inputs = layer.weight_shape[1] * getattr(layer, "groups", 1)
     if ranks is not None and len(ranks) and inputs % len(ranks) == 0:
         ranks = ranks.repeat_interleave(
             inputs // len(ranks)

@@ -36,8 +36,10 @@ class Scaled(nn.Module):
             divided by it, so W starts the same, and SGD moves it 1 / init_std^2 times as fast.
     """
 
-    plain: ClassVar[type[nn.Module]]
-    """The corresponding torch layer without scaling."""
+    plain: type[nn.Module]
+    """The corresponding layer without scaling."""
+    weight_name: ClassVar[str] = "weight"
+    """The name of W~ among the layer's parameters."""
     weight: Tensor
     scale: Tensor
     scaling: str
@@ -58,6 +60,17 @@ class Scaled(nn.Module):
         if isinstance(bias := self.bias, Tensor):  # else None
             nn.init.normal_(bias, std=self.tau_b2**0.5) if self.tau_b2 else nn.init.zeros_(bias)
 
+    @property
+    def weight_shape(self) -> tuple[int, ...]:
+        """The sizes of the weight: (outputs, inputs of a group, *kernel)."""
+        return self.weight.shape
+
+    @torch.no_grad()
+    def fold_scale(self) -> None:
+        """Multiply the weight by the factors, which the caller then removes."""
+        if self.weight.numel():  # else it was removed with its block
+            self.weight.mul_(self.spread(self.scale))
+
     def sigma(self, ranks: Tensor | None = None) -> Tensor:
         """Return the factors for the layer's current inputs, float64, by :func:`structlearn.scala.scaling`.
 
@@ -65,7 +78,7 @@ class Scaled(nn.Module):
             ranks: See there; by default the inputs are units of one layer, in order.
         """
         groups = getattr(self, "groups", 1)
-        inputs = self.weight.shape[1] * groups
+        inputs = self.weight_shape[1] * groups
         area = prod(self.weight.shape[2:])
         sigma = factors(
             self.scaling,

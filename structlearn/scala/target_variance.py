@@ -20,7 +20,7 @@ ELEMENTWISE_ACTIVATIONS: Final = (
 )  # fmt: skip
 """Activations that act on each value alone. Their functions and methods have the same names (`relu`, `relu_`)."""
 
-_ACTIVATION_NAMES: Final = {kind.__name__.lower() for kind in ELEMENTWISE_ACTIVATIONS} - {
+ACTIVATION_NAMES: Final = {kind.__name__.lower() for kind in ELEMENTWISE_ACTIVATIONS} - {
     "prelu"
 }  # whose slopes are no numbers in the graph
 
@@ -36,22 +36,26 @@ def target_variance(nodes: Iterable[fx.Node], modules: Mapping[str, nn.Module]) 
     return None if activation is None else gain_of(activation) ** 2
 
 
+def module_activation(module: nn.Module) -> Callable[[Tensor], Tensor] | None:
+    """Return the function that a module applies to each value, if it is one of torch's activations."""
+    if not isinstance(module, ELEMENTWISE_ACTIVATIONS):
+        return None
+    if isinstance(module, nn.PReLU):  # its slopes are parameters, one for each channel
+        return partial(leaky_relu, negative_slope=float(module.weight.detach().mean()))
+    other = copy.deepcopy(module)
+    other.eval()  # an RReLU in training draws
+    return other
+
+
 def _activation_function(node: fx.Node, modules: Mapping[str, nn.Module]) -> Callable[[Tensor], Tensor] | None:
     """Return the function that a node applies to each value, if it is an activation."""
     if node.op == "call_module":
-        module = modules[str(node.target)]
-        if not isinstance(module, ELEMENTWISE_ACTIVATIONS):
-            return None
-        if isinstance(module, nn.PReLU):  # its slopes are parameters, one for each channel
-            return partial(leaky_relu, negative_slope=float(module.weight.detach().mean()))
-        other = copy.deepcopy(module)
-        other.eval()  # an RReLU in training draws
-        return other
+        return module_activation(modules[str(node.target)])
     if node.op not in {"call_function", "call_method"}:
         return None
     target: Any = node.target
     name = getattr(target, "__name__", target)
-    if name.replace("_", "") not in _ACTIVATION_NAMES:
+    if name.replace("_", "") not in ACTIVATION_NAMES:
         return None
     # Its other arguments (a slope, say) are numbers.
     rest = [argument for argument in node.args[1:] if not isinstance(argument, fx.Node)]

@@ -10,14 +10,23 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from structlearn.fx_graph import trace_graph
-from structlearn.shrinknets.switch_layer import Switch, attached_switch, detach_switch
+from structlearn.shrinknets.switch_layer import (
+    HEAD_SWITCH_NAME,
+    HeadSwitch,
+    Switch,
+    attached_switch,
+    detach_head_switch,
+    detach_switch,
+)
+from structlearn.torch_utils.attention import resize_attention
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from torch import fx
 
-LINEAR_LAYERS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
+LINEAR_LAYERS: Final = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, TransposedLinear)
 _POOLS: Final = (nn.AvgPool1d, nn.AvgPool2d, nn.AvgPool3d, nn.AdaptiveAvgPool1d, nn.AdaptiveAvgPool2d,
                  nn.AdaptiveAvgPool3d)  # fmt: skip
 _DROPOUTS: Final = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d)
@@ -28,9 +37,9 @@ def fold(model: nn.Module) -> nn.Module:
     """Remove a model's switches in place, preserving its function up to rounding.
 
     A switch is multiplied into the BatchNorm, linear layer or convolution whose output it scales. If none of these
-    directly precedes it, it is multiplied into the input columns of all layers that follow. It never crosses a
-    nonlinearity: a ReLU would allow that for `theta > 0`, but the ShrinkNets draft excludes it. A dead channel becomes
-    zeros; to have it pruned instead, fold after the last cut.
+    directly precedes it, it is multiplied into the input columns of all layers that follow, as the heads' switch is.
+    It never crosses a nonlinearity: a ReLU would allow that for `theta > 0`, but the ShrinkNets draft excludes it. A
+    dead channel becomes zeros; to have it pruned instead, fold after the last cut.
 
     Raises:
         ValueError: a switch has no adjacent linear map, or that map's weights are shared. Nothing is changed.
@@ -39,11 +48,18 @@ def fold(model: nn.Module) -> nn.Module:
     standalone = {
         name: module
         for name, module in model.named_modules()
-        if isinstance(module, Switch) and not any(module is attached_switch(layer) for _, layer in switched)
+        if isinstance(module, Switch)
+        and not isinstance(module, HeadSwitch)
+        and not any(module is attached_switch(layer) for _, layer in switched)
     }
+    after_heads = [
+        (name, layer, switch)
+        for name, layer in model.named_modules()
+        if isinstance(switch := getattr(layer, HEAD_SWITCH_NAME, None), HeadSwitch)
+    ]
     found = _find_fold_targets(model, standalone) if standalone else {}
     shared = _shared_parameter_ids(model)
-    for name, layer in switched:
+    for name, layer, *_ in [*switched, *after_heads]:
         _check_foldable(name, layer, shared)
     for name, layers in found.items():
         for layer, _ in layers:
@@ -58,13 +74,19 @@ def fold(model: nn.Module) -> nn.Module:
             (scale_inputs if forward else scale_outputs)(layer, standalone[name].factor)
         parent, _, leaf = name.rpartition(".")
         setattr(model.get_submodule(parent), leaf, nn.Identity())
+    for _, layer, heads in after_heads:
+        scale_inputs(layer, heads.factor)
+        detach_head_switch(layer)
+    if after_heads:
+        resize_attention(model)
     return model
 
 
 def scale_outputs(layer: nn.Module, factor: Tensor) -> None:
     """Scale the outputs, [outputs], of a linear layer, convolution or BatchNorm: its rows (or gamma) and bias."""
     assert isinstance(layer.weight, Tensor)
-    layer.weight.mul_(factor.view(-1, *[1] * (layer.weight.dim() - 1)))
+    is_transposed = isinstance(layer, TransposedLinear)
+    layer.weight.mul_(factor if is_transposed else factor.view(-1, *[1] * (layer.weight.dim() - 1)))
     if isinstance(layer.bias, Tensor):
         layer.bias.mul_(factor)
 
@@ -72,9 +94,12 @@ def scale_outputs(layer: nn.Module, factor: Tensor) -> None:
 def scale_inputs(layer: nn.Module, factor: Tensor) -> None:
     """Scale the inputs, [channels], of a linear layer or convolution: its columns.
 
-    A linear layer may have several adjacent columns for each channel: the positions of a flattened map.
+    A linear layer may have several adjacent columns for each channel: the positions of a flattened map, or a head.
     """
     assert isinstance(layer.weight, Tensor)
+    if isinstance(layer, TransposedLinear):
+        layer.weight.mul_(factor.repeat_interleave(layer.nx // len(factor))[:, None])
+        return
     if isinstance(layer, nn.Linear):
         layer.weight.mul_(factor.repeat_interleave(layer.in_features // len(factor)))
         return
@@ -100,7 +125,7 @@ def _find_fold_targets(model: nn.Module, switches: dict[str, Switch]) -> dict[st
         before = node.args[0]
         layer = modules.get(str(before.target)) if before.op == "call_module" else None
         if isinstance(layer, (*LINEAR_LAYERS, _BatchNorm)) and len(before.users) == 1:
-            if switches[name].axis != (axis := -1 if isinstance(layer, nn.Linear) else 1):
+            if switches[name].axis != (axis := -1 if isinstance(layer, nn.Linear | TransposedLinear) else 1):
                 raise ValueError(
                     f"the switch {name} has axis={switches[name].axis}, but follows {before.target}, a "
                     f"{type(layer).__name__}: give it axis={axis}"
@@ -151,6 +176,8 @@ def _is_flatten(node: fx.Node, module: nn.Module | None) -> bool:
 def _inputs_match(layer: nn.Module, switch: Switch, *, flat: bool) -> bool:
     """Return whether the switch's channels are the layer's inputs, each with the same number of columns."""
     channels = len(switch.theta)
+    if isinstance(layer, TransposedLinear):
+        return not flat and switch.axis == -1 and layer.nx == channels
     if isinstance(layer, nn.Linear):
         return layer.in_features % channels == 0 if flat else switch.axis == -1 and layer.in_features == channels
     return not flat and switch.axis == 1 and int(layer.in_channels) == channels  # type: ignore[arg-type]

@@ -106,6 +106,16 @@ class Switch(nn.Module):
         return f"{len(self.theta)}, axis={self.axis}"
 
 
+class HeadSwitch(Switch):
+    """A switch with one theta for each attention head, on the input (..., heads x channels) of the next layer."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Multiply all channels of each head by its factor."""
+        return (torch.unflatten(x, -1, (len(self.theta), -1)) * self.factor[:, None]).flatten(-2)
+
+
+HEAD_SWITCH_NAME: Final = "head_switch"
+"""Name of the heads' switch in the layer that reads them."""
 SWITCH_NAME: Final = "switch"
 """Name of the switch in its layer: `features.0` has `features.0.switch.theta`."""
 
@@ -138,6 +148,24 @@ def detach_switch(layer: nn.Module) -> None:
     for number, hook in list(layer._forward_hooks.items()):
         if hook is _through:
             del layer._forward_hooks[number]
+
+
+def attach_head_switch(layer: nn.Module, switch: HeadSwitch) -> None:
+    """Pass a layer's input through a switch, registered as the submodule `HEAD_SWITCH_NAME`."""
+    layer.add_module(HEAD_SWITCH_NAME, switch)
+    layer.register_forward_pre_hook(_through_heads)
+
+
+def detach_head_switch(layer: nn.Module) -> None:
+    """Remove the switch on the layer's input."""
+    delattr(layer, HEAD_SWITCH_NAME)
+    for number, hook in list(layer._forward_pre_hooks.items()):
+        if hook is _through_heads:
+            del layer._forward_pre_hooks[number]
+
+
+def _through_heads(layer: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    return layer.get_submodule(HEAD_SWITCH_NAME)(inputs[0]), *inputs[1:]
 
 
 def _through(layer: nn.Module, _inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -12,22 +12,40 @@ from torch.nn.modules.batchnorm import _NormBase
 from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice
 from structlearn.shrinknets.fold import LINEAR_LAYERS
-from structlearn.shrinknets.switch_layer import SWITCH_INITS, Switch, attach_switch
+from structlearn.shrinknets.gated_layers import find_gated_layers
+from structlearn.shrinknets.switch_layer import SWITCH_INITS, HeadSwitch, Switch, attach_head_switch, attach_switch
 from structlearn.structure import Structure
 from structlearn.structure.label_tracker import find_tensors
+from structlearn.torch_utils.attention import resize_attention
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.train_eval_modes import evaluating
+from structlearn.torch_utils.transposed_linear import TransposedLinear
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from structlearn.structure import UnitKind
 
 NORM_LAYERS: Final = (_NormBase, nn.GroupNorm)
 
 
-def adopt(model: nn.Module, example: Example, *, init: str = defaults.SHRINKNETS_INIT) -> nn.Module:
+def adopt(
+    model: nn.Module,
+    example: Example,
+    *,
+    init: str = defaults.SHRINKNETS_INIT,
+    units: Sequence[UnitKind] = ("channels",),
+) -> nn.Module:
     """Add switches to a model in place. Its modules and parameters keep their names.
 
     A switch goes after a BatchNorm and before the activation, or after a linear layer or convolution that has no
     BatchNorm. More precisely, it follows each of these layers whose output reaches the next layer (or a recurrent one)
     without passing another normalization, which would cancel the switch's scale. So a depthwise convolution's BatchNorm
     gets a switch but the BatchNorm before it does not, and in a DenseNet the BatchNorm at the start of each layer does.
+
+    With "heads" among the `units`, each attention head gets one switch, before the projection that reads it; with
+    grouped queries, a key shares it with all its queries. A gated feed-forward unit, the product of two linear layers'
+    outputs, gets its switch after the later layer, if heads have switches or nothing else has.
 
     Some units get no switch and are never killed: the model's outputs and all other unprunable units; terms of a sum (a
     residual network keeps the width of its shortcuts); recurrent cells; and units that reach some layer by a path on
@@ -39,6 +57,7 @@ def adopt(model: nn.Module, example: Example, *, init: str = defaults.SHRINKNETS
         model: Any model.
         example: A batch of inputs, or a tuple or dict of the model's arguments, on its device.
         init: "positive" (U(0, 1]), "uniform" (U(-1, 1)) or "normal" (N(0, 1)).
+        units: "channels", "heads", or both.
 
     Raises:
         ValueError: no switch can be placed, or the model already has switches.
@@ -47,12 +66,26 @@ def adopt(model: nn.Module, example: Example, *, init: str = defaults.SHRINKNETS
     if any(isinstance(module, Switch) for module in model.modules()):
         raise ValueError("this network has switches already; adopt one that has none")
     modules = dict(model.named_modules())
-    for name in (found := find_switch_layers(model, example)):
+    for kind in units:
+        check_choice("kind of units with switches", kind, ("channels", "heads"))
+    structure = Structure(model, example, units)
+    found = find_switch_layers(model, example, structure) if "channels" in units else []
+    heads = _layers_after_heads(structure)
+    if "channels" in units and (heads or not found):
+        found += find_gated_layers(structure, example)
+    for name in found:
         layer = modules[name]
         assert isinstance(layer.weight, Tensor)
-        switch = Switch(len(layer.weight), axis=-1 if isinstance(layer, nn.Linear) else 1, init=init)
+        axis = -1 if isinstance(layer, nn.Linear | TransposedLinear) else 1
+        switch = Switch(layer.weight.shape[_output_axis(layer)], axis=axis, init=init)
         attach_switch(layer, switch.to(layer.weight).train(layer.training))
-    if not found:
+    for name, count in heads.items():
+        layer = modules[name]
+        switch = HeadSwitch(count, axis=-1, init=init).to(layer.get_parameter("weight"))
+        attach_head_switch(layer, switch.train(layer.training))
+    if heads:
+        resize_attention(model)
+    if not found and not heads:
         raise ValueError(
             "there is no place for a switch in this network: it needs a hidden linear layer or convolution whose units "
             "are in no sum with others"
@@ -60,10 +93,10 @@ def adopt(model: nn.Module, example: Example, *, init: str = defaults.SHRINKNETS
     return model
 
 
-def find_switch_layers(model: nn.Module, example: Example) -> list[str]:
+def find_switch_layers(model: nn.Module, example: Example, structure: Structure | None = None) -> list[str]:
     """Return the names of the layers that get a switch on their output, in model order."""
     example = example_arguments(model, example)
-    structure = Structure(model, example, ["channels"])
+    structure = structure or Structure(model, example, ["channels"])
     modules = dict(model.named_modules())
     units = _find_unit_layers(structure, modules)
     open_to, points = _eligible_sets(structure, modules), {}
@@ -72,6 +105,25 @@ def find_switch_layers(model: nn.Module, example: Example) -> list[str]:
     while blocked := {each for name, sets in points.items() if not sets <= open_to for each in sets & open_to}:
         open_to -= blocked
     return [name for name, sets in points.items() if sets and sets <= open_to]
+
+
+def _layers_after_heads(structure: Structure) -> dict[str, int]:
+    """Return the linear layers whose inputs are the heads of one set, one after the other, each with their number."""
+    found: dict[str, int] = {}
+    for coupled in (each for each in structure.sets_on(torch.device("cpu")).values() if each.is_heads):
+        readers = {place.tensor.rpartition(".")[0]: place.units for place in coupled.places if place.role == "in"}
+        if all(
+            isinstance(structure.model.get_submodule(name), nn.Linear | TransposedLinear)
+            and units.equal(torch.arange(coupled.size).repeat_interleave(len(units) // coupled.size))
+            for name, units in readers.items()
+        ):
+            found |= dict.fromkeys(readers, coupled.size)
+    return found
+
+
+def _output_axis(layer: nn.Module) -> int:
+    """Return the axis of a layer's weight that has its outputs."""
+    return int(isinstance(layer, TransposedLinear))
 
 
 class _UnitLayers(NamedTuple):
@@ -93,7 +145,11 @@ def _find_unit_layers(structure: Structure, modules: dict[str, nn.Module]) -> _U
             owner, _, key = place.tensor.rpartition(".")
             if place.role == "in":
                 consumers.add(owner)
-            elif key == "weight" and place.axis == 0 and _outputs_units(modules[owner], place.role):
+            elif (
+                key == "weight"
+                and place.axis == _output_axis(modules[owner])
+                and _outputs_units(modules[owner], place.role)
+            ):
                 given.setdefault(owner, set()).add(name)
                 known[owner] = known.get(owner, 0) + int((place.units >= 0).sum())
     points = {}
@@ -103,7 +159,7 @@ def _find_unit_layers(structure: Structure, modules: dict[str, nn.Module]) -> _U
             and isinstance(module.weight, Tensor)
             and not _is_depthwise(module)
         ):
-            whole = known.get(name, 0) == len(module.weight)
+            whole = known.get(name, 0) == module.weight.shape[_output_axis(module)]
             points[name] = given[name] if whole else {*given.get(name, ()), ""}
     return _UnitLayers(points, consumers)
 
@@ -124,7 +180,11 @@ def _eligible_sets(structure: Structure, modules: dict[str, nn.Module]) -> set[s
         producers = {place.tensor.rpartition(".")[0] for place in coupled.places if place.role == "out"}
         consumers = {place.tensor.rpartition(".")[0] for place in coupled.places if place.role == "in"}
         alone = len(producers) == 1 and all(isinstance(modules[producer], LINEAR_LAYERS) for producer in producers)
-        if alone and not any(next(modules[consumer].children(), None) for consumer in consumers):
+        if (
+            alone
+            and not coupled.is_heads
+            and not any(next(modules[consumer].children(), None) for consumer in consumers)
+        ):
             found.add(name)
     return found
 

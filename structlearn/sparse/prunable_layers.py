@@ -30,7 +30,7 @@ ByLayer = dict[str, Tensor]
 
 @dataclass(frozen=True)
 class PrunableLayer:
-    """A linear layer or a convolution. All of Alrao's output layers are one layer, with one mask.
+    """A linear layer, a convolution, or attention's input projection. All of Alrao's output layers have one mask.
 
     Attributes:
         module: The layer.
@@ -43,7 +43,7 @@ class PrunableLayer:
     @property
     def weight(self) -> Tensor:
         """The parameter."""
-        return self.module.get_parameter("weight")
+        return masked_weight(self.module)
 
     @property
     def skipped(self) -> int:
@@ -69,10 +69,13 @@ class PrunableLayer:
         return cut.select(self.path, values[None])[0] if self.skipped else cut.select(self.path, values)
 
 
-def prunable_layers(model: nn.Module, names: Iterable[str] | None = None) -> dict[str, PrunableLayer]:
+def prunable_layers(
+    model: nn.Module, names: Iterable[str] | None = None, *, attention: bool = False
+) -> dict[str, PrunableLayer]:
     """Return the layers that have trainable weights, named as they are without Alrao. A shared weight is listed once.
 
-    Without `names`, a layer that shares its weight with an embedding is left out.
+    Without `names`, a layer that shares its weight with an embedding is left out. The projection of queries, keys
+    and values in `nn.MultiheadAttention` has that module's name, and is included with `attention`.
 
     Raises:
         ValueError: there is no such layer, or a name is unknown.
@@ -80,8 +83,9 @@ def prunable_layers(model: nn.Module, names: Iterable[str] | None = None) -> dic
     paths = {parameter: path for path, parameter in model.named_parameters() if parameter.requires_grad}
     found = {}
     for name, module in (model.model if isinstance(model, Alrao) else model).named_modules():
-        weight = dict(module.named_parameters(recurse=False)).get("weight")
-        if isinstance(module, PRUNABLE_TYPES) and weight is not None and weight.numel() and weight in paths:
+        weight = dict(module.named_parameters(recurse=False)).get(_weight_name(module))
+        is_prunable = isinstance(module, PRUNABLE_TYPES) or (attention and isinstance(module, nn.MultiheadAttention))
+        if is_prunable and weight is not None and weight.numel() and weight in paths:
             found[name] = PrunableLayer(module, paths.pop(weight))
     if names is None:
         tied = {each.weight for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag)}
@@ -94,6 +98,15 @@ def prunable_layers(model: nn.Module, names: Iterable[str] | None = None) -> dic
     for name in wanted:
         check_choice("layer to prune", name, found)
     return {name: layer for name, layer in found.items() if name in wanted}
+
+
+def masked_weight(layer: nn.Module) -> Tensor:
+    """Return the parameter that a layer's mask is for."""
+    return layer.get_parameter(_weight_name(layer))
+
+
+def _weight_name(layer: nn.Module) -> str:
+    return "in_proj_weight" if isinstance(layer, nn.MultiheadAttention) else "weight"
 
 
 def apply_layer_mask(layer: nn.Module, weight: Tensor) -> Tensor:

@@ -103,6 +103,7 @@ class Sparsifier(StepHook, ABC):
     Args:
         structure: The model's structure.
         layers: Names of the layers to prune; by default all linear layers and convolutions.
+        attention: Whether the projections of queries, keys and values in `nn.MultiheadAttention` count among these.
         rescale: Scale each layer's kept weights so that their sum of squares equals that of all weights before:
             rho = s_w / sqrt(fan_in mean(w^2 m)) (Hayou 2020), with the layer's actual s_w. By default this is done
             unless the model appears to be pretrained.
@@ -121,11 +122,12 @@ class Sparsifier(StepHook, ABC):
         structure: Structure,
         *,
         layers: Iterable[str] | None = None,
+        attention: bool = False,
         rescale: bool | None = None,
         remove_units: bool = True,
     ) -> None:
         self.structure, self.model = structure, structure.model
-        self.masks = Masks(prunable_layers(self.model, layers))
+        self.masks = Masks(prunable_layers(self.model, layers, attention=attention))
         self.levels: list[Level] = []
         self._zeros_are_kept = False
         self._rescale, self._remove_units = (

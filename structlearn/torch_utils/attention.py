@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 class PrunedMultiheadAttention(nn.MultiheadAttention):
     """The same layer, whose heads together need not be as wide as its input and its output.
 
-    torch's forward pass insists on that. A layer gets this class by a cut, and loses it when it fits torch's again.
+    torch's forward pass insists on that, and reads the weights of `out_proj` instead of calling it. A layer gets this
+    class by a cut, or when a method extends `out_proj`, and loses it when it fits torch's again.
     """
 
     def forward(
@@ -88,14 +89,21 @@ def use_prunable_attention(model: nn.Module) -> None:
 
 def resize_attention(model: nn.Module) -> None:
     """Set the sizes and the class of a model's attention layers by their weights."""
-    layers = [each for each in model.modules() if type(each) in (nn.MultiheadAttention, PrunedMultiheadAttention)]
+    layers = [
+        each
+        for each in model.modules()
+        if type(each) is nn.MultiheadAttention or isinstance(each, PrunedMultiheadAttention)
+    ]
     for layer in (each for each in layers if isinstance(each, nn.MultiheadAttention) and "forward" not in vars(each)):
         fused = layer.in_proj_weight
         weights = (layer.q_proj_weight, layer.k_proj_weight, layer.v_proj_weight) if fused is None else [fused] * 3
         layer.embed_dim, layer.kdim, layer.vdim = (each.shape[1] for each in weights)
         outputs, inner = layer.out_proj.weight.shape
         layer.num_heads = inner // layer.head_dim
-        layer.__class__ = nn.MultiheadAttention if inner == outputs == layer.embed_dim else PrunedMultiheadAttention
+        is_extended = any(layer.out_proj.children()) or type(layer.out_proj).forward is not nn.Linear.forward
+        fits = inner == outputs == layer.embed_dim and not is_extended
+        if type(layer) in (nn.MultiheadAttention, PrunedMultiheadAttention):
+            layer.__class__ = nn.MultiheadAttention if fits else PrunedMultiheadAttention
     if any(isinstance(each, PrunedMultiheadAttention) for each in layers):
         for module in model.modules():  # the fused kernel of a whole encoder layer has the same limit
             if isinstance(module, nn.TransformerEncoderLayer):

@@ -9,11 +9,12 @@ from torch import nn
 class _ByName(ABCMeta):
     def __instancecheck__(cls, instance: Any) -> bool:
         kind = type(instance)
-        return kind.__name__ == "Conv1D" and kind.__module__.startswith("transformers.")
+        is_conv1d = kind.__name__ == "Conv1D" and kind.__module__.startswith("transformers.")
+        return cls in kind.__mro__ or (is_conv1d and cls is TransposedLinear)
 
 
 class TransposedLinear(nn.Module, metaclass=_ByName):
-    """For ``isinstance`` only: transformers' ``Conv1D``, a linear layer whose weight is (inputs, outputs)."""
+    """For ``isinstance`` and subclasses: transformers' ``Conv1D``, a linear layer whose weight is (inputs, outputs)."""
 
     weight: nn.Parameter
     nx: int

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from structlearn.models.activations import MaxMin
+from structlearn.torch_utils.custom_activations import custom_rectifier
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
@@ -65,16 +66,29 @@ class RectifierCalls:
 def find_rectifier_calls(model: nn.Module, example: Example) -> RectifierCalls:
     """Run an example through a copy of the model, on the meta device if possible, and return calls of rectifiers.
 
+    In a model that calls none of torch's, custom modules that compute a rectifier count, such as GPT-2's GELU.
+
     Raises:
         ValueError: the model cannot be copied, or cannot be run with the example.
     """
     arguments = example_arguments(model, example)
+    found = _find_calls(
+        model, arguments, {name for name, each in model.named_modules() if isinstance(each, RECTIFIERS)}
+    )
+    if found.modules or found.functions:
+        return found
+    return _find_calls(
+        model, arguments, {name for name, each in model.named_modules() if name and custom_rectifier(each)}
+    )
+
+
+def _find_calls(model: nn.Module, arguments: tuple[Any, ...], rectifiers: set[str]) -> RectifierCalls:
     where = next((each.device for each in [*model.parameters(), *model.buffers()]), torch.device("cpu"))
     for device, training in (("meta", True), (None, True)):  # training may call more, and may want larger batches
         with contextlib.suppress(Exception):  # the last attempt, below, reports the error
-            return _trace_copy(model, arguments, device, where, training=training)
+            return _trace_copy(model, arguments, rectifiers, device, where, training=training)
     try:
-        return _trace_copy(model, arguments, None, where, training=False)
+        return _trace_copy(model, arguments, rectifiers, None, where, training=False)
     except AmbiguousError:
         raise
     except Exception as error:
@@ -83,11 +97,17 @@ def find_rectifier_calls(model: nn.Module, example: Example) -> RectifierCalls:
 
 
 def _trace_copy(
-    model: nn.Module, arguments: tuple[Any, ...], device: str | None, where: torch.device, *, training: bool
+    model: nn.Module,
+    arguments: tuple[Any, ...],
+    rectifiers: set[str],
+    device: str | None,
+    where: torch.device,
+    *,
+    training: bool,
 ) -> RectifierCalls:
     with preserve_rng_state(where):  # training draws random numbers
         return _observe_forward(
-            copy_model(model, device, training=training), arguments_to_device(arguments, device or where)
+            copy_model(model, device, training=training), arguments_to_device(arguments, device or where), rectifiers
         )
 
 
@@ -95,10 +115,10 @@ class AmbiguousError(ValueError):
     """The units could be on either of two axes."""
 
 
-def _observe_forward(model: nn.Module, arguments: tuple[Any, ...]) -> RectifierCalls:
+def _observe_forward(model: nn.Module, arguments: tuple[Any, ...], rectifiers: set[str]) -> RectifierCalls:
     observer = _Observer()
     for name, module in model.named_modules():
-        if isinstance(module, RECTIFIERS):
+        if name in rectifiers:
             module.register_forward_pre_hook(partial(observer.enter, name))
             module.register_forward_hook(observer.leave)
         elif next(module.children(), None) is None and next(module.parameters(), None) is not None:

@@ -57,8 +57,7 @@ METHODS = {
     "variational": m.variational(),
     "weight_noise": m.weight_noise(),
 }
-NEVER = {"bn_lasso", "bn_lasso_penalty", "input_noise", "maxmin", "norm_noise", "scala", "scalp"}
-REFUSED = {"bert": NEVER, "gpt2": NEVER | {"alrao", "alrao_adam", "shade", "shrinknets"}}
+NEVER = {"bn_lasso", "bn_lasso_penalty", "input_noise", "maxmin", "norm_noise"}
 CHECKPOINTING = "activation_checkpointing"
 if not hasattr(transformers.TrainingArguments, CHECKPOINTING):  # its earlier name
     CHECKPOINTING = "gradient_checkpointing"
@@ -164,7 +163,7 @@ def test_all_methods_are_tried():
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.parametrize("kind", ["bert", "gpt2"])
 def test_trainer_gives_the_weights_of_a_plain_loop_or_the_method_is_refused(kind, name, tmp_path):
-    if name in REFUSED[kind]:
+    if name in NEVER:
         with pytest.raises(ValueError, match="does not suit this model"):
             trainer_of(prepared(kind, METHODS[name]), kind, tmp_path)
         return

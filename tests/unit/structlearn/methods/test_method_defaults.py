@@ -83,6 +83,7 @@ AS_PUBLISHED = {
     alrao.Adam: {"clip_units": None, "lr_min": 1e-5, "lr_max": 10.0},
     regularizers.DropConnect: {"first_layer": True},
     scala.adopt: {"batch_norm": False},
+    shrinknets.adopt: {"units": ("channels",)},
 }
 """Released defaults of the building blocks that differ from the method's, so that programs keep their results."""
 

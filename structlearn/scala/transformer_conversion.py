@@ -1,0 +1,133 @@
+"""Convert a transformer's layers to scaled layers."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.linear import NonDynamicallyQuantizableLinear
+
+from structlearn import method_defaults as defaults
+from structlearn.checks import check_choice
+from structlearn.scala.example_pass import ExamplePass, observe_example
+from structlearn.scala.layer_conversion import convert_layer
+from structlearn.scala.scaled_layers import SCALED, Scaled, ScaledLinear
+from structlearn.scala.scaling_sequences import SEQUENCES
+from structlearn.scala.transformer_layers import ScaledAttention, ScaledTiedHead, ScaledTransposedLinear
+from structlearn.structure import Structure
+from structlearn.torch_utils.attention import PrunedMultiheadAttention, resize_attention
+from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.transposed_linear import TransposedLinear
+
+if TYPE_CHECKING:
+    from structlearn.torch_utils.example_inputs import Example
+
+
+def has_attention(model: nn.Module, example: Example | None) -> bool:
+    """Return whether a model computes attention for the example. Without one, the names of its classes decide."""
+    if example is None:
+        return any("Attention" in type(each).__name__ for each in model.modules())
+    try:
+        return observe_example(model, example).has_attention
+    except ValueError:
+        return False
+
+
+def adopt_transformer(
+    model: nn.Module, example: Example, *, scaling: str = defaults.SCALING, keep_function: bool = False
+) -> nn.Module:
+    """Do what :func:`structlearn.scala.adopt` does, for a transformer, in place.
+
+    Linear layers, convolutions, transformers' ``Conv1D`` and the projections of `nn.MultiheadAttention` are scaled.
+    Hidden units and attention heads take positions in the sequence; all channels of a head share one. The embedding
+    width is scaled uniformly: every layer reads and writes it, so no order of its channels suits all. A layer's s^2 is
+    that of the activation which gets its output, or 1. No BatchNorm is added, as the model has its own normalizations.
+
+    Without `keep_function`, embeddings are redrawn from N(0, 1): their one-hot inputs need no scaling. An output layer
+    that is tied to one stays tied, and is scaled if a normalization right before it can take the scaling in the end.
+    Otherwise, and with `keep_function`, tied weights stay as they are.
+
+    Args:
+        model: A model with attention.
+        example: A batch for it, or a tuple or dict of its arguments.
+        scaling: Name of the sequence; see :func:`structlearn.scala.scaling`.
+        keep_function: Keep the model's function, up to rounding. Otherwise weights are redrawn.
+
+    Raises:
+        ValueError: the model cannot be run with the example, or nothing can be scaled.
+    """
+    check_choice("scaling", scaling, SEQUENCES)
+    modules, seen = dict(model.named_modules()), observe_example(model, example)
+    users = Counter(parameter for module in modules.values() for parameter in module.parameters(recurse=False))
+    kinds = {name: kind for name, module in modules.items() if (kind := _scaled_kind(module))}
+    own = {name: kind for name, kind in kinds.items() if users[modules[name].get_parameter(kind.weight_name)] == 1}
+    if not own:
+        raise ValueError("the network has no layer that can be scaled; layers that are scaled already do not count")
+    ranks = _input_ranks(Structure(model, example, ["channels", "heads"]))
+    for name, kind in own.items():
+        order = ranks.get(f"{name}.{kind.weight_name}")
+        sequence, s2 = "uniform" if order is None else scaling, seen.variances.get(name, 1.0)
+        convert_layer(modules[name], kind, sequence, s2, order, keep_function=keep_function)
+    for embedding in () if keep_function else [each for each in modules.values() if type(each) is nn.Embedding]:
+        heads = [name for name in kinds if getattr(modules[name], "weight", None) is embedding.weight]
+        norms = [_norm_before(name, modules, seen) for name in heads]
+        if embedding.weight.requires_grad and None not in norms:
+            for name, norm in zip(heads, norms, strict=True):
+                if norm is not None and not isinstance(modules[name], Scaled):  # several embeddings may share a weight
+                    _convert_tied_head(modules[name], norm)
+            embedding.reset_parameters()
+    resize_attention(model)
+    return model
+
+
+@torch.no_grad()
+def _convert_tied_head(layer: nn.Module, norm: nn.Module) -> None:
+    """Scale a tied output layer, and give the channels of the normalization before it random signs.
+
+    Without these, the logit of the current token starts at about sqrt(width), and the first steps erase the tokens.
+    """
+    convert_layer(layer, ScaledTiedHead, "uniform", 1.0, None, keep_function=False)
+    vars(layer)["norm"] = (norm,)
+    signs = torch.randint(2, layer.get_buffer("scale").shape, device="cpu") * 2 - 1
+    for parameter in norm.parameters():
+        parameter.mul_(signs.to(parameter))
+
+
+def _scaled_kind(module: nn.Module) -> type[Scaled] | None:
+    """Return the scaled form of a layer, or None if it has none."""
+    kind = SCALED.get(type(module))
+    if type(module) is NonDynamicallyQuantizableLinear:
+        kind = ScaledLinear
+    elif type(module) in (nn.MultiheadAttention, PrunedMultiheadAttention):
+        kind = ScaledAttention
+    elif isinstance(module, TransposedLinear) and not isinstance(module, Scaled):
+        kind = ScaledTransposedLinear
+    weight = None if kind is None else dict(module.named_parameters(recurse=False)).get(kind.weight_name)
+    return kind if weight is not None and weight.numel() else None
+
+
+def _input_ranks(structure: Structure) -> dict[str, Tensor]:
+    """Return, for each weight whose inputs can all be pruned, the index of each input's unit within its set."""
+    found: dict[str, Tensor] = {}
+    for coupled in structure.sets_on(torch.device("cpu")).values():
+        for place in (each for each in coupled.places if each.role == "in"):
+            found[place.tensor] = torch.maximum(place.units, found.get(place.tensor, place.units))
+    return {name: ranks for name, ranks in found.items() if (ranks >= 0).all()}
+
+
+@torch.no_grad()
+def _norm_before(name: str, modules: dict[str, nn.Module], seen: ExamplePass) -> nn.Module | None:
+    """Return the module that feeds a linear layer and no other, if multiplying its parameters multiplies its output."""
+    layer, (source, *others) = modules[name], seen.sources.get(name, [""])
+    if not isinstance(layer, nn.Linear) or not source or others or seen.readers[source] != {name}:
+        return None
+    norm = copy_model(modules[source])
+    if any(each.shape != (layer.in_features,) for each in norm.parameters()):
+        return None
+    x = torch.linspace(-1, 1, layer.in_features).to(layer.weight).view(1, 1, -1)
+    before = norm(x)
+    for parameter in norm.parameters():
+        parameter.mul_(2)
+    return modules[source] if torch.allclose(norm(x), 2 * before) else None
