@@ -112,7 +112,7 @@ def restore_pruned(model: nn.Module, shape: PrunedShape, state: Mapping[str, Any
     resized = {name for name, each in state.items() if name in tensors and each.shape != tensors[name].shape}
     _assign_tensors(model, {name: each for name, each in state.items() if isinstance(each, Tensor)})
     for name, outputs in shape.skipped.items():
-        modules[name].forward = Skip(outputs)
+        modules[name].requires_grad_(False).forward = Skip(outputs)
     for name in modules.keys() & {name.rpartition(".")[0] for name in resized}:
         if not is_removed(module := modules[name]):
             set_sizes(module, depthwise=name in shape.groups and shape.groups[name] != module.groups)

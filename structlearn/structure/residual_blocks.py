@@ -52,6 +52,9 @@ def choose_blocks(
 ) -> dict[str, Block]:
     """Return the blocks among residual modules: the innermost ones, preferably entries of a list of layers.
 
+    Where layers with and without a sliding window alternate, the first of each kind stays: a cache of keys and values
+    takes the length of that kind's mask from it.
+
     Args:
         model: The model.
         residual: The residual modules, each with the length of its output.
@@ -65,8 +68,14 @@ def choose_blocks(
     def is_listed(name: str) -> bool:
         return isinstance(model.get_submodule(name.rpartition(".")[0]), nn.ModuleList | nn.Sequential | nn.ModuleDict)
 
+    def is_first_of_its_kind(name: str) -> bool:
+        layers = list(model.get_submodule(name.rpartition(".")[0]).children())
+        slides = [any(vars(each).get("sliding_window") for each in layer.modules()) for layer in layers]
+        index = layers.index(model.get_submodule(name))
+        return len(set(slides)) > 1 and slides.index(slides[index]) == index
+
     chosen: list[str] = []
     for name in sorted(options, key=lambda name: (not is_listed(name), -name.count("."))):
         if not any(is_inside(name, other) or is_inside(other, name) for other in chosen):
             chosen.append(name)
-    return {name: block for name, block in options.items() if name in chosen}
+    return {name: block for name, block in options.items() if name in chosen and not is_first_of_its_kind(name)}

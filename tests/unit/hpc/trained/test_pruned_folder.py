@@ -132,6 +132,15 @@ def test_a_constant_that_depends_on_the_layers_number_is_noticed(tmp_path, caplo
     assert structure.model.training
 
 
+def test_generation_with_a_cache_survives_the_removal_of_all_blocks():
+    windows = {"num_hidden_layers": 4, "layer_types": ["sliding_attention", "full_attention"] * 2}
+    config = transformers.Gemma3TextConfig(**OTHERS["gemma"][1] | windows, initializer_range=0.3)
+    structure = Structure(model := transformers.Gemma3ForCausalLM(config).eval(), TEXT)
+    assert list(structure.blocks) == ["model.layers.2", "model.layers.3"]
+    structure.apply(structure.without_blocks(structure.blocks))
+    torch.testing.assert_close(generated(model, cache=True).logits, generated(model, cache=False).logits)
+
+
 def convolutions():
     layers = [nn.Conv2d(3, 8, 3), nn.BatchNorm2d(8), nn.Conv2d(8, 8, 3, groups=8), nn.Conv2d(8, 8, 1)]
     return nn.Sequential(*layers, nn.GroupNorm(4, 8), nn.Conv2d(8, 2, 1)).eval(), torch.randn(2, 3, 6, 6)
