@@ -80,6 +80,8 @@ def build_unit_table(model: nn.Module) -> UnitTable:
             for key, parameter in module.named_parameters(recurse=False)
             if first[parameter] == _join_name(name, key)
         }
+        for key in [key for key, each in parameters.items() if each.dim() and not any(each.shape)]:  # a removed block's
+            table.index[_join_name(name, key)] = torch.zeros(parameters.pop(key).shape, dtype=torch.int64)
         if not parameters:
             continue
         if isinstance(module, NORM_LAYERS) or getattr(module, "follows", False):
@@ -150,7 +152,7 @@ def _number_attention(
     table: UnitTable, name: str, module: nn.MultiheadAttention, parameters: Mapping[str, nn.Parameter]
 ) -> None:
     """Number the rows of the projections of queries, keys and values, in this order, in one matrix or in three."""
-    numbers = table.add(name, 3 * module.embed_dim)
+    numbers = table.add(name, 3 * module.num_heads * module.head_dim)  # not `embed_dim`, once heads are pruned
     queries, keys, values = numbers.chunk(3)
     rows = {"q_proj_weight": queries, "k_proj_weight": keys, "v_proj_weight": values}
     columns = {"bias_k": keys, "bias_v": values}

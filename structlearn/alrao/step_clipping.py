@@ -35,7 +35,7 @@ class StepClipper:
 
     def __init__(self, parameters: Sequence[Tensor], index: Sequence[Tensor], share: float) -> None:
         self._share = float(share)
-        first = [int(each.flatten()[0]) for each in index]
+        first = [int(each.flatten()[0]) if each.numel() else -1 for each in index]  # -1: of a removed block
         largest: dict[int, int] = {}
         for position in sorted(range(len(first)), key=lambda position: parameters[position].numel()):
             largest[first[position]] = position

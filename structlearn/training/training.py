@@ -44,7 +44,7 @@ from structlearn.training.optimizer_hooks import OptimizerHooks
 from structlearn.training.prepared_model import PreparedModel
 from structlearn.training.recent_inputs import InputRecorder
 from structlearn.training.size_models import SizeModels
-from structlearn.training.state_check import check_same_sets, check_state_fits
+from structlearn.training.state_check import check_same_layers, check_same_sets, check_state_fits
 from structlearn.training.step_cuts import StepCuts
 from structlearn.training.training_loss import TrainingLoss
 from structlearn.training.uncut_teacher import find_self_distillation
@@ -435,6 +435,8 @@ class Training(PreparedModel):
         """
         has_optimizer = None if partial else self._optimizer is not None
         check_state_fits(state, [each.name for each in self.methods], self.head, has_optimizer)
+        if not partial and state.get("head") == self.head:
+            check_same_layers(state, self.model, self.methods)
         self._restore_units(tuple(state.get("units", ["channels"])))
         self.regularizers.load_state_dict(state.get("regularizers", {}))
         if self._sizes is not None:

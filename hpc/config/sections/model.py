@@ -34,7 +34,8 @@ class BuiltinModel:
     norm: Norm | None = None
     """Normalization of the hidden layers. batch: each unit over the batch; layer: each sample over the layer's units,
     and over all positions of a map; none. null: none for `mlp`, `cnn`, `cvnn`, `lenet` and `alexnet`, batch for the
-    other convolutional networks. Not for `lstm`; layer not with `pruning` that removes units."""
+    other convolutional networks. Not for `lstm`. With layer, a method that removes units needs width among
+    `pruning.units`."""
     weights: PathText | None = None
     """Pretrained weights to start from: a finished run's folder, or a safetensors file of ``structlearn export``,
     torchvision or timm. If the classes differ, the output layer is reinitialized. The split, input scaling, columns and

@@ -14,7 +14,7 @@ import structlearn
 from structlearn import methods
 from structlearn.methods.method import Method
 from structlearn.schedule_free import auto_rate
-from structlearn.training import training
+from structlearn.training import checked_structure
 
 ALL = sorted(
     name for name, each in vars(methods).items() if isinstance(each, type) and issubclass(each, Method) and each.name
@@ -29,7 +29,7 @@ NEEDED = {
 
 @pytest.fixture(autouse=True)
 def _meta_for_a_device(monkeypatch):
-    monkeypatch.setattr(training, "verify", lambda *_: None)  # once before training, and for values
+    monkeypatch.setattr(checked_structure, "wrong_sets", lambda *_: {})  # once before training, and for values
     monkeypatch.setattr(torch, "autocast", lambda *_, **__: nullcontext())  # has no meta
     monkeypatch.setattr(torch.linalg, "svd", None)  # the host waits in it, also where nothing asks for a value
 
@@ -57,7 +57,9 @@ def test_a_step_waits_for_nothing(name):
 
 
 def test_a_step_towards_a_target_waits_for_nothing():
-    run = structlearn.prepare(network(), methods.norm(target={"flops": 0.5}), example=torch.randn(2, 1, 8, 8))
+    run = structlearn.prepare(
+        network(), methods.norm(target={"flops": 0.5}), example=torch.randn(2, 1, 8, 8), trained=False
+    )
     optimizer = run.begin(torch.optim.AdamW(run.model.to("meta").parameters()), cuts=False)
     for _ in range(3):
         run.model(torch.empty(4, 1, 8, 8, device="meta")).sum().backward()

@@ -58,6 +58,12 @@ def test_a_training_that_has_cut_other_kinds_refuses_the_state():
         train(prepared(m.budget(parameters=0.7)), range(6)).load_state_dict(state)
 
 
+def test_a_state_without_the_switches_of_heads_is_refused_with_the_option_that_it_needs():
+    state = prepared(m.shrinknets(units="channels")).state_dict()
+    with pytest.raises(ValueError, match=r"give its methods units=\['channels'\]"):
+        prepared(m.shrinknets()).load_state_dict(state)
+
+
 def test_a_cut_at_an_epochs_end_corrects_a_normalization_on_the_training_inputs():
     """The example is 0, and shows nothing. Without 4 of 16 channels, the root mean square is larger by 15 %."""
 
