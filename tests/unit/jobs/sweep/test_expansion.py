@@ -255,7 +255,8 @@ IDS = {
     "9edf4fe": ["07c7f2dbc8b4", "5919fb6bd85c", "a3768dcf1bf9", "43c0f5845976"],
     "25554df": ["07c7f2dbc8b4", "5bf1e147a1ff", "10acf6c4ca95", "bc6ebeeb6303"],
     "02c42bf": ["07c7f2dbc8b4", "5bf1e147a1ff", "eae453b3922c", "3a23e8d68c07"],
-    "now": ["07c7f2dbc8b4", "5bf1e147a1ff", "966491eee3b3", "28c04ed05b87"],
+    "758fd6d2": ["07c7f2dbc8b4", "5bf1e147a1ff", "966491eee3b3", "28c04ed05b87"],
+    "now": ["07c7f2dbc8b4", "5bf1e147a1ff", "758352b5391d", "28c04ed05b87"],
 }
 """The runs that these commits make of that file. If today's change, `default_sets.py` needs an entry."""
 
