@@ -77,7 +77,7 @@ def train_side(run: Run, training: sides.Training) -> sides.Trained:
         return sides.train_with_torch_pruning(training, *run.recipe.split())
     if run.side.startswith("budget"):
         distill = None if run.side == "budget" else False
-        return sides.train_with_method(training, methods.budget(flops=run.budget, distill=distill))
+        return sides.train_with_method(training, methods.budget(flops=run.budget, distill=distill, units=["channels"]))
     return sides.train_with_target(training, run.side)
 
 
