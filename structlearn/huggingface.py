@@ -83,7 +83,6 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if isinstance(run.model, Alrao) or self.args.fp16_full_eval or self.args.bf16_full_eval:
             run.model.to(self.args.device)  # Trainer would do so later, or not for all of it
         self.optimizer: Optimizer = self._hooked_optimizer()
-        self._average = next((each for each in run.acting if isinstance(each, ScheduleFreeAverage)), None)
         self.lr_scheduler: Any
         if self._average is not None and self.lr_scheduler is None:
             self.lr_scheduler = transformers.get_constant_schedule(self.optimizer)
@@ -206,6 +205,10 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             )
         with override_attribute(self, "model", model):
             super().save_model(output_dir, _internal_call)
+
+    @property
+    def _average(self) -> ScheduleFreeAverage | None:
+        return next((each for each in self.run.acting if isinstance(each, ScheduleFreeAverage)), None)
 
     def _save_methods(self, checkpoint: Path) -> None:
         """Write all that Trainer does not save itself."""

@@ -53,17 +53,21 @@ class AveragedEvaluation(StepHook):
             self._model.register_load_state_dict_post_hook(EagerHook(self._after_load)),
         ]
 
+    def remove(self) -> None:
+        """Remove the hooks from the model."""
+        self._swap_back()
+        while self._handles:
+            self._handles.pop().remove()
+
     @contextmanager
     def detached(self) -> Iterator[None]:
         """Remove the hooks within the block: the model computes with the training weights, and can be copied."""
-        self._swap_back()
-        handles, self._handles = self._handles, []
-        for handle in handles:
-            handle.remove()
+        had_hooks = bool(self._handles)
+        self.remove()
         try:
             yield
         finally:
-            if handles:
+            if had_hooks:
                 self._attach()
 
     # --- the model's hooks -----------------------------------------------------------------------------

@@ -36,7 +36,7 @@ class OptimizerHooks:
     def __init__(
         self, optimizer: Optimizer, regularizers: Regularizers, pruner: BasePruner | None, acting: Sequence[StepHook]
     ) -> None:
-        self._regularizers, self.pruner, self._acting = regularizers, pruner, list(acting)
+        self._regularizers, self.pruner, self.acting = regularizers, pruner, list(acting)
         self._saved_lrs: list[Any] = []
         self._device = _parameters(optimizer)[0].device
         optimizer.register_step_pre_hook(self._pre_step)
@@ -44,7 +44,7 @@ class OptimizerHooks:
 
     @property
     def _hooks(self) -> list[StepHook]:
-        return self._acting if self.pruner is None else [self.pruner, *self._acting]
+        return self.acting if self.pruner is None else [self.pruner, *self.acting]
 
     def _pre_step(self, optimizer: Optimizer, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run the pre-step hooks now, or, if there is a closure, after it has computed the gradients."""

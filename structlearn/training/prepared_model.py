@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -14,8 +15,10 @@ from structlearn.budget import StepPruner
 from structlearn.methods.sparsity import Sparsity
 from structlearn.structure import Structure
 from structlearn.torch_utils.example_inputs import Example, arguments_to_device, example_arguments
+from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.training.bypass_guard import ManualUpdateDetector
-from structlearn.training.compatibility import attribute_errors_to
+from structlearn.training.compatibility import attribute_errors_to, is_scaled
+from structlearn.training.earlier_layers import convert_again, method_of_state
 from structlearn.training.method_setup import attach_regularizers, convert_model
 from structlearn.training.model_copies import ModelCopies
 from structlearn.training.model_export import ModelExporter
@@ -54,6 +57,9 @@ class PreparedModel:
     def __init__(self, model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None) -> None:
         self.methods = sorted(methods, key=lambda each: each.last - each.first)
         self.setting, self._seed = setting, seed
+        is_redrawn = any(map(is_scaled, methods))
+        self._first_setting = replace(setting, trained=setting.keeps(model)) if is_redrawn else setting
+        """The setting for converting the model again, when its weights no longer show whether it was pretrained."""
         self.model = model = convert_model(model, self.methods, setting, seed)
         self.regularizers = attach_regularizers(model, self.methods, setting)
         self.acting: list[StepHook] = []
@@ -65,10 +71,34 @@ class PreparedModel:
         self._step_cuts: StepCuts | None = None
         self._inputs: InputRecorder | None = None
         """The latest training inputs, for the cuts of a pruner."""
+        self._create_sparsifier()
+
+    def _create_sparsifier(self) -> None:
         for each in (each for each in self.methods if isinstance(each, Sparsity)):
-            with attribute_errors_to(each, model):
-                self.structure = Structure(model, self._example_on_device(), ["channels"])
-                self.sparsifier = each.sparsifier(self.structure, setting, seed)
+            with attribute_errors_to(each, self.model):
+                self.structure = Structure(self.model, self._example_on_device(), ["channels"])
+                self.sparsifier = each.sparsifier(self.structure, self.setting, self._seed)
+
+    def _restore_layers(self, state: Mapping[str, Any]) -> bool:
+        """Give an uncut model the layers and masks of a saved training, if that has fewer. Return whether it has."""
+        with self._copyable(), preserve_rng_state(self.model):
+            saved = [method_of_state(each, state, self.model, self.setting) for each in self.methods]
+            if not (changed := [each for each, own in zip(saved, self.methods, strict=True) if each is not own]):
+                return False
+            if self.head is not None or (self.structure is not None and self.structure.plan):
+                raise ValueError(
+                    f"this state's {changed[0].name} left attention alone, and this training has already removed "
+                    f"units; prepare the model again (a sparse one with resuming=True), then load the state"
+                )
+            if self.sparsifier is not None:
+                self.sparsifier.answer(self.model)
+            for each in changed:
+                convert_again(self.model, each, self._first_setting)
+            self.methods = saved
+            self._create_sparsifier()
+        self.regularizers.restructured()
+        self._wrappers.rebuild()
+        return True
 
     # --- cuts ------------------------------------------------------------------------------------------
 

@@ -7,9 +7,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from torch import nn
-
-    from structlearn.methods.method import Method
     from structlearn.structure import Structure
 
 
@@ -43,16 +40,4 @@ def check_same_sets(structure: Structure, units: Sequence[str], saved: Sequence[
         raise ValueError(
             f"this state is of a training that prunes {', '.join(saved)}, and this one has begun to prune "
             f"{', '.join(units)}; prepare the model again, as it was at first, then load the state"
-        )
-
-
-def check_same_layers(state: Mapping[str, Any], model: nn.Module, methods: Sequence[Method]) -> None:
-    """Raise ValueError if the model has tensors that the state lacks, and an option that adds some may be the cause."""
-    saved = list(state.get("units", ["channels"]))
-    options = [f"units={saved}" for each in methods if list(getattr(each, "units", saved)) != saved]
-    options += ["attention=False" for each in methods if getattr(each, "attention", False)]
-    if options and (missing := [name for name in model.state_dict() if name not in state["model"]]):
-        raise ValueError(
-            f"this state has no {missing[0]}; if it is of the same model, give its methods {' and '.join(options)}, "
-            f"as they had then"
         )

@@ -26,6 +26,7 @@ from structlearn.structure import Plan
 from structlearn.structure.plan import plan_between
 from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
+from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.training.averaged_evaluation import AveragedEvaluation
 from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_for_optimizer, reserve_until_optimizer
 from structlearn.training.checked_structure import checked_structure, log_on_first_rank
@@ -35,6 +36,7 @@ from structlearn.training.compatibility import (
     check_optimizer,
     methods_needing_optimizer,
 )
+from structlearn.training.earlier_layers import methods_with_attention, replace_parameters
 from structlearn.training.epoch_end import Epoch, EpochTracker
 from structlearn.training.method_setup import create_step_hooks
 from structlearn.training.model_conventions import is_causal_language_model
@@ -44,7 +46,7 @@ from structlearn.training.optimizer_hooks import OptimizerHooks
 from structlearn.training.prepared_model import PreparedModel
 from structlearn.training.recent_inputs import InputRecorder
 from structlearn.training.size_models import SizeModels
-from structlearn.training.state_check import check_same_layers, check_same_sets, check_state_fits
+from structlearn.training.state_check import check_same_sets, check_state_fits
 from structlearn.training.step_cuts import StepCuts
 from structlearn.training.training_loss import TrainingLoss
 from structlearn.training.uncut_teacher import find_self_distillation
@@ -58,6 +60,7 @@ if TYPE_CHECKING:
     from structlearn.methods.method import Method, Setting
     from structlearn.sizes import UnitKind
     from structlearn.sparse.weight_scores import Batches
+    from structlearn.step_hook import StepHook
     from structlearn.torch_utils.example_inputs import Example
     from structlearn.training.task_losses import Criterion
     from structlearn.weight_decay import Decay
@@ -98,6 +101,7 @@ class Training(PreparedModel):
         self._sizes: SizeModels | None = None
         self._optimizer_hooks: OptimizerHooks | None = None
         self._initial_lrs: list[dict[str, Any]] = []
+        self._create_optimizer: Callable[[], Optimizer] | None = None
 
     # --- the optimizer ---------------------------------------------------------------------------------
 
@@ -123,12 +127,17 @@ class Training(PreparedModel):
         Raises:
             ValueError: the optimizer is incompatible with the methods, or lacks parameters of the model.
         """
-        optimizer = self.begin(create_optimizer(self.model, self.methods, make, options, decay=decay, seed=self._seed))
+        create = partial(create_optimizer, self.model, self.methods, make, options, decay=decay, seed=self._seed)
+        optimizer = self.begin(create())
+        self._create_optimizer = create
+        self._evaluate_with_average(optimizer)
+        return optimizer
+
+    def _evaluate_with_average(self, optimizer: Optimizer) -> None:
         for average in [each for each in self.acting if isinstance(each, ScheduleFreeAverage)]:
             self._evaluation = AveragedEvaluation(average)
             self.acting.append(self._evaluation)
             optimizer.register_step_post_hook(self._evaluation.forget_average)
-        return optimizer
 
     def begin(
         self,
@@ -156,11 +165,7 @@ class Training(PreparedModel):
                 assert isinstance(self.pruner, StepPruner)
                 with attribute_errors_to(method, self.model):
                     distillation.begin(self.pruner.structure, self.pruner.remaining_share)
-        collectives = Collectives(self._model_device())
-        of_methods, hooks = create_step_hooks(self.model, self.methods, self.setting, self.sparsifier, collectives)
-        for hook in of_methods:
-            hook.bind(optimizer)
-        self.acting += of_methods
+        hooks = self._create_step_hooks(optimizer)
         self._optimizer = optimizer
         self._initial_lrs = [{"lr": copy.copy(each["lr"])} if "lr" in each else {} for each in optimizer.param_groups]
         self._optimizer_hooks = OptimizerHooks(optimizer, self.regularizers, self.pruner, hooks)
@@ -172,6 +177,14 @@ class Training(PreparedModel):
             optimizer.register_step_post_hook(self._cut_if_due)
         reserve_for_optimizer(self.model, optimizer)
         return optimizer
+
+    def _create_step_hooks(self, optimizer: Optimizer) -> list[StepHook]:
+        collectives = Collectives(self._model_device())
+        of_methods, hooks = create_step_hooks(self.model, self.methods, self.setting, self.sparsifier, collectives)
+        for hook in of_methods:
+            hook.bind(optimizer)
+        self.acting += of_methods
+        return hooks
 
     def _unit_removal(self) -> UnitRemoval | None:
         return next((each for each in self.methods if isinstance(each, UnitRemoval)), None)
@@ -192,17 +205,34 @@ class Training(PreparedModel):
                 self.pruner, method.size_target, setting, self.regularizers, self.acting, self._inputs
             )
 
-    def _restore_units(self, units: tuple[UnitKind, ...]) -> None:
-        """Replace the pruner with one for the kinds of units that a saved training began with, if they are others."""
+    def _restore_options(self, state: dict[str, Any]) -> None:
+        """Continue with the `attention` and the `units` that a saved training began with."""
+        parameters = set(self.model.parameters())
+        has_new_layers = self._restore_layers(state)
+        if has_new_layers and (optimizer := self._optimizer) is not None:
+            assert self._optimizer_hooks is not None
+            if self._evaluation is not None:
+                self._evaluation.remove()
+            self.acting.clear()
+            with preserve_rng_state(self.model):
+                replace_parameters(optimizer, self.model, parameters, self._create_optimizer)
+                self._optimizer_hooks.acting = self._create_step_hooks(optimizer)
+            if self._evaluation is not None:
+                self._evaluate_with_average(optimizer)
+            reserve_for_optimizer(self.model, optimizer)
+        self._restore_units(tuple(state.get("units", ["channels"])), has_new_layers=has_new_layers)
+
+    def _restore_units(self, units: tuple[UnitKind, ...], *, has_new_layers: bool) -> None:
+        """Replace the pruner with one for these kinds of units, if they or the model's layers are others."""
         method, optimizer = self._unit_removal(), self._optimizer
-        if method is None or optimizer is None or method.units == units:
+        if method is None or optimizer is None or (method.units == units and not has_new_layers):
             return
         assert self.structure is not None
         assert self._optimizer_hooks is not None
         if self.structure.plan:
             check_same_sets(self.structure, method.units, units)
             return
-        restored = replace(method, units=units)  # type: ignore[type-var]  # it has the option, or they were the same
+        restored = replace(method, units=units)  # type: ignore[type-var]  # all its subclasses have the option
         self.methods = [restored if each is method else each for each in self.methods]
         with self._copyable():
             self._create_pruner(restored, optimizer, lambda _: None)
@@ -409,6 +439,7 @@ class Training(PreparedModel):
             "optimizer": None if self._optimizer is None else self._optimizer.state_dict(),
             "plan": None if self.structure is None else self.structure.plan.as_dict(),
             **({"units": list(method.units)} if (method := self._unit_removal()) else {}),
+            **({"attention": names} if (names := methods_with_attention(self.methods)) else {}),
             "head": self.head,
             "pruner": None if self.pruner is None else self.pruner.state_dict(),
             **({} if self.sparsifier is None else {"sparsity": self.sparsifier.state_dict()}),
@@ -423,7 +454,7 @@ class Training(PreparedModel):
     def load_state_dict(self, state: dict[str, Any], *, partial: bool = False) -> None:
         """Load the result of :meth:`state_dict` into a training prepared in the same way, with its optimizer.
 
-        A pruning method continues with the `units` that it began with.
+        Methods continue with the `units` that they began with, and without `attention` if they began without it.
 
         Args:
             state: The state.
@@ -435,9 +466,7 @@ class Training(PreparedModel):
         """
         has_optimizer = None if partial else self._optimizer is not None
         check_state_fits(state, [each.name for each in self.methods], self.head, has_optimizer)
-        if not partial and state.get("head") == self.head:
-            check_same_layers(state, self.model, self.methods)
-        self._restore_units(tuple(state.get("units", ["channels"])))
+        self._restore_options(state)
         self.regularizers.load_state_dict(state.get("regularizers", {}))
         if self._sizes is not None:
             self._sizes.load_state_dict(state.get("sizes", []), lambda plan: self.follow(Decision(plan)))

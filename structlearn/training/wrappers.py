@@ -92,6 +92,10 @@ class ModelWrappers:
         # torch compiles again for new shapes, but only eight times: then it runs eagerly, or fails with `fullgraph`.
         if self._is_compiled():
             torch.compiler.reset()
+        self.rebuild()
+
+    def rebuild(self) -> None:
+        """Rebuild the wrappers of :meth:`add`."""
         for each in self._wrapped:
             each.rebuild()
 

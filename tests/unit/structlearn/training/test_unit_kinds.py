@@ -58,10 +58,34 @@ def test_a_training_that_has_cut_other_kinds_refuses_the_state():
         train(prepared(m.budget(parameters=0.7)), range(6)).load_state_dict(state)
 
 
-def test_a_state_without_the_switches_of_heads_is_refused_with_the_option_that_it_needs():
-    state = prepared(m.shrinknets(units="channels")).state_dict()
-    with pytest.raises(ValueError, match=r"give its methods units=\['channels'\]"):
-        prepared(m.shrinknets()).load_state_dict(state)
+@pytest.mark.parametrize(
+    ("method", "then", "others", "own_optimizer"),
+    [
+        (m.shrinknets, {"units": "channels"}, [], True),
+        (m.shrinknets, {"units": "channels"}, [m.auto()], False),
+        (m.shrinknets, {"units": "channels"}, [m.alrao()], False),
+        (m.scala, {"attention": False}, [m.ema()], True),
+        (m.scalp, {"attention": False, "units": "channels"}, [], False),
+        (m.ticket, {"attention": False}, [], False),
+    ],
+)
+def test_a_state_that_left_attention_alone_continues_so_with_the_same_bits(method, then, others, own_optimizer):
+    def start(**options):
+        torch.manual_seed(0)
+        layer = nn.TransformerEncoderLayer(4, 2, 8, dropout=0, batch_first=True)
+        model = nn.Sequential(layer, nn.Flatten(), nn.Linear(12, 8), nn.ReLU(), nn.Linear(8, 4))
+        run = structlearn.prepare(model, method(**options), *others, example=INPUTS[0], steps=6, trained=False)
+        run.begin(torch.optim.SGD(run.model.parameters(), lr=0.1, momentum=0.9)) if own_optimizer else run.optimizer()
+        return run
+
+    begun, resumed = train(start(**then), range(2)), start()
+    state = copy.deepcopy(begun.state_dict())
+    state.pop("units", None)  # as in the released versions
+    resumed.load_state_dict(state)
+    for run in (begun, resumed):
+        train(run, range(2, 6))
+    assert resumed.methods == begun.methods
+    torch.testing.assert_close(resumed.export_model().state_dict(), begun.export_model().state_dict(), rtol=0, atol=0)
 
 
 def test_a_cut_at_an_epochs_end_corrects_a_normalization_on_the_training_inputs():
@@ -77,3 +101,9 @@ def test_a_cut_at_an_epochs_end_corrects_a_normalization_on_the_training_inputs(
     assert run.end_epoch(0.0).changed
     assert run.model[2].normalized_shape == (12,)
     torch.testing.assert_close(run.model(INPUTS[0]), before, rtol=0, atol=1e-4)
+
+
+def test_masks_that_have_removed_units_refuse_a_state_that_left_attention_alone():
+    state = prepared(m.magnitude(share=0.95, attention=False)).state_dict()
+    with pytest.raises(ValueError, match=r"left attention alone.*resuming=True"):
+        prepared(m.magnitude(share=0.95)).load_state_dict(state)

@@ -1,0 +1,84 @@
+"""Undo what methods have added to attention, to load the state of a training whose methods left attention alone."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from torch import nn
+
+from structlearn.methods.method import unwrap_alrao
+from structlearn.methods.scala import Scaled as ScalingMethod
+from structlearn.methods.shrinknets import shrinknets
+from structlearn.methods.sparsity import Sparsity
+from structlearn.scala import Scaled, has_attention
+from structlearn.scala.layer_conversion import fold
+from structlearn.shrinknets.switch_layer import (
+    HEAD_SWITCH_NAME,
+    HeadSwitch,
+    attached_switch,
+    detach_head_switch,
+    detach_switch,
+)
+from structlearn.torch_utils.attention import resize_attention
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from torch.optim import Optimizer
+
+    from structlearn.methods.method import Method, Setting
+
+
+def methods_with_attention(methods: Sequence[Method]) -> list[str]:
+    """Return the names of the methods whose option `attention` is true."""
+    return [each.name for each in methods if getattr(each, "attention", False)]
+
+
+def method_of_state(method: Method, state: Mapping[str, Any], model: nn.Module, setting: Setting) -> Method:
+    """Return a method with the options of a saved training, if they give the model fewer layers or masks."""
+    if isinstance(method, shrinknets) and "heads" not in (units := tuple(state.get("units", ["channels"]))):
+        return replace(method, units=units) if any(isinstance(each, HeadSwitch) for each in model.modules()) else method
+    if method.name in methods_with_attention([method]) and method.name not in state.get("attention", []):
+        if isinstance(method, Sparsity) and any(isinstance(each, nn.MultiheadAttention) for each in model.modules()):
+            return replace(method, attention=False)
+        if isinstance(method, ScalingMethod) and has_attention(model, setting.inputs):
+            return replace(method, attention=False)
+    return method
+
+
+def convert_again(model: nn.Module, method: Method, setting: Setting) -> None:
+    """Replace a model's scalings or switches with those of this method. The weights must be loaded afterwards."""
+    for layer in list(model.modules()):
+        if isinstance(method, ScalingMethod) and isinstance(layer, Scaled):
+            fold(layer)
+        if isinstance(method, shrinknets) and attached_switch(layer) is not None:
+            detach_switch(layer)
+        if isinstance(method, shrinknets) and hasattr(layer, HEAD_SWITCH_NAME):
+            detach_head_switch(layer)
+    resize_attention(model)
+    method.convert(unwrap_alrao(model), setting)
+
+
+def replace_parameters(
+    optimizer: Optimizer, model: nn.Module, before: set[nn.Parameter], create: Callable[[], Optimizer] | None
+) -> None:
+    """Give an optimizer the present parameters of a model. It keeps its hooks, and loses its state.
+
+    Args:
+        optimizer: The optimizer.
+        model: The model.
+        before: The parameters that the model had.
+        create: Returns a new optimizer like it. Without that, new parameters join the first group.
+    """
+    if create is not None:
+        vars(optimizer).update({name: each for name, each in vars(create()).items() if not name.endswith("_hooks")})
+        return
+    optimizer.state.clear()
+    now = list(model.parameters())
+    for number, group in enumerate(optimizer.param_groups):
+        held, gone = set(group["params"]), before - set(now)
+        if number == 0 and set(now) - before:
+            group["params"] = [each for each in now if each in held or each not in before]
+        else:
+            group["params"] = [each for each in group["params"] if each not in gone]
