@@ -1,5 +1,7 @@
 """The `scala` method: scaling layers that make the learning rate independent of the width."""
 
+import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, Literal
 
 from structlearn import method_defaults as defaults
@@ -62,6 +64,17 @@ class Scaled(Method):
         from structlearn import scala
 
         if self.attention and scala.has_attention(model, setting.inputs):
+            if setting.inputs is None:  # then only the name of a class suggests attention
+                with suppress(ValueError):
+                    model = add_scaling(
+                        model, self.scaling, setting, batch_norm=self.batch_norm, init_std=self.init_std
+                    )
+                    logging.getLogger("structlearn").warning(
+                        "%s: without an example, the model is treated as if it had no attention; if it is a "
+                        "transformer, give one: prepare(..., example=inputs[:2]); if not, give attention=False",
+                        self.name,
+                    )
+                    return model
             return scala.adopt_transformer(
                 model, setting.example, scaling=self.scaling, keep_function=setting.keeps(model)
             )

@@ -271,3 +271,14 @@ def test_scaled_layers_keep_their_function_when_the_width_is_reordered(kind):
 )
 def test_formulas_are_recognized_by_their_values(name, is_rectifier):
     assert (custom_rectifier(transformers.activations.ACT2FN[name]) is not None) == is_rectifier
+
+
+def test_scala_needs_no_example_for_a_model_that_only_has_the_name_of_attention(caplog):
+    class ChannelAttention(nn.Sequential):
+        pass
+
+    run = structlearn.prepare(ChannelAttention(nn.Linear(4, 4), nn.ReLU(), nn.Linear(4, 2)), m.scala(), trained=False)
+    assert list(modules_of(run, Scaled)) == ["0.0", "2"]
+    assert "without an example" in caplog.text
+    with pytest.raises(ValueError, match="example="):
+        structlearn.prepare(build("gpt2"), m.scala())
