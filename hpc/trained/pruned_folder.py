@@ -1,5 +1,6 @@
 """Save a pruned model to a folder and load it again, without pickle."""
 
+import copy
 import json
 import logging
 import os
@@ -21,6 +22,7 @@ from torch import nn
 from structlearn.alrao import Alrao
 from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
 from structlearn.hpc.locks.atomic_write import sync_folder
+from structlearn.methods.method import unwrap_alrao
 from structlearn.rebuild.pruned_shape import PrunedShape, all_tensors, describe_shape, restore_pruned, tied_names
 from structlearn.rebuild.stock_model import stock_model
 from structlearn.rebuild.transformers_models import building_quietly, is_transformers_model, uncut_config
@@ -40,7 +42,13 @@ _MODEL_FILES: Final = re.compile(
     r"(pruned|model(-\d+-of-\d+)?)\.safetensors(\.index\.json)?|(generation_)?config\.json"
     r"|pytorch_model(-\d+-of-\d+)?\.bin(\.index\.json)?"
 )
-_KEYS_THAT_NAME_CODE: Final = re.compile(r"auto_map|quantization_config|.*(attn|experts)_implementation.*")
+_KEYS_THAT_NAME_CODE: Final = re.compile(
+    r"auto_map|quantization_config|transformers_weights|.*(attn|experts)_implementation.*"
+)
+MAX_LAYERS: Final = 2000
+MAX_GROWTH: Final = 100
+SMALL_MODEL_VALUES: Final = 2**28
+"""A folder's configuration may describe this many values, or `MAX_GROWTH` for each byte of the saved weights."""
 
 ModelSource = nn.Module | Callable[[], nn.Module]
 
@@ -71,13 +79,17 @@ def save_pruned(
         Whether ``from_pretrained`` loads the folder.
 
     Raises:
-        FileExistsError: the folder holds a model.
+        FileExistsError: the folder holds a model, or a config.json of something else where transformers needs its own.
         ValueError: the model has layers that methods have added.
     """
     folder = Path(folder)
     if not isinstance(model, nn.Module | Training):
         raise TypeError(f"save_pruned takes a model or the result of structlearn.prepare, got a {type(model).__name__}")
     earlier = sorted(each.name for each in folder.glob("*") if _MODEL_FILES.fullmatch(each.name))
+    if CONFIG_FILE in earlier and b'"transformers_version"' not in (folder / CONFIG_FILE).read_bytes():
+        if is_transformers_model(unwrap_alrao(model.model) if isinstance(model, Training) else model):
+            raise FileExistsError(f"{folder / CONFIG_FILE} is no configuration of transformers; give another folder")
+        earlier.remove(CONFIG_FILE)
     if earlier and not overwrite:
         raise FileExistsError(f"{folder} already has {', '.join(earlier)}; give another folder, or overwrite=True")
     if isinstance(model, Training):
@@ -226,6 +238,34 @@ def _without_code(values: Any) -> Any:
     return {key: _without_code(each) for key, each in values.items() if not _KEYS_THAT_NAME_CODE.fullmatch(key)}
 
 
+def _check_depth(values: Any, key: str = "") -> None:
+    """Raise ValueError if a configuration has so many layers that they take long to build, even without weights."""
+    if isinstance(values, dict):
+        for name, each in values.items():
+            _check_depth(each, name)
+    elif isinstance(values, list):
+        for each in values:
+            _check_depth(each, key)
+    elif isinstance(values, int) and values > MAX_LAYERS and re.search(r"(layer|block|depth)s?$", key):
+        raise ValueError(f"{key} is {values}, and at most {MAX_LAYERS} are built")
+
+
+def _build_empty(kind: Any, values: Any) -> Any:
+    """Build a model of transformers on the meta device."""
+    _check_depth(values)
+    config = kind.config_class.from_dict(values)
+    with torch.device("meta"):
+        return kind(config)
+
+
+def _check_size(empty: nn.Module, folder: Path) -> None:
+    """Raise ValueError if a model would take far more memory than the weights that were saved for it."""
+    files = [folder] if folder.is_file() else folder.glob("*.safetensors")
+    count = sum(each.numel() for each in (*empty.parameters(), *empty.buffers()))
+    if count > max(SMALL_MODEL_VALUES, MAX_GROWTH * sum(each.stat().st_size for each in files)):
+        raise ValueError(f"its configuration describes {count:,} values, far more than were saved")
+
+
 def _build_uncut(folder: Path, about: dict[str, Any], kind: Any, saved: set[str]) -> Any:
     """Build a model of transformers from its first configuration: without memory, if all its tensors were saved."""
     if "config" not in about:
@@ -236,10 +276,11 @@ def _build_uncut(folder: Path, about: dict[str, Any], kind: Any, saved: set[str]
     kind = kind or _transformers_class(folder, about.get("class"))
     try:
         with building_quietly():
-            config = kind.config_class.from_dict(_without_code(about["config"]))
-            with torch.device("meta"):
-                model = kind(config)
-            return model if all_tensors(model).keys() <= saved or model.state_dict().keys() - saved else kind(config)
+            model = _build_empty(kind, _without_code(about["config"]))
+            if all_tensors(model).keys() <= saved or model.state_dict().keys() - saved:
+                return model
+            _check_size(model, folder)
+            return kind(model.config)
     except Exception as error:
         raise ValueError(f"{folder}: {kind.__name__} cannot be built from its configuration ({error})") from error
 
@@ -260,6 +301,7 @@ def _load_stock(folder: Path, model: ModelSource | None) -> nn.Module:
     options = {"use_safetensors": True, "local_files_only": True, "trust_remote_code": False}
     try:
         with building_quietly():
+            _check_size(_build_empty(kind, copy.deepcopy(values)), folder)
             config = kind.config_class.from_dict(values)
             loaded, report = kind.from_pretrained(folder, config=config, output_loading_info=True, **options)
     except Exception as error:

@@ -297,3 +297,23 @@ def test_a_pruned_run_exports_in_all_formats(uniform, tmp_path, monkeypatch):
         torch.testing.assert_close(torch.from_numpy(found), expected)
     else:
         assert "structlearn.load_pruned" in notes[0]
+
+
+def test_a_config_json_of_something_else_is_never_replaced_or_deleted(tmp_path):
+    (tmp_path / "config.json").write_text('{"lr": 0.1}')
+    for overwrite in (False, True):
+        save_pruned(nn.Linear(2, 2), tmp_path, overwrite=overwrite)
+    with pytest.raises(FileExistsError, match="no configuration of transformers"):
+        save_pruned(build("bert")[0], tmp_path, overwrite=True)
+    assert (tmp_path / "config.json").read_text() == '{"lr": 0.1}'
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "message"), [("num_hidden_layers", 2001, "at most 2000"), ("vocab_size", 10**7, "far more than")]
+)
+def test_a_configuration_far_larger_than_the_weights_is_refused_before_it_takes_memory(key, value, message, tmp_path):
+    save_pruned(build("bert")[0], tmp_path)
+    path = tmp_path / "config.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {key: value}))
+    with pytest.raises(ValueError, match=message):
+        load_pruned(tmp_path)
