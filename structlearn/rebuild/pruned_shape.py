@@ -13,7 +13,7 @@ from torch.nn.modules.conv import _ConvNd
 from structlearn.rebuild.block_deletion import CONTAINERS, delete_other_entries, entries_of, only_entries
 from structlearn.structure.layer_sizes import set_sizes
 from structlearn.structure.residual_blocks import Skip, is_removed
-from structlearn.structure.size_attributes import AttributePlace, integer_attributes
+from structlearn.structure.size_attributes import AttributePlace, integer_attributes, unshare_holders
 from structlearn.structure.uncut_sizes import read_attribute, record_uncut_sizes, uncut_sizes
 from structlearn.torch_utils.attention import resize_attention
 
@@ -116,6 +116,7 @@ def restore_pruned(model: nn.Module, shape: PrunedShape, state: Mapping[str, Any
     for name in modules.keys() & {name.rpartition(".")[0] for name in resized}:
         if not is_removed(module := modules[name]):
             set_sizes(module, depthwise=name in shape.groups and shape.groups[name] != module.groups)
+    unshare_holders(model, places)
     for place, value in places.items():
         place.write(model, value)
     resize_attention(model)

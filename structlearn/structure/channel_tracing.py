@@ -122,6 +122,7 @@ class _CallRecorder:
     def __init__(self, mode: LabelingMode, traced: TraceResult) -> None:
         self._tracker, self._flow, self._traced = mode.tracker, mode.flow, traced
         self._running: list[ModuleCall] = []
+        self._normalized: dict[str, Labels | None] = {}
 
     def enter(self, name: str, _module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._collect()
@@ -135,6 +136,11 @@ class _CallRecorder:
         while self._running.pop().name != name:  # the forward pass has caught an exception
             self._flow.leave(None)
         self._flow.leave(output)
+        if (normalized := self._normalized.pop(name, None)) is not None and isinstance(output, Tensor):
+            find, labels = self._tracker.same.find, self._tracker.get(output).labels
+            for axis, each in enumerate(labels):  # a layer may permute its axes around the normalization
+                if each is not None and np.array_equal(find(each), find(normalized)):
+                    self._traced.norms[name] = axis - len(labels)
 
     def _collect(self) -> None:
         tracker = self._tracker
@@ -144,6 +150,7 @@ class _CallRecorder:
             ]
             for each, axis in tracker.normalized:
                 self._traced.norms[call.name] = axis % each.dim() - each.dim()
+                self._normalized[call.name] = tracker.get(each).labels[axis]
         tracker.split_results.clear()
         tracker.normalized.clear()
 

@@ -8,7 +8,8 @@ from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
-from structlearn.structure.residual_blocks import Skip, is_removed
+from structlearn.structure.residual_blocks import Skip, is_inside, is_removed
+from structlearn.structure.size_attributes import unshare_holders
 from structlearn.torch_utils.attention import resize_attention
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
@@ -20,13 +21,17 @@ def update_layer_sizes(model: nn.Module, cut: Cut) -> None:
     """Update the size attributes of all layers whose tensors a cut has changed, and skip the blocks that it removes."""
     modules = dict(model.named_modules())
     for name, block in cut.blocks.items():
+        everywhere = model.named_modules(remove_duplicate=False)
+        shared = {id(each) for key, each in everywhere if not is_inside(f"{key}.", name)}  # such as one activation
         for module in modules[name].modules():
-            module.forward = Skip(block.outputs)
+            if module is modules[name] or id(module) not in shared or any(True for _ in module.parameters()):
+                module.forward = Skip(block.outputs)
         for parameter in modules[name].parameters():  # DistributedDataParallel would wait for their gradients
             parameter.requires_grad_(False).grad = None
     for name in dict.fromkeys(name.rpartition(".")[0] for name in cut.names):
         if not is_removed(modules[name]):
             set_sizes(modules[name], depthwise=f"{name}.weight" in cut.along)
+    unshare_holders(model, [each.place for each in cut.attributes])
     for attribute, value in cut.attributes.items():
         attribute.place.write(model, value)
     resize_attention(model)

@@ -122,7 +122,9 @@ class DataFlow:
                 module = model.get_submodule(span.name)
                 own = [id(each) for each in (*module.parameters(), *module.buffers())]
                 made = [each for ids in self._made[span.start : span.end] for each in ids if each != id(result)]
-                if all(self._is_used_only_in(span, each) for each in (*own, *made)):
+                beside = [each for each in span.output[1:] if each is not None] if is_tuple else []
+                is_needed = any(self._last_use.get(id(each), 0) >= span.end for each in beside)  # it would be None
+                if not is_needed and all(self._is_used_only_in(span, each) for each in (*own, *made)):
                     found[span.name] = len(span.output) if is_tuple else 0
         return found
 

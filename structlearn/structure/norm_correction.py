@@ -111,7 +111,7 @@ class _Fit:
             or output.shape != args[0].shape
         ):
             return
-        # A layer may permute its axes around the normalization, so the traced axis is only the first guess.
+        # In this call, the input may have other axes than in the traced one.
         channels = next(iter(self._originals.values())).numel()
         axes = [each for each in (self._axis, 1, -1) if -output.dim() <= each < output.dim()]
         if (axis := next((each for each in axes if output.shape[each] == channels), None)) is None:

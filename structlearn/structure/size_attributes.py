@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from dataclasses import dataclass
 from functools import cache
 from inspect import unwrap
@@ -15,7 +16,7 @@ from torch.nn.modules.conv import _ConvNd
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
 _SIZED_BY_WEIGHTS = (nn.Linear, TransposedLinear, _ConvNd, _NormBase, nn.Embedding, nn.RNNBase, nn.MultiheadAttention)
 
@@ -55,6 +56,32 @@ def integer_attributes(name: str, module: nn.Module) -> dict[AttributePlace, int
         for path, value in found
         if all(key in used for key in path[1:] if isinstance(key, str))
     }
+
+
+def unshare_holders(model: nn.Module, places: Iterable[AttributePlace]) -> None:
+    """Give a model copies of the objects that hold these integers: a teacher may be built from one configuration."""
+    holders, copies = set[int](), dict[int, Any]()
+    for place in places:
+        holder: Any = vars(model.get_submodule(place.module))
+        for key in place.path[:-1]:
+            holder = (holder if isinstance(holder, dict) else vars(holder))[key]
+            holders.add(id(holder))
+
+    def copied(value: Any, depth: int) -> Any:
+        if id(value) in copies:
+            return copies[id(value)][1]
+        entries = _entries(value).items() if depth else ()
+        changed = {key: new for key, each in entries if (new := copied(each, depth - 1)) is not each}
+        if not changed and id(value) not in holders:
+            return value
+        own = copy.copy(value)
+        if changed:
+            _entries(own).update(changed)
+        copies[id(value)] = value, own  # the original, too: without it another object could get its id
+        return own
+
+    for module in model.modules() if holders else ():
+        vars(module).update({key: copied(each, 2) for key, each in vars(module).items()})
 
 
 @cache

@@ -21,6 +21,7 @@ from structlearn.structure.layout import Layout
 from structlearn.structure.plan import Plan
 from structlearn.structure.residual_blocks import Block, choose_blocks, is_inside
 from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
+from structlearn.structure.trial_cut import skippable_blocks
 from structlearn.structure.trial_search import search
 from structlearn.structure.uncut_sizes import record_uncut_sizes
 from structlearn.torch_utils.example_inputs import example_arguments
@@ -67,7 +68,8 @@ class Structure:
             check_choice("kind of units", kind, ALL_UNITS)
         self.model = model
         layout = Layout(trace_channels(model, example)).only(units)
-        layout, attributes, failed = search(model, example_arguments(model, example), layout)
+        arguments = example_arguments(model, example)
+        layout, attributes, failed = search(model, arguments, layout)
         self._axes, self._sets = layout.axes, layout.sets
         self._traits = {name: frozenset(each) for name, each in layout.traits.items()}
         self.attributes = attributes
@@ -79,7 +81,7 @@ class Structure:
         self.norms_across_units = layout.traced.norms
         """The modules that normalize across channels, each with the axis of these, counted from the end."""
         residual = layout.traced.residual if "blocks" in units else {}
-        self.blocks = choose_blocks(model, residual, layout.tensors)
+        self.blocks = skippable_blocks(model, arguments, layout.traced, choose_blocks(model, residual, layout.tensors))
         """The residual blocks that can be removed or have been, by the module's name."""
         self.plan = Plan()
         """All cuts since the start, as one plan."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -17,6 +18,7 @@ from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.meta_device_shortcuts import OperatorRunner
 from structlearn.structure.module_calls import watch_modules
 from structlearn.structure.plan import Plan
+from structlearn.structure.residual_blocks import Block, Skip
 from structlearn.structure.surgery import cut_tensors
 from structlearn.torch_utils.attention import plain_attention_kernels, use_prunable_attention
 from structlearn.torch_utils.example_inputs import arguments_to_device, call_with_arguments
@@ -26,6 +28,7 @@ from structlearn.torch_utils.restore_state import preserve_python_rng_state, pre
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from structlearn.structure.channel_tracing import TraceResult
     from structlearn.structure.layout import Layout
     from structlearn.structure.module_calls import ShapeLabels
 
@@ -51,6 +54,32 @@ class _ShapeRecorder(TorchDispatchMode):
         output = self._runner.of(func, args, kwargs or {})
         self.seen[-1].update(tuple(each.shape) for each in find_tensors(output))
         return output
+
+
+def skippable_blocks(
+    model: nn.Module, arguments: tuple[Any, ...], traced: TraceResult, blocks: dict[str, Block]
+) -> dict[str, Block]:
+    """Return blocks without which the model runs. It may need more of one than a trace shows, such as a size."""
+    if not blocks:
+        return {}
+    trial = copy_model(model, "meta" if traced.on_meta else None)
+    device = next((each.device for each in chain(trial.parameters(), trial.buffers())), torch.device("cpu"))
+    arguments = arguments_to_device(arguments, device)
+
+    def skip(names: list[str]) -> list[str]:
+        modules = [trial.get_submodule(name) for name in names]
+        forwards = [each.forward for each in modules]
+        for name, module in zip(names, modules, strict=True):
+            module.forward = Skip(blocks[name].outputs)
+        with suppress(Exception), _ShapeRecorder():  # a forward pass may raise any error
+            if [each.shape for each in output_tensors(call_with_arguments(trial, arguments))] == traced.outputs:
+                return names
+        for module, forward in zip(modules, forwards, strict=True):
+            module.forward = forward
+        return [*skip(names[:half]), *skip(names[half:])] if (half := len(names) // 2) else []
+
+    with preserve_rng_state(device), preserve_python_rng_state(), plain_attention_kernels(), torch.no_grad():
+        return {name: blocks[name] for name in skip(list(blocks))}
 
 
 class TrialCut:

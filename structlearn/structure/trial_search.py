@@ -64,11 +64,11 @@ def search(model: nn.Module, arguments: tuple[Any, ...], layout: Layout) -> Sear
 
 
 def _trial_widths(layout: Layout, number: int) -> dict[str, int]:
-    """Return widths at which sets of one size differ. In the second trial, every other one of them is not cut."""
+    """Return widths at which sets of one size differ. Any six in a row differ in at least one of the two trials."""
     seen, widths = Counter[int](), {}
     for name, units in layout.sets.items():
-        removed = ((1, 2), (2, 0))[number][seen[len(units)] % 2]
-        widths[name] = max(1, len(units) - removed)
+        removed = ((1, 2), (2, 0, 1) if len(units) > 2 else (1, 0))[number]
+        widths[name] = max(1, len(units) - removed[seen[len(units)] % len(removed)])
         seen[len(units)] += 1
     return widths
 
@@ -79,6 +79,8 @@ class _Search:
         self._modules = dict(model.named_modules())
         self._integers: dict[str, dict[AttributePlace, int]] = {}
         self._follows: Guess = {}
+        self._dropped: set[tuple[AttributePlace, int]] = set()
+        """The guesses that have passed one trial, but not the other. They are tried last."""
         self._failed: dict[str, str] = {}
         self._last_remedy = 0
 
@@ -91,6 +93,7 @@ class _Search:
             while failure is not None:
                 trial, failure = self._change_sets(trial, failure, number)
             passed = passed + 1 if trial.layout is layout and known == self._follows else 1
+            self._dropped |= known.items() - self._follows.items()
             rounds = rounds + 1 if trial.layout is layout else 0
             layout, number = trial.layout, 1 - number
             if rounds > 2 * MAX_ROUNDS:  # the trials ask for different attributes
@@ -173,10 +176,14 @@ class _Search:
     def _guesses(self, trial: TrialCut, options: dict[AttributePlace, list[str]]) -> Iterator[Guess]:
         """Yield choices of attributes, each with a set to follow: the fewest first."""
         layout = trial.layout
+        is_cut = {name: trial.widths[name] < len(units) for name, units in layout.sets.items()}
         labels = {
-            place: [int(layout.labels_of(name)[0]) for name in names if trial.widths[name] < len(layout.sets[name])]
+            place: [int(layout.labels_of(name)[0]) for name in names if is_cut[name] or place in self._follows]
             for place, names in options.items()
         }
+        for place, label in sorted(self._dropped, key=lambda each: each[1]):
+            if label in labels.get(place, ()):
+                labels[place] = [*(each for each in labels[place] if each != label), label]
         places = [place for place, each in labels.items() if each]
         choices = (
             dict(zip(chosen, sets, strict=True))

@@ -78,3 +78,18 @@ def test_a_llama_loses_unused_channels_of_its_width_without_a_change():
     plan = Plan({name: tuple(range(20))})
     assert change(model, example, plan, corrected=True) < 0.01
     assert change(model, example, plan, corrected=False) > 0.1
+
+
+class ChannelsFirst(nn.LayerNorm):
+    def forward(self, x):
+        return super().forward(x.permute(0, 2, 3, 1)).permute(0, 3, 1, 2)
+
+
+def test_a_normalization_that_permutes_is_corrected_on_images_as_wide_as_it_has_channels():
+    model = nn.Sequential(nn.Conv2d(3, 8, 1), ChannelsFirst(8), nn.Conv2d(8, 2, 1))
+    images, plan = torch.randn(4, 3, 8, 8), Plan({"0": (0, 1, 2, 3, 4, 5)})
+    structure, twin, expected = Structure(model, images), copy.deepcopy(model), model[:2](images)[:, :6]
+    correct_normalizations(structure, plan, images)
+    structure.of(twin).apply(plan)
+    structure.apply(plan)
+    assert (model[:2](images) - expected).norm() < (twin[:2](images) - expected).norm()

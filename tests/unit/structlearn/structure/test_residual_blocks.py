@@ -74,3 +74,38 @@ def test_a_set_is_emptied_only_with_its_whole_block():
         structure.apply(Plan({"2.qkv": ()}))
     with pytest.raises(ValueError, match="block"):
         structure.without_blocks(["0"])
+
+
+def test_a_module_that_a_removed_block_shares_with_others_still_acts_there():
+    activation, blocks = nn.Tanh(), [Residual(), Residual()]
+    for block in blocks:
+        block.branch[2] = activation
+    model = nn.Sequential(nn.Linear(3, 6), *blocks, activation, nn.Linear(6, 2)).eval()
+    expected, structure = nn.Sequential(model[0], *model[2:])(X), Structure(model, X)
+    structure.apply(structure.without_blocks(["1"]))
+    assert torch.equal(model(X), expected)
+
+
+class Passing(Residual):
+    def forward(self, x, extra):
+        return super().forward(x), extra
+
+
+class Chain(nn.Module):
+    def __init__(self, extra):
+        super().__init__()
+        self.first, self.last, self.extra = nn.Linear(3, 6), nn.Linear(6, 2), extra
+        self.blocks = nn.ModuleList([Passing(), Passing()])
+
+    def forward(self, x):
+        hidden, extra = self.blocks[0](self.first(x), x[:, :1] if self.extra == "mask" else len(x))
+        if self.extra == "size":
+            hidden = hidden.view(extra, -1)
+        elif extra is not None:
+            hidden = hidden * extra
+        return self.last(self.blocks[1](hidden, None)[0])
+
+
+@pytest.mark.parametrize("extra", ["mask", "size"])
+def test_a_block_stays_if_what_it_passes_on_is_needed(extra):
+    assert list(Structure(Chain(extra), X).blocks) == ["blocks.1"]
