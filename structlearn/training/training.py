@@ -1,6 +1,6 @@
 """`Training`, which `prepare` returns: the interface of all methods to a training loop.
 
-It has the optimizer, the steps, the epochs and the saved state; the other modules of this package do the work.
+It has the steps, the epochs and the saved state; the other modules of this package do the work.
 """
 
 from __future__ import annotations
@@ -8,65 +8,41 @@ from __future__ import annotations
 import copy
 import logging
 import warnings
-from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
 
 from structlearn.alrao import Alrao
-from structlearn.budget import StepPruner
-from structlearn.checks import check_count
-from structlearn.methods.unit_pruning import UnitPruning, UnitRemoval
+from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.process_group import Collectives, broadcast_value
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision
-from structlearn.schedule_free import ScheduleFreeAdamW, ScheduleFreeAverage
 from structlearn.sparse.sparsifier import reset_optimizer_state
 from structlearn.structure import Plan
 from structlearn.structure.plan import plan_between
-from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
-from structlearn.torch_utils.restore_state import preserve_rng_state
-from structlearn.training.averaged_evaluation import AveragedEvaluation
-from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_for_optimizer, reserve_until_optimizer
-from structlearn.training.checked_structure import checked_structure, log_on_first_rank
 from structlearn.training.compatibility import (
-    attribute_errors_to,
     check_methods,
-    check_optimizer,
-    methods_needing_optimizer,
 )
-from structlearn.training.earlier_layers import methods_with_attention, replace_parameters
-from structlearn.training.epoch_end import Epoch, EpochTracker
-from structlearn.training.method_setup import create_step_hooks
+from structlearn.training.earlier_layers import methods_with_attention
+from structlearn.training.epoch_end import Epoch
 from structlearn.training.model_conventions import is_causal_language_model
 from structlearn.training.model_export import finish_export
-from structlearn.training.optimizer_factory import create_optimizer
-from structlearn.training.optimizer_hooks import OptimizerHooks
-from structlearn.training.prepared_model import PreparedModel
-from structlearn.training.recent_inputs import InputRecorder
-from structlearn.training.size_models import SizeModels
-from structlearn.training.state_check import check_same_sets, check_state_fits
-from structlearn.training.step_cuts import StepCuts
+from structlearn.training.optimized_model import OptimizedModel
+from structlearn.training.state_check import check_state_fits
 from structlearn.training.training_loss import TrainingLoss
-from structlearn.training.uncut_teacher import find_self_distillation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from torch import Tensor, nn
-    from torch.optim import Optimizer
 
     from structlearn.methods.method import Method, Setting
-    from structlearn.sizes import UnitKind
     from structlearn.sparse.weight_scores import Batches
-    from structlearn.step_hook import StepHook
-    from structlearn.torch_utils.example_inputs import Example
     from structlearn.training.task_losses import Criterion
-    from structlearn.weight_decay import Decay
 
 
-class Training(PreparedModel):
+class Training(OptimizedModel):
     """A model with its methods, and their hooks on its optimizer. :func:`prepare` creates one.
 
     Layers are converted and regularizers attached immediately. The structure, pruners and penalties are created with
@@ -97,182 +73,6 @@ class Training(PreparedModel):
         self._loss = TrainingLoss(setting.task, criterion, causal=is_causal_language_model(model))
         check_methods(methods, criterion=self._loss.is_custom)
         super().__init__(model, methods, setting, seed)
-        self._tracker = EpochTracker()
-        self._sizes: SizeModels | None = None
-        self._optimizer_hooks: OptimizerHooks | None = None
-        self._initial_lrs: list[dict[str, Any]] = []
-        self._create_optimizer: Callable[[], Optimizer] | None = None
-
-    # --- the optimizer ---------------------------------------------------------------------------------
-
-    def refuse_bypass(self) -> None:
-        """Make it an error to train the model without :meth:`optimizer` or :meth:`begin`, if methods need them."""
-        if methods := methods_needing_optimizer(self.methods, self.regularizers):
-            reserve_until_optimizer(self.model, methods)
-            self._manual_updates = ManualUpdateDetector(self.model, methods)
-
-    def optimizer(
-        self, make: Callable[..., Optimizer] | None = None, *, decay: Decay = "all", **options: Any
-    ) -> Optimizer:
-        """Create the model's optimizer, with the hooks of all methods on its steps.
-
-        Args:
-            make: An optimizer class or factory, called with the parameters and `options`. The default is that of a
-                method (`auto`, Alrao); otherwise SGD, with the learning rate 1 for scaled layers
-                (:mod:`structlearn.scala`), or else 0.02 with the momentum 0.9.
-            decay: Parameters that the option `weight_decay` applies to: "all", or "weights", which excludes biases and
-                normalization layers.
-            **options: Options of the optimizer.
-
-        Raises:
-            ValueError: the optimizer is incompatible with the methods, or lacks parameters of the model.
-        """
-        create = partial(create_optimizer, self.model, self.methods, make, options, decay=decay, seed=self._seed)
-        optimizer = self.begin(create())
-        self._create_optimizer = create
-        self._evaluate_with_average(optimizer)
-        return optimizer
-
-    def _evaluate_with_average(self, optimizer: Optimizer) -> None:
-        for average in [each for each in self.acting if isinstance(each, ScheduleFreeAverage)]:
-            self._evaluation = AveragedEvaluation(average)
-            self.acting.append(self._evaluation)
-            optimizer.register_step_post_hook(self._evaluation.forget_average)
-
-    def begin(
-        self,
-        optimizer: Optimizer,
-        samples: Callable[[], Example] | None = None,
-        *,
-        cuts: bool = True,
-        warn: Callable[[str], None] = log_on_first_rank,
-    ) -> Optimizer:
-        """Register the methods' hooks on an optimizer that was created for :attr:`model`, and return it.
-
-        Args:
-            optimizer: The optimizer.
-            samples: Returns typical inputs, for a trial pruning and for `absorb`; by default the example.
-            cuts: Whether optimizer steps make the cuts towards a size. If not, the caller makes them.
-            warn: Shows a warning about units that cannot be pruned.
-        """
-        if self._optimizer is not None:
-            raise ValueError("this training has an optimizer already; prepare the model again for another one")
-        check_optimizer(optimizer, self.model, self.methods)
-        self._samples = samples or self._example_on_device
-        if method := self._unit_removal():
-            self._create_pruner(method, optimizer, warn)
-            if distillation := find_self_distillation(self.regularizers):
-                assert isinstance(self.pruner, StepPruner)
-                with attribute_errors_to(method, self.model):
-                    distillation.begin(self.pruner.structure, self.pruner.remaining_share)
-        hooks = self._create_step_hooks(optimizer)
-        self._optimizer = optimizer
-        self._initial_lrs = [{"lr": copy.copy(each["lr"])} if "lr" in each else {} for each in optimizer.param_groups]
-        self._optimizer_hooks = OptimizerHooks(optimizer, self.regularizers, self.pruner, hooks)
-        optimizer.register_step_post_hook(self._manual_updates.stop)
-        if cuts:
-            self._record_inputs()
-        if cuts and isinstance(self.pruner, StepPruner):
-            self._sizes = SizeModels(self.pruner, self._export)
-            optimizer.register_step_post_hook(self._cut_if_due)
-        reserve_for_optimizer(self.model, optimizer)
-        return optimizer
-
-    def _create_step_hooks(self, optimizer: Optimizer) -> list[StepHook]:
-        collectives = Collectives(self._model_device())
-        of_methods, hooks = create_step_hooks(self.model, self.methods, self.setting, self.sparsifier, collectives)
-        for hook in of_methods:
-            hook.bind(optimizer)
-        self.acting += of_methods
-        return hooks
-
-    def _unit_removal(self) -> UnitRemoval | None:
-        return next((each for each in self.methods if isinstance(each, UnitRemoval)), None)
-
-    def _create_pruner(self, method: UnitRemoval, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
-        self._inputs = self._inputs or InputRecorder(self.model, MERGING_SAMPLES)
-        with attribute_errors_to(method, self.model):
-            example, typical = self._example_on_device(), self._samples()
-            self.structure = checked_structure(self.model, example, typical, method.units, warn)
-            pruned_copy = partial(self._exporter.pruned_copy, self.structure)
-            setting = replace(self.setting, pruned_copy=pruned_copy, typical_inputs=self._samples)
-            self.pruner = method.prune(self.structure, setting, optimizer)
-        if method.size_target is None:
-            self._tracker.watch(self.pruner, method, setting.steps, optimizer)
-        else:
-            assert isinstance(self.pruner, StepPruner)
-            self._step_cuts = StepCuts(
-                self.pruner, method.size_target, setting, self.regularizers, self.acting, self._inputs
-            )
-
-    def _restore_options(self, state: dict[str, Any]) -> None:
-        """Continue with the `attention` and the `units` that a saved training began with."""
-        parameters = set(self.model.parameters())
-        has_new_layers = self._restore_layers(state)
-        if has_new_layers and (optimizer := self._optimizer) is not None:
-            assert self._optimizer_hooks is not None
-            if self._evaluation is not None:
-                self._evaluation.remove()
-            self.acting.clear()
-            with preserve_rng_state(self.model):
-                replace_parameters(optimizer, self.model, parameters, self._create_optimizer)
-                self._optimizer_hooks.acting = self._create_step_hooks(optimizer)
-            if self._evaluation is not None:
-                self._evaluate_with_average(optimizer)
-            reserve_for_optimizer(self.model, optimizer)
-        self._restore_units(tuple(state.get("units", ["channels"])), has_new_layers=has_new_layers)
-
-    def _restore_units(self, units: tuple[UnitKind, ...], *, has_new_layers: bool) -> None:
-        """Replace the pruner with one for these kinds of units, if they or the model's layers are others."""
-        method, optimizer = self._unit_removal(), self._optimizer
-        if method is None or optimizer is None or (method.units == units and not has_new_layers):
-            return
-        assert self.structure is not None
-        assert self._optimizer_hooks is not None
-        if self.structure.plan:
-            check_same_sets(self.structure, method.units, units)
-            return
-        restored = replace(method, units=units)  # type: ignore[type-var]  # all its subclasses have the option
-        self.methods = [restored if each is method else each for each in self.methods]
-        with self._copyable():
-            self._create_pruner(restored, optimizer, lambda _: None)
-        self._optimizer_hooks.pruner = self.pruner
-        if isinstance(self.pruner, StepPruner):
-            self._sizes = self._sizes and SizeModels(self.pruner, self._export)
-            if distillation := find_self_distillation(self.regularizers):
-                distillation.match_features(self.structure, self.pruner.remaining_share)
-
-    def _cut_if_due(self, optimizer: Optimizer, *_: Any) -> None:
-        assert self._step_cuts is not None
-        assert self._sizes is not None
-        self._step_cuts.check_first_step(optimizer)
-        self._sizes.keep_if_due()
-        if self._step_cuts.is_due:
-            with self._training_weights():
-                self._step_cuts.cut(self.follow)
-            self._record_inputs()
-
-    def set_steps(self, steps: int) -> None:
-        """Give the number of optimizer steps, if it was not known at :func:`prepare`; call it before the first step."""
-        check_count("steps", steps)
-        if self._step_cuts is not None:
-            self._step_cuts.set_steps(steps)
-        if self._tracker.forecast is not None:
-            self._tracker.forecast.steps = steps
-        self.setting = replace(self.setting, steps=steps)
-
-    @property
-    def active_optimizer(self) -> Optimizer | None:
-        """The optimizer of :meth:`optimizer` or :meth:`begin`; None before."""
-        return self._optimizer
-
-    @property
-    def learning_rate(self) -> float:
-        """The learning rate of the first parameter group; with `auto`, the one that it has chosen, without warm-up."""
-        if self._optimizer is None:
-            raise RuntimeError("there is no optimizer yet; call run.optimizer() first")
-        scale = self._optimizer.scale if isinstance(self._optimizer, ScheduleFreeAdamW) else 1.0
-        return float(self._optimizer.param_groups[0]["lr"] * scale)
 
     # --- one step --------------------------------------------------------------------------------------
 
