@@ -39,14 +39,15 @@ def decide_unit_removal(
     Returns:
         The decision, and the reason why dead units remain; empty if none does.
     """
-    why = ""
+    hard_coded = "dead units stay, for the network's forward pass depends on the sizes of its layers"
+    why = hard_coded if structure.failed else ""
     for constants in (True, False):
         plan = wiring.plan(masks, constants=constants)
         decision = _try_plan(structure, plan, example) if plan else Decision()
         if decision is not None:
             return decision, why
         why = "units without inputs stay, for no bias can take over their constant outputs"
-    return Decision(), "dead units stay, for the network's forward pass depends on the sizes of its layers"
+    return Decision(), hard_coded
 
 
 @torch.no_grad()

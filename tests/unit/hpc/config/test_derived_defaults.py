@@ -88,7 +88,8 @@ def test_the_command_line_counts_as_given() -> None:
 def test_a_run_goes_on_with_the_defaults_that_it_began_with(tmp_path: Path) -> None:
     values = {"pruning": {"name": "scala"}, "run_dir": str(tmp_path)}
     # What an earlier version understood.
-    earlier = validate_config(values | {"defaults_version": LAST_UNNUMBERED, "checkpoint": {"every_epochs": 1}})
+    understood = {"checkpoint": {"every_epochs": 1}, "pruning": {"name": "scala", "attention": False}}
+    earlier = validate_config(values | {"defaults_version": LAST_UNNUMBERED} | understood)
     (tmp_path / CONFIG_FILE).write_text(yaml_without(earlier), encoding="utf-8")
     assert resolve_run_config(values).optimizer.lr == 1.0  # nothing has been trained in the folder
     (tmp_path / RECORD_FILE).touch()

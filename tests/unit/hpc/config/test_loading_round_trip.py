@@ -23,6 +23,7 @@ from structlearn.hpc.config.sections.data_common import MeanStd
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.size_target import AnySize, FlopsSize, LatencySize, ParametersSize
+from structlearn.methods.unit_pruning import UnitRemoval
 
 PLAIN = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text()
 JSON = st.recursive(
@@ -98,6 +99,8 @@ def section(kind: Any) -> st.SearchStrategy[Any]:
         made["options"] = st.dictionaries(WORDS.filter(lambda word: word not in {"name", "options"}), JSON, max_size=3)
     if kind is CustomData:
         made["collate"] = st.sampled_from([None, "pad"]) | CUSTOM_NAMES
+    if issubclass(kind, UnitRemoval):  # each method has its own kinds
+        made["units"] = st.sampled_from([kind.units, ("channels",)])
     if kind is Config:
         made["defaults_version"] = st.sampled_from(list(DEFAULT_SETS))
     chosen = st.fixed_dictionaries(made)
