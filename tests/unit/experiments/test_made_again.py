@@ -18,6 +18,7 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
     [
         "alrao_screening",
         "budget_pruning",
+        "transformer_pruning",
         "edge_of_chaos",
         "eigenvalues",
         "gossip_clock",
