@@ -245,3 +245,7 @@ def test_citation_has_what_its_format_requires() -> None:
     assert citation["title"]
     assert citation["message"]
     assert all("name" in author or "family-names" in author for author in citation["authors"])
+
+
+def test_no_page_has_the_markers_of_a_merge_conflict() -> None:
+    assert [page.name for page in PAGES if re.search(r"^(<{7}|>{7}) ", page.read_text(), re.MULTILINE)] == []
