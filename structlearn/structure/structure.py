@@ -77,7 +77,7 @@ class Structure:
         self.fixed = _fixed_layer_reasons(layout.traced)
         """Layers whose outputs are never pruned, each with the reason."""
         self.failed = failed
-        """Those of them that could be pruned if the forward pass were written otherwise, with what went wrong."""
+        """The sets of channels that a hard-coded size has fixed, each with the error of its trial cut."""
         self.norms_across_units = layout.traced.norms
         """The modules that normalize across channels, each with the axis of these, counted from the end."""
         residual = layout.traced.residual if "blocks" in units else {}
