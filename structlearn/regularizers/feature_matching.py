@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from structlearn.regularizers.regularizer import has_hook_of, remove_hooks
 from structlearn.structure.bias_absorption import CONVOLUTIONS
 from structlearn.torch_utils.reductions import upcast
-from structlearn.torch_utils.transposed_linear import TransposedLinear
+from structlearn.torch_utils.transposed_linear import TransposedLinear, input_axis
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -58,7 +58,7 @@ class FeatureMatching:
             model.register_forward_hook(self._student.stop)
         cut, self._kept = self._uncut.cut_for(self._structure.plan), {}
         for layer, name in self._layers.items():
-            weight, axis = f"{name}.weight", int(not isinstance(layer, TransposedLinear))
+            weight, axis = f"{name}.weight", input_axis(layer)
             if (kept := cut.kept_entries(weight, axis)) is not None:
                 self._kept[layer] = kept.to(next(layer.parameters()).device)
         self._student.take()

@@ -19,7 +19,7 @@ from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.attention import resize_attention
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.train_eval_modes import evaluating
-from structlearn.torch_utils.transposed_linear import TransposedLinear
+from structlearn.torch_utils.transposed_linear import TransposedLinear, output_axis
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -77,7 +77,7 @@ def adopt(
         layer = modules[name]
         assert isinstance(layer.weight, Tensor)
         axis = -1 if isinstance(layer, nn.Linear | TransposedLinear) else 1
-        switch = Switch(layer.weight.shape[_output_axis(layer)], axis=axis, init=init)
+        switch = Switch(layer.weight.shape[output_axis(layer)], axis=axis, init=init)
         attach_switch(layer, switch.to(layer.weight).train(layer.training))
     for name, count in heads.items():
         layer = modules[name]
@@ -121,11 +121,6 @@ def _layers_after_heads(structure: Structure) -> dict[str, int]:
     return found
 
 
-def _output_axis(layer: nn.Module) -> int:
-    """Return the axis of a layer's weight that has its outputs."""
-    return int(isinstance(layer, TransposedLinear))
-
-
 class _UnitLayers(NamedTuple):
     """Names of the layers that output units, and of those that use them."""
 
@@ -147,7 +142,7 @@ def _find_unit_layers(structure: Structure, modules: dict[str, nn.Module]) -> _U
                 consumers.add(owner)
             elif (
                 key == "weight"
-                and place.axis == _output_axis(modules[owner])
+                and place.axis == output_axis(modules[owner])
                 and _outputs_units(modules[owner], place.role)
             ):
                 given.setdefault(owner, set()).add(name)
@@ -159,7 +154,7 @@ def _find_unit_layers(structure: Structure, modules: dict[str, nn.Module]) -> _U
             and isinstance(module.weight, Tensor)
             and not _is_depthwise(module)
         ):
-            whole = known.get(name, 0) == module.weight.shape[_output_axis(module)]
+            whole = known.get(name, 0) == module.weight.shape[output_axis(module)]
             points[name] = given[name] if whole else {*given.get(name, ()), ""}
     return _UnitLayers(points, consumers)
 

@@ -18,7 +18,7 @@ from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
-from structlearn.torch_utils.transposed_linear import TransposedLinear
+from structlearn.torch_utils.transposed_linear import TransposedLinear, input_axis
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -95,12 +95,8 @@ def _can_merge(layer: Any, own: set[nn.Parameter]) -> bool:
         is_plain
         and getattr(layer, "groups", 1) == 1
         and layer.weight in own
-        and layer.weight.shape[_input_axis(layer)] <= MAX_INPUTS
+        and layer.weight.shape[input_axis(layer)] <= MAX_INPUTS
     )
-
-
-def _input_axis(layer: nn.Module) -> int:
-    return int(not isinstance(layer, TransposedLinear))
 
 
 class _Regression:
@@ -134,7 +130,7 @@ class _Regression:
             return self._solve() if self._rows else {}
 
     def _solve(self) -> dict[str, Tensor]:
-        gone, kept, axis = self._removed, ~self._removed, _input_axis(self.layer)
+        gone, kept, axis = self._removed, ~self._removed, input_axis(self.layer)
         mean = self._sums / self._rows * self._has_intercept
         covariance = (self._products / self._rows - torch.outer(mean, mean))[kept]
         gram = covariance[:, kept]

@@ -21,3 +21,13 @@ class TransposedLinear(nn.Module, metaclass=_ByName):
     """Number of inputs."""
     nf: int
     """Number of outputs."""
+
+
+def output_axis(layer: nn.Module) -> int:
+    """Return the axis of a linear or convolutional layer's weight that has its outputs."""
+    return int(isinstance(layer, TransposedLinear))
+
+
+def input_axis(layer: nn.Module) -> int:
+    """Return the axis of a linear or convolutional layer's weight that has its inputs."""
+    return 1 - output_axis(layer)
