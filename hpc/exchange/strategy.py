@@ -243,6 +243,17 @@ class Exchange(ABC):
         """Restore the state that :meth:`state_dict` returned."""
         self.counters = ExchangeCounters(**state["counters"])
 
+    def inherit_states(self, states: Iterator[dict[str, Any]], ranks: int) -> None:
+        """Take over what must not be lost when a run resumes with other ranks or another strategy. Not collective.
+
+        Called on all ranks in place of :meth:`load_state_dict`, once the model is pruned and holds the consensus.
+
+        Args:
+            states: the :meth:`state_dict` of each earlier rank, in rank order, possibly of another strategy. Each is
+                read from disk when it is asked for.
+            ranks: their number.
+        """
+
     def consensus_weights(self, state: dict[str, Any], rank: int, ranks: int) -> list[float]:
         """Return the weight of a rank's model in the consensus model, one number per slice.
 

@@ -220,8 +220,8 @@ def _load_merged_state(
 ) -> None:
     """Resume from the consensus model of a checkpoint with a different number of ranks or a different strategy.
 
-    The steps are redistributed over the ranks. All other per-rank state is reset: the exchange state, the random
-    generators, and the losses of the current epoch.
+    The steps are redistributed over the ranks. All other per-rank state is reset: the random generators, the losses of
+    the current epoch, and the exchange state, except what the strategy inherits.
 
     Args:
         state: the run's state.
@@ -241,6 +241,8 @@ def _load_merged_state(
         state.scaler.load_state_dict(loaded.read_rank_state(loaded.world_size - 1).get("scaler", {}))
     if average is not None and not average.steps:  # the run was stopped before its first step
         average.start_again()
+    saved_states = (loaded.read_rank_state(rank)["exchange"] for rank in range(loaded.world_size))
+    components.exchange.inherit_states(saved_states, loaded.world_size)
     redistribute_steps(state, components, steps, epoch_steps)
     if loaded.world_size != components.comm.size:
         _record_resize(state, components, loaded.world_size)
