@@ -1,0 +1,70 @@
+"""The `local_sgd` and `gossip` methods: ranks train their own copies of a model, and exchange weights now and then."""
+
+from typing import Annotated, Literal
+
+from pydantic import Field, Strict
+
+from structlearn.methods.method import Method
+from structlearn.methods.options import Count, PathText, section
+
+
+class ExchangeMethod(Method):
+    """Base class of the methods by which ranks share their weights. :mod:`structlearn.hpc.exchange` implements them."""
+
+    key = "exchange"
+
+
+@section
+class local_sgd(ExchangeMethod):
+    """Local SGD: average the weights over all ranks every ``tau`` steps, or at a ``rate`` (Blot 2018, algorithm 2)."""
+
+    name: Literal["persyn"] = "persyn"
+    tau: Count | None = None
+    """Steps between two averagings; give this or `rate`."""
+    rate: Annotated[float, Strict(), Field(gt=0, le=1)] | None = None
+    """Fraction of the steps after which weights are averaged, evenly spread: 0.4 is after steps 3, 5, 8, 10, ..."""
+    momentum: Literal["keep", "mix", "reset"] = "keep"
+    """What happens to the optimizer's running averages. keep: each rank keeps its own; mix: they are averaged with the
+    weights; reset: they restart from zero.
+    """
+    consensus_every: Count | None = 100
+    """Steps between two estimates of the distance between the ranks' models, for the record's /consensus. If both are
+    due, the estimate is made right before the weights are averaged; null: never.
+    """
+
+
+@section
+class gossip(ExchangeMethod):
+    """Send the weights to another rank at random steps, without waiting (GoSGD; Blot 2018, algorithms 3 and 4).
+
+    Ranks train asynchronously: an epoch ends when together they have made its steps.
+    """
+
+    name: Literal["gossip"] = "gossip"
+    rho: Annotated[float, Strict(), Field(gt=0, le=1)]
+    """Probability that a rank sends its weights after a step."""
+    peers: Literal["uniform", "ring", "exponential", "matrix"] = "uniform"
+    """Receiver of a rank's weights. uniform: any other rank; ring: the next rank; exponential: the ranks at distance 1,
+    2, 4, ... in turn; matrix: as `matrix` says.
+    """
+    matrix: PathText | None = None
+    """With `peers: matrix`, the path of a text file: row r holds the probabilities that rank r sends to each of the
+    ranks."""
+    momentum: Literal["keep", "mix", "reset"] = "keep"
+    """What happens to the running averages of the receiver's optimizer. keep: it keeps its own; mix: they are sent and
+    mixed like the weights; reset: they restart from zero.
+    """
+    payload: Literal["float32", "bfloat16", "int8"] = "float32"
+    """Number format in which weights are sent; int8 has one scale for every 256 of them. (The push-sum weights used for
+    mixing are never compressed.)
+    """
+    slices: Count = 1
+    """Number of slices of the weights, which are sent one at a time, in turn; 1: all weights are sent. (If the model is
+    pruned, no tensor is split between slices, so their sizes differ.)
+    """
+    progress: Literal["thread", "inline"] = "thread"
+    """What transfers messages. thread: a background thread; inline: the training loop, between its steps."""
+    consensus_every: Count | None = 100
+    """Steps between two estimates of the distance between the ranks' models, for the record's /consensus; null:
+    never.
+    """
