@@ -4,19 +4,17 @@ from __future__ import annotations  # import torch lazily: ranks connect before 
 
 import math
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from structlearn.hpc.comm.large_counts import split_for_mpi
+from structlearn.hpc.comm.transfer import Transfer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     import torch
 
 
-class PairwiseMean:
+class PairwiseMean(Transfer):
     """A mean in flight: a reduce-scatter followed by an all-gather.
 
     Message order for W ranks, with the values split into W shards:
@@ -57,23 +55,8 @@ class PairwiseMean:
         spare: list[torch.Tensor],
         stream: torch.cuda.Stream | None = None,
     ) -> None:
-        self._wait, self._mpi, self._comm, self._divisor = wait, mpi, comm, divisor
-        self._tag, self._spare, self._stream = tag, spare, stream
-        self._values, self._size, self._rank = values, int(comm.size), int(comm.rank)
-        self._phases = self._run_phases()
-        self._awaited = next(self._phases, None)
-
-    def done(self) -> bool:
-        """Make progress, and return whether the mean is ready."""
-        while self._awaited is not None and self._awaited():
-            self._awaited = next(self._phases, None)
-        return self._awaited is None
-
-    def wait(self) -> None:
-        """Wait until the mean is ready, with the deadline."""
-        while self._awaited is not None:
-            self._wait(SimpleNamespace(Test=self._awaited))
-            self._awaited = next(self._phases, None)
+        self._values, self._divisor, self._tag, self._spare, self._stream = values, divisor, tag, spare, stream
+        super().__init__(wait, mpi, comm)
 
     def _run_phases(self) -> Iterator[Callable[[], bool]]:
         """Compute the mean, yielding a completion test for each operation that must be waited for."""
@@ -112,33 +95,3 @@ class PairwiseMean:
             torch.div(total, self._divisor, out=out)
             if is_16_bit:  # a ReLU can hide an infinite weight, but not nan
                 out.nan_to_num_(math.nan, math.nan, math.nan)
-
-    def _start_all_to_all(
-        self, tag: int, into: Sequence[torch.Tensor], out: Sequence[torch.Tensor]
-    ) -> Callable[[], bool]:
-        """Start exchanging with every other rank, sending to the next rank first. Return a completion test."""
-        others = [(self._rank + step) % len(out) for step in range(1, len(out))]
-        return self._start_transfers(
-            tag, {rank: into[rank] for rank in reversed(others)}, {rank: out[rank] for rank in others}
-        )
-
-    def _start_transfers(
-        self, tag: int, into: Mapping[int, torch.Tensor], out: Mapping[int, torch.Tensor]
-    ) -> Callable[[], bool]:
-        """Start receiving and sending flat tensors, keyed by peer rank. Return a completion test."""
-        receives = [
-            self._comm.Irecv(piece, rank, tag) for rank, flat in into.items() for piece in _as_byte_chunks(flat)
-        ]
-        sends = [self._comm.Isend(piece, rank, tag) for rank, flat in out.items() for piece in _as_byte_chunks(flat)]
-        return partial(self._mpi.Request.Testall, receives + sends)
-
-
-def _as_byte_chunks(values: torch.Tensor) -> list[Any]:
-    """Return the values as chunks of bytes: MPI only transfers them, and numpy has no bfloat16.
-
-    mpi4py also accepts tensors, whose device it learns through DLPack, but numpy arrays are faster.
-    """
-    import torch
-
-    values = values.view(torch.uint8)
-    return split_for_mpi(values if values.is_cuda else values.numpy())

@@ -26,14 +26,14 @@ class PendingMax(Protocol):
 
 
 class PendingMean(Protocol):
-    """Handle of a mean over ranks that is in flight."""
+    """Handle of a mean over ranks, or of an all-to-all, that is in flight."""
 
     def done(self) -> bool:
-        """Make progress, and return whether the mean is ready."""
+        """Make progress, and return whether the result is ready."""
         ...
 
     def wait(self) -> None:
-        """Wait until the mean is ready."""
+        """Wait until the result is ready."""
         ...
 
 
@@ -81,6 +81,23 @@ class Channel(Protocol):
 
     def barrier(self) -> Request:
         """Start a barrier, which is done when every rank has called it. Collective."""
+        ...
+
+
+class AllToAll(Protocol):
+    """All-to-all collectives on a dedicated group: they may start at any time between those of the communicator."""
+
+    def start(self, out: torch.Tensor, into: torch.Tensor, label: str) -> PendingMean:
+        """Start sending row j of ``out`` to rank j, and receiving row j of ``into`` from rank j. Collective.
+
+        One is in flight at a time, and both tensors belong to it until it is done. Nothing waits for the device: the
+        transfer follows the kernels that were queued before this call, and precedes those queued once it is done.
+
+        Args:
+            out: bytes, (ranks, n), on any device, with contiguous rows. An expanded row makes this an all-gather.
+            into: contiguous bytes of the same shape, on the same device.
+            label: names the operation in the timeout error.
+        """
         ...
 
 
@@ -141,6 +158,10 @@ class Communicator(Protocol):
 
     def open_channel(self, *, threaded: bool = True) -> Channel:
         """Open a channel that is isolated from all other messages. ``threaded``: a second thread will use it."""
+        ...
+
+    def open_all_to_all(self) -> AllToAll:
+        """Open a group for all-to-all collectives."""
         ...
 
     def limit_deadline(self, seconds: float) -> AbstractContextManager[None]:

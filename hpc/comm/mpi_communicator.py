@@ -23,6 +23,7 @@ import numpy as np
 from structlearn.hpc.comm.allreduce import PairwiseMean
 from structlearn.hpc.comm.allreduce_bruck import BruckMean, should_use_bruck
 from structlearn.hpc.comm.large_counts import split_for_mpi
+from structlearn.hpc.comm.mpi_all_to_all import MpiAllToAll
 from structlearn.hpc.comm.mpi_channel import MpiChannel
 from structlearn.hpc.errors import ConfigError, RankTimeoutError
 from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
     import torch
 
-    from structlearn.hpc.comm.communicator import Channel, PendingMax, PendingMean
+    from structlearn.hpc.comm.communicator import AllToAll, Channel, PendingMax, PendingMean
 
 _NUM_TAG_PAIRS = 2**14  # MPI guarantees 2^15 tags, and each mean uses two
 _SPIN_S = 1.0  # seconds of busy polling: large messages make progress only inside polls
@@ -152,6 +153,10 @@ class MpiCommunicator:
                 "(MPI_THREAD_SERIALIZED); use exchange.progress: inline"
             )
         return MpiChannel(self._mpi, self._duplicate_comm())
+
+    def open_all_to_all(self) -> AllToAll:
+        """Open all-to-all collectives on a duplicate of the communicator."""
+        return MpiAllToAll(self._wait, self._mpi, self._duplicate_comm())
 
     def _duplicate_comm(self) -> Any:
         copy, request = self._comm.Idup()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import torch
 
-    from structlearn.hpc.comm.communicator import Channel, PendingMax, PendingMean
+    from structlearn.hpc.comm.communicator import AllToAll, Channel, PendingMax, PendingMean
 
 
 class _CompletedMax:
@@ -28,6 +28,12 @@ class _CompletedMean:
 
     def wait(self) -> None:
         pass
+
+
+class _LocalAllToAll:
+    def start(self, out: torch.Tensor, into: torch.Tensor, label: str) -> PendingMean:
+        into.copy_(out)
+        return _CompletedMean()
 
 
 class SingleProcess:
@@ -71,6 +77,10 @@ class SingleProcess:
     def open_channel(self, *, threaded: bool = True) -> Channel:
         """Raise NotImplementedError: there is no other rank."""
         raise NotImplementedError("one process has no channel")
+
+    def open_all_to_all(self) -> AllToAll:
+        """Return an all-to-all that copies the only row."""
+        return _LocalAllToAll()
 
     def limit_deadline(self, seconds: float) -> contextlib.AbstractContextManager[None]:
         """Return a null context: nothing waits."""

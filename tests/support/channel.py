@@ -33,6 +33,7 @@ class World:
 
     def __init__(self, size: int, seed: int = 0, delay_s: float = 0.0, eager: float = 0.5) -> None:
         self.size, self.delay_s, self.eager = size, delay_s, eager
+        self.all_to_alls: dict[tuple[int, int], dict[int, torch.Tensor]] = {}
         self.chance = random.Random(seed)
         self.lock = threading.RLock()
         self.slots: list[Any] = [None] * size
@@ -194,12 +195,49 @@ class Channel:
         return self._gather("barrier", np.zeros(1), None)
 
 
+class Rows:
+    """An all-to-all in flight."""
+
+    def __init__(self, world: World, given: dict[int, torch.Tensor], rank: int, into: torch.Tensor) -> None:
+        self.world, self.given, self.rank, self.into = world, given, rank, into
+
+    def done(self) -> bool:
+        if len(self.given) < self.world.size:
+            return False
+        self.into.copy_(torch.stack([self.given[rank][self.rank] for rank in range(self.world.size)]))
+        return True
+
+    def wait(self) -> None:
+        until = time.monotonic() + PATIENCE_S
+        while not self.done():
+            if self.world.barrier.broken:
+                raise threading.BrokenBarrierError
+            assert time.monotonic() < until, "a rank never started the all-to-all"
+            time.sleep(0.0005)
+
+
+class AllToAll:
+    """One rank's group for all-to-all collectives."""
+
+    def __init__(self, world: World, rank: int, group: int) -> None:
+        self.world, self.rank, self.group, self.started = world, rank, group, 0
+
+    def start(self, out: torch.Tensor, into: torch.Tensor, what: str) -> Rows:
+        with self.world.lock:
+            given = self.world.all_to_alls.setdefault((self.group, self.started), {})
+            given[self.rank] = out.clone()
+            if len(given) == self.world.size:
+                del self.world.all_to_alls[self.group, self.started]
+        self.started += 1
+        return Rows(self.world, given, self.rank, into)
+
+
 class Rank(SingleProcess):
     """The communicator of one rank among several."""
 
     def __init__(self, world: World, rank: int) -> None:
         self.world, self.rank, self.size = world, rank, world.size
-        self.channels = 0
+        self.channels = self.groups = 0
 
     def _share(self, value: Any, what: str) -> list[Any]:
         self.world.slots[self.rank] = (value, what)
@@ -220,6 +258,10 @@ class Rank(SingleProcess):
 
     def barrier(self, what: str) -> None:
         self._share(None, what)
+
+    def open_all_to_all(self) -> AllToAll:
+        self.groups += 1
+        return AllToAll(self.world, self.rank, self.groups)
 
     def open_channel(self, *, threaded: bool = True) -> Any:
         with self.world.lock:

@@ -47,6 +47,23 @@ def more_than_mpi_can_count_arrives_whole(comm: Communicator) -> None:
                 assert np.array_equal(np.trim_zeros(room, "b"), sent)
 
 
+def all_to_all_transposes_the_rows_beside_other_collectives(comm: Communicator) -> None:
+    group = comm.open_all_to_all()
+    for count in (1, 300_000):
+        rows = torch.randint(256, (comm.size, comm.size, count), generator=torch.Generator().manual_seed(0)).byte()
+        into = torch.zeros_like(rows[0])
+        if comm.rank == 0:  # in another order than on the other ranks
+            maximum = comm.start_max(comm.rank, "test")
+        pending = group.start(rows[comm.rank], into, "test")
+        if comm.rank != 0:
+            maximum = comm.start_max(comm.rank, "test")
+        pending.wait()
+        assert torch.equal(into, rows[:, comm.rank])
+        assert maximum.wait() == comm.size - 1
+        group.start(rows[comm.rank, :1].expand_as(into), into, "test").wait()
+        assert torch.equal(into, rows[:, 0])
+
+
 def sum_is_bit_identical_on_all_ranks(comm: Communicator) -> None:
     generator = torch.Generator().manual_seed(comm.rank)
     values = torch.randn(100_003, generator=generator)

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from structlearn import models
-from structlearn.hpc.comm import allreduce, allreduce_bruck
+from structlearn.hpc.comm import allreduce, allreduce_bruck, transfer
 from structlearn.hpc.comm.coalesce import MIN_DIRECT_BYTES_PER_RANK, CoalescedTensors
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
@@ -128,14 +128,14 @@ def sums_go_the_way_of_means_where_they_must(comm: Communicator) -> None:
 
 def mpi_takes_tensors_themselves(comm: Communicator) -> None:
     """As those of a CUDA device are handed to it; on the CPU, that shows."""
-    before, allreduce._as_byte_chunks = (
-        allreduce._as_byte_chunks,
-        lambda values: allreduce.split_for_mpi(values.view(torch.uint8)),
+    before, transfer._as_byte_chunks = (
+        transfer._as_byte_chunks,
+        lambda values: transfer.split_for_mpi(values.view(torch.uint8)),
     )
     try:
         means_are_means_whatever_the_size_and_the_kind(comm)
     finally:
-        allreduce._as_byte_chunks = before
+        transfer._as_byte_chunks = before
 
 
 def mpi_is_found_and_asked_whether_it_takes_device_memory(comm: Communicator) -> None:

@@ -1,0 +1,77 @@
+"""Base class of the collectives that are built from MPI's point-to-point messages."""
+
+from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
+
+from abc import ABC, abstractmethod
+from functools import partial
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+from structlearn.hpc.comm.large_counts import split_for_mpi
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+    import torch
+
+
+class Transfer(ABC):
+    """A collective in flight, whose phases follow each other as it is polled. The first begins at once.
+
+    Args:
+        wait: waits for a request, with the deadline.
+        mpi: the module ``mpi4py.MPI``.
+        comm: its communicator.
+    """
+
+    def __init__(self, wait: Callable[[Any], None], mpi: Any, comm: Any) -> None:
+        self._wait, self._mpi, self._comm = wait, mpi, comm
+        self._size, self._rank = int(comm.size), int(comm.rank)
+        self._phases = self._run_phases()
+        self._awaited = next(self._phases, None)
+
+    def done(self) -> bool:
+        """Make progress, and return whether the result is ready."""
+        while self._awaited is not None and self._awaited():
+            self._awaited = next(self._phases, None)
+        return self._awaited is None
+
+    def wait(self) -> None:
+        """Wait until the result is ready, with the deadline."""
+        while self._awaited is not None:
+            self._wait(SimpleNamespace(Test=self._awaited))
+            self._awaited = next(self._phases, None)
+
+    @abstractmethod
+    def _run_phases(self) -> Iterator[Callable[[], bool]]:
+        """Run the collective, yielding a completion test for each operation that must be waited for."""
+
+    def _start_all_to_all(
+        self, tag: int, into: Sequence[torch.Tensor], out: Sequence[torch.Tensor]
+    ) -> Callable[[], bool]:
+        """Start exchanging with every other rank, sending to the next rank first. Return a completion test."""
+        others = [(self._rank + step) % len(out) for step in range(1, len(out))]
+        return self._start_transfers(
+            tag, {rank: into[rank] for rank in reversed(others)}, {rank: out[rank] for rank in others}
+        )
+
+    def _start_transfers(
+        self, tag: int, into: Mapping[int, torch.Tensor], out: Mapping[int, torch.Tensor]
+    ) -> Callable[[], bool]:
+        """Start receiving and sending flat tensors, keyed by peer rank. Return a completion test."""
+        receives = [
+            self._comm.Irecv(piece, rank, tag) for rank, flat in into.items() for piece in _as_byte_chunks(flat)
+        ]
+        sends = [self._comm.Isend(piece, rank, tag) for rank, flat in out.items() for piece in _as_byte_chunks(flat)]
+        return partial(self._mpi.Request.Testall, receives + sends)
+
+
+def _as_byte_chunks(values: torch.Tensor) -> list[Any]:
+    """Return the values as chunks of bytes: MPI only transfers them, and numpy has no bfloat16.
+
+    mpi4py also accepts tensors, whose device it learns through DLPack, but numpy arrays are faster.
+    """
+    import torch
+
+    values = values.view(torch.uint8)
+    return split_for_mpi(values if values.is_cuda else values.numpy())
