@@ -27,7 +27,7 @@ _PER_RUN_COLUMNS = {  # keys that may differ within a setting: the seed, and tho
     *(f"config.{key}" for key in ("run_dir", "answer", "defaults_version")),
     *(f"config.data.{key}" for key in ("legacy_reader", "placement", "prefetch", "stage", "threads")),
     *(f"config.checkpoint.{key}" for key in ("every_epochs", "every_steps", "keep", "min_interval_s")),
-    *(f"config.compute.{key}" for key in ("share_devices", "deadline_s", "device_pointers")),
+    *(f"config.compute.{key}" for key in ("share_devices", "deadline_s", "backend", "device_pointers")),
 }
 
 

@@ -21,6 +21,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.done_marker import fingerprint_inputs, write_done_marker
 from structlearn.hpc.files.run_lock import lock_run_dir
+from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.process_setup import set_up_process
 from structlearn.hpc.rank_frame import rank_process, run_connected
 from structlearn.hpc.recovery.abort import abort_all_ranks, exit_on_device_failure
@@ -60,6 +61,9 @@ def run_rank(config: Config, stop: StopRequest, *, progress: str = "auto", as_js
         exit_on_device_failure(error, config, comm)
         return abort_all_ranks(error, config, comm, holding=holding, began=began)
 
+    with contextlib.suppress(ConfigError, ImportError):  # raised again when the ranks connect
+        if (launch := detect_launch()) is not None and launch.torch_launcher:  # connecting imports torch
+            set_up_process(optimizer=True)
     return run_connected(train, abort, config.compute.deadline_s, _communicator_class(config))
 
 

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from structlearn.hpc import data, exchange
 from structlearn.hpc.accelerator import device_setup
-from structlearn.hpc.accelerator.cuda_aware_mpi import configure_device_pointers
+from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.callbacks.build_callbacks import build_callbacks
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.components import Components, StopFlag
@@ -42,6 +42,7 @@ from structlearn.hpc.files.record_writer import RecordWriter
 from structlearn.hpc.files.software_versions import software_versions
 from structlearn.hpc.methods.pretrained import data_inheritance, load_weights
 from structlearn.hpc.methods.run_model import build_run_model
+from structlearn.hpc.recovery.abort import abort_all_ranks
 from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
 from structlearn.hpc.recovery.resume import reason_not_resumable, restore_checkpoint
 from structlearn.hpc.reporting.final_table import print_final_report
@@ -114,7 +115,7 @@ def _start_engine(
         engine.prepare_to_train()  # before a rank can be lost, and before the model's size is shown
     display = _open_display(engine, progress, as_json)
     if comm.rank == 0:
-        display.message(_opening_line(config, comm, components, engine, loaded))
+        _show_opening_lines(display, _opening_line(config, comm, components, engine, loaded), components.comm)
         if changed:
             position = engine.state.progress
             first = f"step {position.step + 1}" if config.steps else f"epoch {position.epoch + 1}"
@@ -125,6 +126,12 @@ def _start_engine(
         for text in () if engine.state.progress.ended_by else warnings:
             display.message(text)
     return engine, display
+
+
+def _show_opening_lines(display: ProgressDisplay, first: str, comm: Communicator) -> None:
+    display.message(first)
+    if comm.size > 1:
+        display.message(f"tensors go through {comm.transport}")
 
 
 def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDisplay:
@@ -150,7 +157,7 @@ def build_components(config: Config, comm: Communicator, stop: StopFlag, notify:
     """
     device_setup.configure_torch(config.compute, comm)
     device = device_setup.select_device(config.compute, comm)
-    configure_device_pointers(config, comm, device)
+    comm = select_backend(config, comm, device, partial(abort_all_ranks, config=config, comm=comm, holding=True))
     dataset, pretrained = _load_data_and_weights(config, comm, notify)
     fingerprint = dataset.fingerprint()
     dataset = data.limit_evaluation_samples(dataset, config.data, config.evaluation.samples, config.seed)
@@ -264,7 +271,7 @@ def _build_rank_components(
             "run_id": identity,
             "config": config_to_yaml(config),
             "added_keys": json.dumps(added_key_defaults(config), separators=(",", ":")),
-            "versions": _versions_json(comm.vendor),
+            "versions": _versions_json(comm.vendor, comm.transport),
         }
 
     def attributes(record: Record, state: str, ended_by: str) -> dict[str, Any]:
@@ -295,9 +302,9 @@ def _build_rank_components(
 
 
 @cache
-def _versions_json(mpi_vendor: str) -> str:
-    """Return the software versions for the record. Reading package metadata is slow, so it is done once."""
-    return json.dumps(software_versions(mpi_vendor))
+def _versions_json(mpi_vendor: str, transport: str) -> str:
+    """Return the software versions and the transport for the record. Reading metadata is slow, so it is done once."""
+    return json.dumps(software_versions(mpi_vendor) | {"transport": transport})
 
 
 def _check_configs_equal(config: Config, comm: Communicator) -> None:
@@ -331,7 +338,6 @@ def _opening_line(
     config: Config, comm: Communicator, components: Components, engine: Engine, loaded: LoadedCheckpoint | None
 ) -> str:
     parameters = sum(parameter.numel() for parameter in components.model.parameters())
-    pointed = " (device pointers)" if comm.device_pointers else ""
     method = "".join(f", {each.name}" for each in (config.pruning, config.sparsity) if each and each.name != "none")
     position = ""
     if loaded is not None:
@@ -341,6 +347,6 @@ def _opening_line(
             position += f", from a checkpoint of {loaded.world_size} rank(s)"
     return (
         f"{config.run_dir}: {config.model.name} ({parameters:,} parameters) on {config.data.name}, "
-        f"{comm.size} rank(s) on {components.device.type}{pointed}, {config.exchange.name}, "
+        f"{comm.size} rank(s) on {components.device.type}, {config.exchange.name}, "
         f"{config.optimizer.name}{method}{position}"
     )

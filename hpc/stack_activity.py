@@ -34,6 +34,7 @@ class Activity(StrEnum):
 _ENGINE: Final = "structlearn.hpc.engine"
 _ACTIVITY_RULES: Final = (
     (Activity.WAITING, "structlearn.hpc.comm.mpi_communicator:MpiCommunicator._wait"),
+    (Activity.WAITING, "structlearn.hpc.comm.torch_group:TorchGroup.wait"),
     (Activity.WAITING, "structlearn.hpc.exchange.messages.progress_thread:Transport._poll_until"),
     (Activity.IMPORT, "importlib"),
     (Activity.CHECKPOINT, "structlearn.hpc.files.checkpoints.manager"),

@@ -1,4 +1,4 @@
-"""Test whether MPI is CUDA-aware, that is, accepts pointers to device memory.
+"""Test whether MPI is CUDA-aware (or ROCm-aware), that is, accepts pointers to device memory.
 
 A library that does not accept them crashes. So the library is asked first, and tested only if it says yes on all ranks.
 The test makes the same calls as training, and checks their results.
@@ -20,8 +20,9 @@ import torch
 from structlearn.hpc.accelerator.device_setup import device_identity
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import FlatBuffer
+from structlearn.hpc.config.checks.backend_checks import is_asynchronous
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.exchange import Easgd, PerSyn, Sync
+from structlearn.hpc.config.sections.exchange import NoExchange
 from structlearn.hpc.errors import RunError
 
 _TEST_SIZES: Final = (7, 2**22)
@@ -33,19 +34,25 @@ _LEAKED_BUFFERS: Final[list[torch.Tensor]] = []
 _OPERATION: Final = "try device pointers (compute.device_pointers: never does without)"
 
 
-def configure_device_pointers(config: Config, comm: Communicator, device: torch.device) -> None:
-    """Find out whether ``comm`` accepts tensors on the ranks' devices, and set its ``device_pointers``. Collective."""
-    asked = (
-        config.compute.device_pointers == "auto"
-        and device.type == "cuda"
-        and _uses_allreduce(config)
-        and comm.cuda_aware()
-    )
-    if all(comm.all_gather(asked, "ask whether MPI takes device pointers")) and _devices_mutually_visible(comm, device):
-        comm.device_pointers = all(comm.all_gather(device_pointers_work(comm, device), "agree on device pointers"))
+def configure_device_pointers(config: Config, comm: Communicator, device: torch.device) -> str:
+    """Find out whether ``comm`` accepts tensors on the ranks' devices, and set its ``device_pointers``. Collective.
+
+    Returns:
+        The reason, for the user; empty if no sums of device memory are needed.
+    """
+    if device.type != "cuda" or not uses_allreduce(config):
+        return ""
+    if config.compute.device_pointers == "never":
+        return "compute.device_pointers: never"
+    if not all(comm.all_gather(comm.cuda_aware(), "ask whether MPI takes device pointers")):
+        return "the MPI library reports no support for GPU memory"
+    if not devices_mutually_visible(comm, device):
+        return "MPI cannot read the memory of hidden GPUs"
+    comm.device_pointers = all(comm.all_gather(device_pointers_work(comm, device), "agree on device pointers"))
+    return f"MPI {'passed' if comm.device_pointers else 'failed'} a trial with device pointers"
 
 
-def _devices_mutually_visible(comm: Communicator, device: torch.device) -> bool:
+def devices_mutually_visible(comm: Communicator, device: torch.device) -> bool:
     """Return whether every rank sees the devices of all ranks on its machine. Collective.
 
     A library opens the memory of another rank's device by itself. Where SLURM hides that device (--gpus-per-task), it
@@ -56,12 +63,9 @@ def _devices_mutually_visible(comm: Communicator, device: torch.device) -> bool:
     return all(local in seen for host, local, _ in everyone for there, _, seen in everyone if host == there)
 
 
-def _uses_allreduce(config: Config) -> bool:
-    """Return whether the strategy blocks on sums. Otherwise the test, which may crash the library, is skipped."""
-    match config.exchange:
-        case Sync() | PerSyn() | Easgd(mode="sync"):
-            return True
-    return False
+def uses_allreduce(config: Config) -> bool:
+    """Return whether the strategy blocks on sums. Otherwise trials, which may crash a library, are skipped."""
+    return not is_asynchronous(config.exchange) and not isinstance(config.exchange, NoExchange)
 
 
 def device_pointers_work(comm: Communicator, device: torch.device) -> bool:

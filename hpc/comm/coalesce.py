@@ -28,10 +28,17 @@ class CoalescedTensors:
         ranks: the number of ranks.
         direct: whether MPI reads the memory of their device.
         dtype: the dtype in which they are sent; None: see :func:`transfer_dtype`.
+        stream_ordered: see :class:`FlatBuffer`.
     """
 
     def __init__(
-        self, like: Sequence[torch.Tensor], ranks: int, *, direct: bool, dtype: torch.dtype | None = None
+        self,
+        like: Sequence[torch.Tensor],
+        ranks: int,
+        *,
+        direct: bool,
+        dtype: torch.dtype | None = None,
+        stream_ordered: bool = False,
     ) -> None:
         dtype = dtype or transfer_dtype(like)
         self.numel = sum(tensor.numel() for tensor in like)
@@ -45,7 +52,9 @@ class CoalescedTensors:
             and users[storage_address(tensor)] == 1
             for tensor in like
         ]
-        self._buffer = FlatBuffer(self._select(like, in_place=False), direct=direct, dtype=dtype)
+        self._buffer = FlatBuffer(
+            self._select(like, in_place=False), direct=direct, dtype=dtype, stream_ordered=stream_ordered
+        )
         self._sent: list[torch.Tensor] = []
 
     def pack(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:

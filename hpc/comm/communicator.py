@@ -1,7 +1,8 @@
 """Interfaces for communication between ranks.
 
-There are three communicators: ``SingleProcess`` (no MPI), ``MpiCommunicator``, and ``UlfmCommunicator``, which can
-lose ranks. Another transport would implement the same protocols. Ranks exchange arrays and JSON, never pickles.
+The communicators are ``SingleProcess``, ``MpiCommunicator``, ``UlfmCommunicator``, which can lose ranks, and
+``GlooCommunicator`` under torchrun. ``TorchCommunicator`` adds NCCL or gloo to one of them. Ranks exchange arrays and
+JSON, never pickles.
 """
 
 from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
@@ -113,6 +114,10 @@ class Communicator(Protocol):
     local_rank: int
     local_size: int
     vendor: str
+    transport: str
+    """The path that tensors take; ``select_backend`` adds the reason."""
+    has_channels: bool
+    """Whether :meth:`open_channel` works: only with MPI."""
     device_pointers: bool
     """Whether sums and means accept CUDA tensors; False until ``cuda_aware_mpi.py`` has tested it."""
 
@@ -122,6 +127,13 @@ class Communicator(Protocol):
 
     def supports_device(self, device: torch.device) -> bool:
         """Return whether sums and means accept tensors on this device. If not, copy them to the host first."""
+        ...
+
+    def is_stream_ordered(self, device: torch.device) -> bool:
+        """Return whether sums and means on this device are queued behind the current stream, and need no polling.
+
+        The kernels that write their tensor then need not have finished, and ``wait`` blocks only the current stream.
+        """
         ...
 
     def all_reduce_(self, values: torch.Tensor, label: str) -> None:
@@ -135,7 +147,7 @@ class Communicator(Protocol):
         """Start averaging a contiguous tensor over ranks, in place. The result is bit-identical on all ranks.
 
         :meth:`supports_device` must accept the tensor's device, and all kernels that write it must have finished.
-        The tensor belongs to MPI until the mean is ready. Values are added in rank order. 16-bit values are added and
+        The tensor belongs to MPI until the mean is ready. MPI adds values in rank order. 16-bit values are added and
         divided in float32 and rounded once; those that are infinite before or after rounding become nan.
         """
         ...
@@ -178,6 +190,10 @@ class Communicator(Protocol):
 
     def set_exit_deadline(self) -> None:
         """Set a deadline for the last wait for other ranks, at process exit."""
+        ...
+
+    def claim_error_report(self) -> bool:
+        """Return whether this rank is to report its error: not if another rank is known to have done so. Local."""
         ...
 
     def abort(self, code: int) -> None:

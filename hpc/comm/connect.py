@@ -4,12 +4,14 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.comm.watchdog import Watchdog
-from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.machine.launcher import detect_launch, world_size_mismatch
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.machine.launcher import LaunchInfo, detect_launch, world_size_mismatch
 
 
 def connect_ranks(deadline_s: float, reason: str = "", kind: type[MpiCommunicator] | None = None) -> Communicator:
     """Return the communicator of all ranks that the launcher started, or a single-process one.
+
+    Under torchrun they connect through gloo, and MPI is not loaded.
 
     ``MPI_Init`` waits for every rank in C, where no Python code runs. So a watchdog kills this process with a message
     if another rank never arrives.
@@ -21,10 +23,13 @@ def connect_ranks(deadline_s: float, reason: str = "", kind: type[MpiCommunicato
 
     Raises:
         ConfigError: MPI's world size differs from the launcher's, or mpi4py cannot be loaded.
+        RunError: the processes of torchrun do not find each other.
     """
     launch = detect_launch()
     if launch is None or launch.ranks == 1:
         return SingleProcess()
+    if launch.torch_launcher:
+        return _connect_without_mpi(launch, deadline_s)
     who = f"rank {launch.rank}: " if launch.rank is not None else ""
     timeout_message = (
         f"{reason}structlearn: {who}waited {deadline_s:g} s for the other ranks to start MPI (compute.deadline_s), but "
@@ -41,3 +46,17 @@ def connect_ranks(deadline_s: float, reason: str = "", kind: type[MpiCommunicato
         if launch.ranks != MPI.COMM_WORLD.size:
             raise world_size_mismatch(launch, MPI.COMM_WORLD.size)
         return (kind or MpiCommunicator)(MPI, MPI.COMM_WORLD.Dup(), deadline_s)
+
+
+def _connect_without_mpi(launch: LaunchInfo, deadline_s: float) -> Communicator:
+    from structlearn.hpc.comm.gloo_communicator import GlooCommunicator
+    from structlearn.hpc.comm.rendezvous import join_launcher_store
+
+    assert launch.rank is not None
+    try:
+        return GlooCommunicator(join_launcher_store(launch.rank, launch.ranks, deadline_s), launch.torch_launcher)
+    except RuntimeError as error:
+        raise RunError(
+            f"the {launch.ranks} processes of {launch.torch_launcher} cannot connect ({' '.join(str(error).split())}); "
+            f"look for another rank's message, check MASTER_ADDR, or name the network in GLOO_SOCKET_IFNAME"
+        ) from None

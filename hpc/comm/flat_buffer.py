@@ -15,11 +15,18 @@ class FlatBuffer:
         like: tensors with the shapes of those to be packed, all on one device.
         direct: whether MPI reads the memory of their device; None: only if that is the CPU.
         dtype: the buffer's dtype; None: see :func:`transfer_dtype`.
+        stream_ordered: whether the collective follows the current stream, as NCCL's do.
     """
 
     def __init__(
-        self, like: Sequence[torch.Tensor], *, direct: bool | None = None, dtype: torch.dtype | None = None
+        self,
+        like: Sequence[torch.Tensor],
+        *,
+        direct: bool | None = None,
+        dtype: torch.dtype | None = None,
+        stream_ordered: bool = False,
     ) -> None:
+        self._stream_ordered = stream_ordered
         device = like[0].device if like else torch.device("cpu")
         total = sum(tensor.numel() for tensor in like)
         self._staging = torch.empty(total, dtype=dtype or transfer_dtype(like), device=device)
@@ -35,7 +42,7 @@ class FlatBuffer:
         copy_all(self._views, tensors)
         if self._staging is not self.flat:
             self.flat.copy_(self._staging)  # waits for the device: the host reads it next
-        elif self.flat.is_cuda:
+        elif self.flat.is_cuda and not self._stream_ordered:
             torch.cuda.current_stream(self.flat.device).synchronize()  # MPI reads it next, and is unaware of streams
         return self.flat
 

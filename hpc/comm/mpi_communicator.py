@@ -10,9 +10,7 @@ operation.
 from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
 
 import json
-import math
 import os
-import signal
 import sys
 import time
 from contextlib import contextmanager
@@ -22,10 +20,11 @@ import numpy as np
 
 from structlearn.hpc.comm.allreduce import PairwiseMean
 from structlearn.hpc.comm.allreduce_bruck import BruckMean, should_use_bruck
+from structlearn.hpc.comm.deadlines import ConnectionLostError, rank_timeout, set_exit_alarm
 from structlearn.hpc.comm.large_counts import split_for_mpi
 from structlearn.hpc.comm.mpi_all_to_all import MpiAllToAll
 from structlearn.hpc.comm.mpi_channel import MpiChannel
-from structlearn.hpc.errors import ConfigError, RankTimeoutError
+from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi
 
 if TYPE_CHECKING:
@@ -42,9 +41,7 @@ _SLEEP_S, _OVERSUBSCRIBED_SLEEP_S = (
     2e-4,
 )  # sleep between polls: after spinning; from the start if ranks share cores
 _MAX_CORES = 4096  # more than any node has
-_MIN_EXIT_DEADLINE_S = 30  # torch's shutdown takes seconds on a busy machine
 _OUTPUT_FLUSH_S = 0.2
-_MAX_ALARM_S = 2**31 - 1  # the limit of signal.alarm
 
 
 class MpiCommunicator:
@@ -68,7 +65,7 @@ class MpiCommunicator:
         """Whether ranks share cores. Busy polling would then slow down the ranks that are being waited for."""
         node.Free()
         self.vendor = mpi.Get_library_version().split("\n")[0].strip("\x00 ").replace("\t", " ")
-        self.device_pointers = False
+        self.transport, self.has_channels, self.device_pointers = "MPI", True, False
         self._stream: torch.cuda.Stream | None = None
         self._next_tag_pair = 0
         self._spare: dict[tuple[torch.dtype, int], list[torch.Tensor]] = {}
@@ -80,6 +77,10 @@ class MpiCommunicator:
     def supports_device(self, device: torch.device) -> bool:
         """Return whether MPI accepts the device's memory: always on the CPU."""
         return device.type == "cpu" or self.device_pointers
+
+    def is_stream_ordered(self, device: torch.device) -> bool:
+        """Return False: MPI is unaware of streams, and makes progress only when it is polled."""
+        return False
 
     def all_reduce_(self, values: torch.Tensor, label: str) -> None:
         """Sum in place: the out-of-place form takes 50 % longer.
@@ -184,6 +185,8 @@ class MpiCommunicator:
         Specific classes (message truncated, invalid argument) are local mistakes. An error in one of several requests
         that are tested together counts as generic.
         """
+        if isinstance(error, ConnectionLostError):  # from a group of torch.distributed among the same ranks
+            return True
         mpi = self._mpi
         remote_errors = {mpi.ERR_OTHER, mpi.ERR_INTERN, mpi.ERR_UNKNOWN, mpi.ERR_IN_STATUS}
         remote_errors |= {mpi.ERR_PROC_FAILED, mpi.ERR_REVOKED}
@@ -194,11 +197,11 @@ class MpiCommunicator:
 
         Otherwise a rank that is stopped, or hangs during torch's shutdown, would block the others forever.
         """
-        self._set_alarm(max(_MIN_EXIT_DEADLINE_S, math.ceil(min(self._deadline_s, _MAX_ALARM_S))))
+        set_exit_alarm(self._deadline_s)
 
-    def _set_alarm(self, seconds: int) -> None:
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(seconds)
+    def claim_error_report(self) -> bool:
+        """Return True: the first rank to abort ends the others before they can report."""
+        return True
 
     def abort(self, code: int) -> None:
         """Call ``MPI_Abort``, so that the launcher terminates the other ranks.
@@ -216,10 +219,7 @@ class MpiCommunicator:
         while not request.Test():
             waited = time.monotonic() - start
             if waited > self._deadline_s:
-                raise RankTimeoutError(
-                    f"waited {waited:.0f} s for another rank in: {label} (compute.deadline_s: "
-                    f"{self._deadline_s:g}; raise it if steps can take that long)"
-                )
+                raise rank_timeout(waited, label, self._deadline_s)
             if waited > _SPIN_S:
                 time.sleep(_SLEEP_S)
             elif self._oversubscribed:

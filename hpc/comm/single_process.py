@@ -40,8 +40,8 @@ class SingleProcess:
     """Communicator with world size 1: every collective is a no-op, and MPI is never loaded."""
 
     rank, size, local_rank, local_size = 0, 1, 0, 1
-    vendor = "none"
-    device_pointers = False
+    vendor = transport = "none"
+    device_pointers = has_channels = False
 
     def cuda_aware(self) -> bool:
         """Return False: there is no MPI library."""
@@ -50,6 +50,10 @@ class SingleProcess:
     def supports_device(self, device: torch.device) -> bool:
         """Return whether the device is the CPU."""
         return device.type == "cpu"
+
+    def is_stream_ordered(self, device: torch.device) -> bool:
+        """Return False: nothing is queued."""
+        return False
 
     def all_reduce_(self, values: torch.Tensor, label: str) -> None:
         """Do nothing: the sum over one rank is the value."""
@@ -96,6 +100,10 @@ class SingleProcess:
 
     def set_exit_deadline(self) -> None:
         """Do nothing: there is no other rank."""
+
+    def claim_error_report(self) -> bool:
+        """Return True: there is no other rank."""
+        return True
 
     def abort(self, code: int) -> None:
         """Terminate any peers that are waiting for this process in ``MPI_Init``. The caller exits by itself.

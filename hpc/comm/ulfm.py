@@ -23,6 +23,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from structlearn.hpc.comm.deadlines import set_exit_alarm
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.watchdog import Watchdog
 from structlearn.hpc.errors import ConfigError
@@ -100,7 +101,7 @@ class UlfmCommunicator(MpiCommunicator):
 
     def set_exit_deadline(self) -> None:
         """Set an alarm for ``MPI_Finalize``: if a rank fails there, the others would wait forever."""
-        self._set_alarm(_EXIT_DEADLINE_S)
+        set_exit_alarm(_EXIT_DEADLINE_S)
 
     def _duplicate_comm(self) -> Any:
         copy = super()._duplicate_comm()

@@ -106,6 +106,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Changed("pruning.units", before=("channels",)),
         Changed("pruning.attention", before=False),
         Changed("sparsity.attention", before=False),
+        Changed("compute.backend", before="mpi"),
     ),
 }
 """What each set changed from the one before."""

@@ -43,7 +43,8 @@ NON_IDENTITY_KEYS: Final = frozenset(
         # Which rank computes where, and how long it waits for the others.
         "compute.share_devices",
         "compute.deadline_s",
-        # How sums are sent: only rounding on a device differs. A run must be able to resume after a library's crash.
+        # How sums are sent: only rounding differs. A run must be able to resume after a library's crash.
+        "compute.backend",
         "compute.device_pointers",
     }
 )

@@ -302,8 +302,11 @@ class Exchange(ABC):
 
     def _coalesce(self, values: list[torch.Tensor]) -> CoalescedTensors:
         """Return a coalescing buffer for averaging values over the ranks."""
-        direct = self.comm.supports_device(values[0].device)
-        return CoalescedTensors(values, self.comm.size, direct=direct, dtype=message_dtype(self.model, values))
+        comm, device = self.comm, values[0].device
+        return CoalescedTensors(
+            values, comm.size, direct=comm.supports_device(device), dtype=message_dtype(self.model, values),
+            stream_ordered=comm.is_stream_ordered(device),
+        )  # fmt: skip
 
     @contextmanager
     def _through_host(self, values: list[torch.Tensor]) -> Iterator[torch.Tensor]:

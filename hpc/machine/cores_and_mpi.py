@@ -5,16 +5,17 @@ import os
 import sys
 from typing import Final
 
-from structlearn.hpc.machine.gpus import count_cuda_devices
+from structlearn.hpc.machine.gpus import count_cuda_devices, torch_gpu_platform
 
 __all__ = ["count_cpu_cores", "count_cuda_devices", "is_cuda_aware_mpi", "usable_cores"]
 
-_CUDA: Final = 0
-"""MPIX_GPU_SUPPORT_CUDA in MPICH's header."""
+_CUDA: Final = (("MPIX_Query_cuda_support",), 0)
+_ROCM: Final = (("MPIX_Query_rocm_support", "MPIX_Query_hip_support"), 2)
+"""The queries of Open MPI and MPICH, and MPIX_GPU_SUPPORT_CUDA or _HIP in MPICH's header."""
 
 
 def is_cuda_aware_mpi(library: str) -> bool:
-    """Return whether this process's MPI library reports that it accepts CUDA device memory.
+    """Return whether this process's MPI library reports that it accepts the memory of torch's GPUs: CUDA or ROCm.
 
     A library that cannot be queried counts as one that does not.
 
@@ -23,11 +24,13 @@ def is_cuda_aware_mpi(library: str) -> bool:
             symbols are found wherever mpi4py has found MPI.
     """
     symbols = ctypes.CDLL(library)
-    if hasattr(symbols, "MPIX_Query_cuda_support"):  # Open MPI, MPICH
-        return bool(symbols.MPIX_Query_cuda_support())
+    queries, kind = _ROCM if torch_gpu_platform() == "hip" else _CUDA
+    for query in queries:
+        if hasattr(symbols, query):
+            return bool(getattr(symbols, query)())
     if hasattr(symbols, "MPIX_GPU_query_support"):  # libraries derived from MPICH
         supported = ctypes.c_int(0)
-        failed = symbols.MPIX_GPU_query_support(_CUDA, ctypes.byref(supported))
+        failed = symbols.MPIX_GPU_query_support(kind, ctypes.byref(supported))
         return not failed and bool(supported.value)
     return False
 

@@ -1,6 +1,6 @@
-"""Detect the MPI launcher (mpiexec, srun) that started this process, and the world size that it announced.
+"""Detect the launcher that started this process, and the world size that it announced.
 
-Launchers of torch.distributed (torchrun, accelerate, deepspeed) do not start MPI ranks, and are rejected.
+mpiexec and srun start MPI ranks. Launchers of torch.distributed (torchrun, accelerate, deepspeed) do not.
 """
 
 import os
@@ -25,6 +25,8 @@ class LaunchInfo:
     """This process's rank, if the launcher provides it."""
     certain: bool = True
     """False if the number may be that of a SLURM allocation, seen by a batch script that starts its own ranks."""
+    torch_launcher: str = ""
+    """Name of the launcher if it is one of torch.distributed, whose processes have no MPI; otherwise empty."""
 
     @property
     def has_peers(self) -> bool:
@@ -51,17 +53,33 @@ def detect_launch(environ: Mapping[str, str] = os.environ) -> LaunchInfo | None:
     the other's wheel) would silently start N single-rank runs that all write the same checkpoint.
 
     Raises:
-        ConfigError: a variable is invalid, or a launcher of torch.distributed has started several processes.
+        ConfigError: a variable is invalid, or one that torch.distributed needs is missing.
     """
     launch = _detect_mpi_launch(environ)
-    if launcher := _detect_torch_launcher(environ, launch):
-        size = environ["WORLD_SIZE"]
+    if not (launcher := _detect_torch_launcher(environ, launch)):
+        return launch
+    size, rank, port = int(environ["WORLD_SIZE"]), environ.get("RANK", ""), environ.get("MASTER_PORT", "")
+    valid = {
+        "RANK": rank.isdecimal() and int(rank) < size,
+        "MASTER_ADDR": bool(environ.get("MASTER_ADDR")),
+        "MASTER_PORT": port.isdecimal() and int(port) < 2**16,
+        **{name: environ.get(name, "0").isdecimal() for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")},
+    }
+    if wrong := [f"{name}={environ[name]!r}" if name in environ else f"no {name}" for name in valid if not valid[name]]:
         raise ConfigError(
-            f"this is one of {size} processes started by {launcher} (WORLD_SIZE={size}), but structlearn's ranks "
-            f"communicate through MPI, so each process would work alone. Start it without that launcher, with --ranks "
-            f"{size} (in Python: ranks={size}), or under mpiexec or srun. If it should work alone, unset WORLD_SIZE"
+            f"this is one of {size} processes started by {launcher} (WORLD_SIZE={size}), but with {', '.join(wrong)} "
+            f"it cannot find the others. Start it with torchrun, with --ranks {size} (in Python: ranks={size}), or "
+            f"under mpiexec or srun. If it should work alone, unset WORLD_SIZE"
         )
-    return launch
+    return LaunchInfo("WORLD_SIZE", size, int(rank), torch_launcher=launcher)
+
+
+def needs_mpi_message(what: str, torch_launcher: str, ranks: int, remedy: str) -> str:
+    """Return the error message for something that needs MPI, under a launcher of torch.distributed."""
+    return (
+        f"{what} needs MPI, but this is one of {ranks} processes started by {torch_launcher}, which have none. "
+        f"{remedy}, or start it with --ranks {ranks}, mpiexec or srun"
+    )
 
 
 def _detect_torch_launcher(environ: Mapping[str, str], mpi: LaunchInfo | None) -> str:

@@ -52,6 +52,7 @@ def abort_all_ranks(
         message += "\nRun the same command again to resume from the last checkpoint." if code == EXIT_STOPPED else ""
     if isinstance(error, RunError) and rank > 0:
         time.sleep(0.5)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
+    _exit_if_reported(comm, code)
     prefix = f"rank {rank}: " if _has_other_ranks(comm) else ""
     try:
         if not isinstance(error, RunError):  # unexpected: the traceback is needed to find the reason
@@ -83,6 +84,7 @@ def abort_command(error: BaseException, comm: Communicator, folder: Path) -> int
         message += f"\n{_format_traceback(error)}"
     if comm.rank:
         time.sleep(2.0)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
+    _exit_if_reported(comm, code)
     remedy = "; run the same command again to resume" if code == EXIT_STOPPED else ""
     print_line(f"structlearn: rank {comm.rank}: {message}{remedy}", sys.stderr)
     comm.abort(code)
@@ -102,6 +104,13 @@ def exit_on_device_failure(error: BaseException, config: Config, comm: Communica
     first = str(error).strip().partition("\n")[0]
     print_line(f"structlearn: rank {comm.original_ranks[comm.rank]} ends alone: {first}{where}", sys.stderr)
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _exit_if_reported(comm: Communicator, code: int) -> None:
+    """Exit without a message if another rank reports its error."""
+    if not comm.claim_error_report():
+        time.sleep(1.0)  # torchrun names the first rank to exit as the cause
+        comm.abort(code)
 
 
 def _code_and_message(error: BaseException, comm: Communicator) -> tuple[int, str]:

@@ -93,8 +93,8 @@ def _check_not_a_rank() -> None:
     if (launcher := detect_launch()) is not None and launcher.has_peers:
         raise ConfigError(
             f"structlearn.train starts its own ranks, but this process is one of {launcher.ranks} that a launcher has "
-            f"started ({launcher.variable}); start the script without mpiexec or srun, or use the command structlearn "
-            f"train there"
+            f"started ({launcher.variable}); start the script without {launcher.torch_launcher or 'mpiexec or srun'}, "
+            f"or use the command structlearn train there"
         )
 
 

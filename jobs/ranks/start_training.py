@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, TextIO
 
 from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.checks.backend_checks import launcher_problems
 from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config, load_frozen_config, resolve_run_config
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.config.loading import config_json_schema, config_to_yaml, load_raw_values
@@ -91,6 +92,9 @@ def _check_and_train(
             f"--ranks: got {ranks}, but a launcher has already started {found} ({launcher.variable}); "  # type: ignore[union-attr]
             f"leave --ranks out"
         )
+    torch_launcher = launcher.torch_launcher if launcher else ""
+    if problems := list(launcher_problems(config, torch_launcher, found)):
+        raise ConfigError(problems)
     # Only the ranks of a launcher see which devices each of them has: they compare the devices' identities.
     check_config(config, 1 if launched else ranks or 1, ranks or found)
     if is_done_without_checkpoint(Path(config.run_dir)):
@@ -103,7 +107,7 @@ def _check_and_train(
         _report_done(config, progress=progress, as_json=as_json)
         return 0
     check_can_resume(config)
-    _check_installed(config, ranks or found)
+    _check_installed(config, 1 if torch_launcher else ranks or found)
     if progress != "none" and (launcher is None or not launcher.rank):
         _announce_start(config, ranks or found, message_stream(as_json), defaults=path is None and not overrides)
     if ranks is not None and not launched and (ranks > 1 or found > 1):
@@ -175,10 +179,13 @@ def _report_done(config: Config, *, progress: str, as_json: bool) -> None:
     print_final_report(summary, config, progress=progress, as_json=as_json)
 
 
-def _check_installed(config: Config, ranks: int) -> None:
+def _check_installed(config: Config, mpi_ranks: int) -> None:
     """Raise RunError if packages for training are missing: a login node can check configurations without them."""
     needed = {"torch": "torch", "scikit-learn": "sklearn" if config.data.name == "digits" else "sys"}
-    needed |= {"scipy": "scipy" if config.data.name == "svhn" else "sys", "mpi4py": "mpi4py" if ranks > 1 else "sys"}
+    needed |= {
+        "scipy": "scipy" if config.data.name == "svhn" else "sys",
+        "mpi4py": "mpi4py" if mpi_ranks > 1 else "sys",
+    }
     if missing := [package for package, module in needed.items() if find_spec(module) is None]:
         raise RunError(
             f"training needs {' and '.join(missing)}, not installed here; pip install 'structlearn[mpich]' "

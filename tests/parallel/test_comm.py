@@ -51,12 +51,12 @@ def test_a_rank_that_never_comes_is_an_error(file, number, ranks):
 
 
 LEAVE = """
-import os, signal, time
+import contextlib, os, signal, time
 from pathlib import Path
-from structlearn.hpc.comm import mpi_communicator
+from structlearn.hpc.comm import deadlines
 from structlearn.hpc.comm.connect import connect_ranks
 
-mpi_communicator._MIN_EXIT_DEADLINE_S = 2
+deadlines._MIN_EXIT_DEADLINE_S = 2
 comm = connect_ranks(60.0)
 comm._deadline_s = 1.0
 first, me = comm.all_gather(os.getpid(), "end the run")
@@ -65,10 +65,13 @@ print("done\\n", end="", flush=True)
 if comm.rank == 1:
     if os.fork() == 0:  # mpiexec waits for the rank that has stopped, once the other is free
         stat = Path(f"/proc/{first}/stat")
-        while stat.exists() and ") Z" not in stat.read_text():
-            time.sleep(0.05)
-        os.kill(me, signal.SIGKILL)
-        os._exit(0)
+        try:
+            with contextlib.suppress(OSError):  # it may be reaped at any time, also while it is read
+                while ") Z" not in stat.read_text():
+                    time.sleep(0.05)
+            os.kill(me, signal.SIGKILL)
+        finally:  # after an exception this copy would enter MPI_Finalize, without an alarm, and spin there
+            os._exit(0)
     os.kill(os.getpid(), signal.SIGSTOP)
 """
 

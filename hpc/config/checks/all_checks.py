@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from structlearn.hpc.config.checks import ignored_options, pruning_checks, training_checks
+from structlearn.hpc.config.checks.backend_checks import backend_problems
 from structlearn.hpc.config.checks.data_checks import dataset_problems, model_data_problems, unused_data_key_problems
 from structlearn.hpc.config.checks.distributed_checks import (
     device_problems,
@@ -46,6 +47,7 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
         *monitor_problems(config),
         *model_data_problems(config),
         *device_problems(config, local_ranks),
+        *backend_problems(config, local_ranks),
         *architecture_problems(config),
         *init_problems(config),
         *swa_problems(config),

@@ -36,8 +36,13 @@ class Compute:
     """Timeout for waiting on another rank, in seconds or as mm:ss. When it expires, the run ends and reports which rank
     waited for which.
     """
+    backend: Literal["auto", "mpi", "nccl", "gloo"] = "auto"
+    """Library that sums and averages the ranks' tensors. auto: NCCL on GPUs if it starts and passes a trial, else MPI
+    (under torchrun: gloo). Gossip and parameter servers always send through MPI. It may change when a run is resumed;
+    with more than two ranks, the libraries round sums differently.
+    """
     device_pointers: Literal["auto", "never"] = "auto"
-    """Pass CUDA device memory directly to MPI (sync, persyn, synchronous easgd). auto: if the MPI library reports
+    """Pass GPU memory directly to MPI, where that carries sums (see `backend`). auto: if the MPI library reports
     support for it, and a trial before the first step gives the right result; never: values go through the host, for a
     library that reports support and then crashes.
     """

@@ -115,6 +115,9 @@ class GradientReducer:
     the same way, and later kernels wait for them. With CUDA-aware MPI nothing is copied to the host, and the remaining
     copies are the same as on the CPU.
 
+    With NCCL (and gloo, on the CPU) a full bucket is started at once and whole, behind the kernels that fill it. The
+    host never waits for the device, so it cannot read the flag: the hosts vote on late gradients instead.
+
     Args:
         comm: the communicator of all ranks.
         parameters: the trainable parameters, all on one device; the same on every rank.
@@ -132,6 +135,7 @@ class GradientReducer:
         self._same_dtype = all(parameter.dtype == payload for parameter in parameters)
         self._device = parameters[0].device if parameters else torch.device("cpu")
         self._direct = comm.supports_device(self._device)
+        self._stream_ordered = comm.is_stream_ordered(self._device)
         self._stream = torch.cuda.Stream(self._device) if self._device.type == "cuda" else None
         sizes = [like.numel() * payload.itemsize for like in self._like]
         self.nbytes = sum(sizes)
@@ -200,7 +204,13 @@ class GradientReducer:
         else:
             self._pack(bucket)
             values = bucket.sent
-        self._waiting.extend((bucket, piece) for piece in values.split(self._chunk_numel))
+        if not self._stream_ordered:
+            self._waiting.extend((bucket, piece) for piece in values.split(self._chunk_numel))
+            return
+        if self._stream is not None:
+            self._stream.wait_event(bucket.ready)
+        with self._side_stream():
+            self._in_flight.append(self._comm.start_mean(values, bucket.label))
 
     def _take_gradient(self, index: int) -> torch.Tensor:
         """Detach a parameter's gradient, as a real tensor with the same strides on every rank; zeros if unused."""
@@ -235,6 +245,8 @@ class GradientReducer:
 
     def _progress(self) -> None:
         """Drive MPI's progress (nothing else does), and start the next messages."""
+        if self._stream_ordered:
+            return
         for mean in list(self._in_flight):
             if mean.done():
                 self._in_flight.remove(mean)
@@ -255,7 +267,7 @@ class GradientReducer:
         """
         late = any(self._parameters[index].grad is not None for index in self._taken_indices())
         means, rounds = self._finish_round(late=late), 1
-        if self._any_rank_late():
+        if self._any_rank_late(late=late):
             means, rounds = [mean.clone(memory_format=torch.preserve_format) for mean in means], 2
             self._reset()
             for mean, more in zip(means, self._finish_round(late=False), strict=True):
@@ -269,8 +281,10 @@ class GradientReducer:
         """Return the indices of the parameters whose gradients have been taken."""
         return [index for bucket in self._buckets[: self._next_bucket] for index in bucket.indices]
 
-    def _any_rank_late(self) -> bool:
-        """Return whether gradients arrived late on any rank, from the flag in the last bucket."""
+    def _any_rank_late(self, *, late: bool) -> bool:
+        """Return whether gradients arrived late on any rank, from the flag in the last bucket or from a vote."""
+        if self._stream_ordered:
+            return bool(self._comm.start_max(int(late), "agree on late gradients").wait())
         (*_, last) = self._buckets
         assert last.sent is not None
         return bool(last.sent[-1] > 0)
@@ -279,7 +293,7 @@ class GradientReducer:
         """Send the remaining buckets, wait for all of them, and return the means by parameter."""
         (*_, last) = self._buckets
         assert last.work is not None
-        last.work[-1] = float(late)
+        last.work[-1:].fill_(float(late))
         while self._next_bucket < len(self._buckets):
             self._enqueue_next_bucket()
         self._progress()
@@ -287,7 +301,8 @@ class GradientReducer:
             if self._in_flight and self._waiting and self._waiting[0][0].ready is not None:
                 self._poll_until_one_done()
             elif self._in_flight:
-                self._in_flight.popleft().wait()
+                with self._side_stream():
+                    self._in_flight.popleft().wait()
             else:
                 self._waiting[0][0].ready.synchronize()
             self._progress()

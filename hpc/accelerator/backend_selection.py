@@ -1,0 +1,160 @@
+"""Choose the library that carries the ranks' tensors (``compute.backend``), and say why."""
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import torch
+from torch import distributed
+
+from structlearn.hpc.accelerator.cuda_aware_mpi import (
+    configure_device_pointers,
+    devices_mutually_visible,
+    uses_allreduce,
+)
+from structlearn.hpc.accelerator.device_setup import device_identity
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.gloo_communicator import GlooCommunicator
+from structlearn.hpc.comm.rendezvous import Library, start_store
+from structlearn.hpc.comm.torch_communicator import TorchCommunicator
+from structlearn.hpc.config.checks.backend_checks import is_asynchronous, launcher_problems
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.console import print_line
+from structlearn.hpc.errors import EXIT_STOPPED, ConfigError, RankTimeoutError, RunError
+from structlearn.hpc.machine.interconnect import SLINGSHOT_ADVICE, slingshot_problem
+
+TRIAL_TIMEOUT_S: Final = 120.0
+"""Longest time for NCCL or gloo to start and pass the trial."""
+_NAMES: Final = {"nccl": "NCCL", "gloo": "gloo"}
+_CPU: Final = torch.device("cpu")
+_HIDDEN_GPUS: Final = (
+    "the ranks of a node cannot see each other's GPUs, which rules out direct copies between them: add "
+    "--gpu-bind=none to srun"
+)
+
+
+def select_backend(
+    config: Config, comm: Communicator, device: torch.device, on_error: Callable[[Exception], object] | None = None
+) -> Communicator:
+    """Return the communicator to train with. Its ``transport`` says which path tensors take, and why. Collective.
+
+    Args:
+        config: the run; its sections ``compute`` and ``exchange`` are read.
+        comm: the ranks, from ``connect_ranks``.
+        device: this rank's device; of one kind on all ranks.
+        on_error: reports an error of NCCL and ends all ranks, from another thread; None: print it and abort.
+
+    Raises:
+        RunError: on all ranks, if a backend that was asked for by name does not work.
+    """
+    if comm.size == 1:
+        return comm
+    launcher = comm.launcher if isinstance(comm, GlooCommunicator) else ""
+    if problems := list(launcher_problems(config, launcher, comm.size)):
+        raise ConfigError(problems)
+    backend, on_gpu = config.compute.backend, device.type == "cuda"
+    hidden = [_HIDDEN_GPUS] if on_gpu and not devices_mutually_visible(comm, device) else []
+    chosen, name, reasons = comm, "gloo" if launcher else "MPI", [_default_reason(config, launcher, on_gpu=on_gpu)]
+    if library := _library_to_try(config, launcher, on_gpu=on_gpu):
+        on_error = on_error or partial(_print_and_abort, comm)
+        started = _start_library(comm, library, device, config.compute.deadline_s, on_error)
+        if not isinstance(started, str):
+            chosen, name = started, _NAMES[library]
+            reasons = ["it passed a trial"] if backend == "auto" else reasons
+        elif backend == "auto":
+            reasons = [f"no NCCL: {started}"]
+        else:
+            debug = " (NCCL_DEBUG=INFO shows more)" if library == "nccl" and on_gpu else ""
+            raise RunError(f"compute.backend: got {backend}, but {'; '.join([started, *hidden])}{debug}; use auto")
+    if is_asynchronous(config.exchange) and (on_gpu or name != "MPI"):
+        reasons.append(f"the messages of {config.exchange.name} always go through MPI and the host")
+    if on_gpu:
+        reasons += [configure_device_pointers(config, comm, device)] if name == "MPI" else []
+        name += " from GPU memory" if chosen.supports_device(device) else " through the host"
+    if comm.local_size < comm.size and (problem := slingshot_problem(comm.vendor)):
+        reasons.append(f"{problem}: {SLINGSHOT_ADVICE}")
+    chosen.transport = f"{name} ({'; '.join(filter(None, [*reasons, *hidden]))})"
+    return chosen
+
+
+def _library_to_try(config: Config, launcher: str, *, on_gpu: bool) -> Library | None:
+    """Return the library to start beside the ranks' own, which is gloo under torchrun and otherwise MPI."""
+    match config.compute.backend:
+        case "nccl":
+            return "nccl"
+        case "gloo" if not launcher:
+            return "gloo"
+        case "auto" if on_gpu and uses_allreduce(config):
+            return "nccl"
+    return None
+
+
+def _default_reason(config: Config, launcher: str, *, on_gpu: bool) -> str:
+    if config.compute.backend != "auto":
+        return f"compute.backend: {config.compute.backend}"
+    if launcher:
+        return f"started by {launcher}"
+    return f"{config.exchange.name} sums nothing in a step" if on_gpu else "the default on CPUs"
+
+
+def _start_library(
+    comm: Communicator,
+    library: Library,
+    device: torch.device,
+    deadline_s: float,
+    on_error: Callable[[Exception], object],
+) -> TorchCommunicator | str:
+    """Return a communicator that has passed a trial on all ranks, or else the reason; the same on all ranks."""
+    if obstacle := _agree_on_failure(comm, _find_obstacle(comm, library, device)):
+        return obstacle
+    # Ranks that fail at once wait for those that time out. Their own deadline must not expire meanwhile.
+    limit_s, rendezvous, failure = min(TRIAL_TIMEOUT_S, deadline_s / 2), None, ""
+    try:
+        rendezvous = comm.rendezvous if isinstance(comm, GlooCommunicator) else start_store(comm, deadline_s, limit_s)
+    except (OSError, RuntimeError, RankTimeoutError) as error:
+        failure = f"the ranks cannot reach each other over TCP ({_describe(error)})"
+    if failure := _agree_on_failure(comm, failure):
+        return failure
+    assert rendezvous is not None
+    candidate = TorchCommunicator(comm, rendezvous, library, device if library == "nccl" else _CPU, on_error)
+    timed_out = ""
+    try:
+        candidate.start(limit_s)
+    except RankTimeoutError:
+        timed_out = f"its trial did not end within {limit_s:g} s"
+    except Exception as error:  # noqa: BLE001 - whatever it is, the ranks must agree on it
+        failure = f"its trial failed ({_describe(error)})"
+    if failure := _agree_on_failure(comm, failure) or _agree_on_failure(comm, timed_out):  # the cause comes first
+        candidate.abandon()
+        return failure
+    return candidate
+
+
+def _find_obstacle(comm: Communicator, library: Library, device: torch.device) -> str:
+    """Return why the library need not even be tried, or an empty string. Collective."""
+    if library == "gloo":
+        return "" if distributed.is_gloo_available() else f"torch {torch.__version__} is built without it"
+    if device.type != "cuda":
+        return "the ranks train on the CPU, and it needs GPUs"
+    if len(set(comm.all_gather(device_identity(device), "compare devices"))) < comm.size:
+        return "ranks share a GPU, and it needs one for each"
+    return "" if distributed.is_nccl_available() else f"torch {torch.__version__} is built without it"
+
+
+def _agree_on_failure(comm: Communicator, failure: str) -> str:
+    """Return the failure of the first rank that has one, or an empty string. Collective."""
+    failures: list[str] = comm.all_gather(failure, "agree on compute.backend")
+    if len(set(failures)) == 1:
+        return failure
+    return next(f"on rank {rank}, {each}" for rank, each in enumerate(failures) if each)
+
+
+def _describe(error: Exception) -> str:
+    """Return an error on one line. NCCL's messages have their cause in the last one."""
+    return " ".join(str(error).split()) or type(error).__name__
+
+
+def _print_and_abort(comm: Communicator, error: Exception) -> None:
+    print_line(f"structlearn: rank {comm.rank}: {error}", sys.stderr)
+    comm.abort(EXIT_STOPPED)

@@ -1,0 +1,141 @@
+"""Communicator of the processes that torchrun or a similar launcher has started. It never loads MPI."""
+
+import json
+import os
+import socket
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+import torch
+
+from structlearn.hpc.comm.communicator import AllToAll, Channel, PendingMax, PendingMean
+from structlearn.hpc.comm.deadlines import ConnectionLostError, call_with_deadline, set_exit_alarm
+from structlearn.hpc.comm.rendezvous import Rendezvous
+from structlearn.hpc.comm.torch_group import GroupAllToAll, PendingWork, TorchGroup
+from structlearn.hpc.errors import ConfigError, RankTimeoutError
+from structlearn.hpc.machine.launcher import needs_mpi_message
+
+_CPU: Final = torch.device("cpu")
+_CLAIM_TIMEOUT_S: Final = 5.0
+
+
+class GlooCommunicator:
+    """The ranks of a gloo group, for tensors on the host. It has collectives, but no channels.
+
+    Args:
+        rendezvous: the launcher's store.
+        launcher: its name, for messages.
+    """
+
+    vendor, transport = "none", "gloo"
+    device_pointers = has_channels = False
+
+    def __init__(self, rendezvous: Rendezvous, launcher: str) -> None:
+        self.rendezvous, self.launcher = rendezvous, launcher
+        self.rank, self.size, self._deadline_s = rendezvous.rank, rendezvous.size, rendezvous.deadline_s
+        self._group = self._open_group()
+        hosts = self.all_gather(socket.gethostname(), "find the ranks of this machine")
+        self.local_rank = int(os.environ.get("LOCAL_RANK", hosts[: self.rank].count(hosts[self.rank])))
+        self.local_size = int(os.environ.get("LOCAL_WORLD_SIZE", hosts.count(hosts[self.rank])))
+
+    def _open_group(self) -> TorchGroup:
+        return self.rendezvous.create_group(
+            "gloo", _CPU, lambda group: TorchGroup(group, lambda: self._deadline_s), self._deadline_s
+        )
+
+    def cuda_aware(self) -> bool:
+        """Return False: there is no MPI library."""
+        return False
+
+    def supports_device(self, device: torch.device) -> bool:
+        """Return whether the device is the CPU."""
+        return device.type == "cpu"
+
+    def is_stream_ordered(self, device: torch.device) -> bool:
+        """Return whether the device is the CPU, where gloo's threads make the progress."""
+        return device.type == "cpu"
+
+    def all_reduce_(self, values: torch.Tensor, label: str) -> None:
+        """Sum in place."""
+        self._group.start_sum(values, label).wait()
+
+    def start_mean(self, values: torch.Tensor, label: str) -> PendingMean:
+        """Start a mean, in place."""
+        return self._group.start_sum(values, label, self.size)
+
+    def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
+        """Broadcast the values' bytes."""
+        self._group.start_broadcast(values, label, root).wait()
+
+    def start_max(self, value: int, label: str) -> PendingMax:
+        """Start computing the maximum."""
+        buffer = torch.tensor([value], dtype=torch.int64, device=_CPU)
+        return _PendingMax(self._group.start_max(buffer, label), buffer)
+
+    def all_gather(self, value: Any, label: str) -> list[Any]:
+        """Exchange values as JSON text, padded to the longest: torch's ``all_gather_object`` pickles."""
+        text = json.dumps(value).encode()
+        length = self.start_max(len(text), label).wait()
+        rows = torch.empty((self.size, length), dtype=torch.uint8, device=_CPU)
+        mine = torch.frombuffer(bytearray(text.ljust(length)), dtype=torch.uint8)
+        self._group.start_all_gather(rows, mine, label).wait()
+        return [json.loads(row.tobytes()) for row in rows.numpy()]
+
+    def barrier(self, label: str) -> None:
+        """Wait for all ranks, with the deadline."""
+        self.start_max(0, label).wait()
+
+    def open_channel(self, *, threaded: bool = True) -> Channel:
+        """Raise ConfigError: gloo cannot test or cancel a receive from any rank."""
+        raise ConfigError(needs_mpi_message("an asynchronous exchange", self.launcher, self.size, "Use sync or persyn"))
+
+    def open_all_to_all(self) -> AllToAll:
+        """Open an all-to-all on a group of its own."""
+        return GroupAllToAll(self._open_group())
+
+    @contextmanager
+    def limit_deadline(self, seconds: float) -> Iterator[None]:
+        """Shorten the deadline."""
+        before, self._deadline_s = self._deadline_s, min(seconds, self._deadline_s)
+        try:
+            yield
+        finally:
+            self._deadline_s = before
+
+    def is_rank_failure(self, error: BaseException) -> bool:
+        """Return whether the connection to another rank is lost."""
+        return isinstance(error, ConnectionLostError)
+
+    def agree(self, label: str, *, fine: bool) -> bool:
+        """Wait for all ranks. An error on any rank ends all of them, so those that get here are fine."""
+        self.barrier(label)
+        return fine
+
+    def set_exit_deadline(self) -> None:
+        """Set an alarm for the shutdown of the groups."""
+        set_exit_alarm(self._deadline_s)
+
+    def claim_error_report(self) -> bool:
+        """Count the ranks that have failed in the store. The launcher ends the others only with a stop signal."""
+        try:
+            return call_with_deadline(lambda: self.rendezvous.store.add("errors", 1), "report", _CLAIM_TIMEOUT_S) == 1
+        except (RuntimeError, RankTimeoutError):  # the store has ended with rank 0
+            return True
+
+    def abort(self, code: int) -> None:
+        """Exit at once. The other ranks lose their connection to this one in their next collective."""
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(AttributeError, OSError, ValueError):  # it is missing or closed
+                stream.flush()
+        os._exit(code)
+
+
+class _PendingMax:
+    def __init__(self, work: PendingWork, buffer: torch.Tensor) -> None:
+        self._work, self._buffer = work, buffer
+
+    def wait(self) -> int:
+        self._work.wait()
+        return int(self._buffer[0])

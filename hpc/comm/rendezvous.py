@@ -1,0 +1,141 @@
+"""Where the ranks of torch.distributed find each other: a key-value store, and the groups made through it.
+
+No default process group is initialized. The methods would take it for a DDP job, and it belongs to the user's code.
+"""
+
+import ipaddress
+import itertools
+import os
+import socket
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any, Final, Literal, TypeVar
+
+import torch
+from torch import distributed
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.deadlines import call_with_deadline
+
+Library = Literal["nccl", "gloo"]
+T = TypeVar("T")
+
+_LOOPBACK: Final = "127.0.0.1"
+_MAX_TIMEOUT_S: Final = 20 * 86400.0  # libraries count milliseconds in 32 bits
+_LAUNCHER_CONNECTIONS: Final = itertools.count()
+
+
+@dataclass
+class Rendezvous:
+    """A rank's connection to the store. All ranks create their groups in the same order."""
+
+    store: distributed.Store
+    rank: int
+    size: int
+    one_machine: bool
+    """Whether all ranks share a machine. The libraries then listen on loopback only."""
+    deadline_s: float
+    _groups: Iterator[int] = field(default_factory=itertools.count)
+
+    def create_group(self, library: Library, device: torch.device, first_use: Callable[[Any], T], limit_s: float) -> T:
+        """Create a process group, and return the result of its first use. Collective.
+
+        Args:
+            library: the group's backend.
+            device: where its tensors are.
+            first_use: called with the group. NCCL connects only in the first collective, which blocks.
+            limit_s: deadline for all of this.
+        """
+        store = distributed.PrefixStore(f"group{next(self._groups)}", self.store)
+        timeout = library_timeout(self.deadline_s)
+
+        def create() -> T:
+            if library == "gloo":
+                return first_use(distributed.ProcessGroupGloo(store, self.rank, self.size, timeout))
+            torch.cuda.set_device(device)
+            with torch.cuda.stream(torch.cuda.Stream(device)):  # if a kernel hangs, the default stream stays usable
+                return first_use(distributed.ProcessGroupNCCL(store, self.rank, self.size, timeout))
+
+        # torch's watchdog would kill the process after an error, even in a trial. `DeviceWatchdog` takes its place.
+        variables = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
+        if self.one_machine and sys.platform == "linux":
+            interface = f"{library.upper()}_SOCKET_IFNAME"
+            variables[interface] = os.environ.get(interface, "lo")
+        with _environment(variables):
+            return call_with_deadline(create, f"start {library}", limit_s)
+
+
+def library_timeout(deadline_s: float) -> timedelta:
+    """Return torch's own timeout. Ours must expire first, because its error names the operation."""
+    return timedelta(seconds=min(2 * deadline_s + 60, _MAX_TIMEOUT_S))
+
+
+def join_launcher_store(rank: int, size: int, deadline_s: float) -> Rendezvous:
+    """Connect to the store of torchrun or a similar launcher, at MASTER_ADDR and MASTER_PORT. Collective."""
+
+    def connect() -> distributed.Store:
+        store: distributed.Store
+        store, _, _ = next(distributed.rendezvous("env://", rank, size, timeout=library_timeout(deadline_s)))
+        return store
+
+    # The store may outlive this process (--max-restarts), and the user's code may use it too.
+    prefix = f"structlearn/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{next(_LAUNCHER_CONNECTIONS)}"
+    store = distributed.PrefixStore(prefix, call_with_deadline(connect, "reach MASTER_ADDR", deadline_s))
+    return Rendezvous(store, rank, size, os.environ.get("LOCAL_WORLD_SIZE") == str(size), deadline_s)
+
+
+def start_store(comm: Communicator, deadline_s: float, limit_s: float) -> Rendezvous:
+    """Start a store on a free port of rank 0, and tell the others its address through ``comm``. Collective.
+
+    Raises:
+        OSError: on all ranks, if rank 0 cannot listen.
+    """
+    hosts, one_machine = comm.all_gather(socket.gethostname(), "start torch.distributed"), comm.local_size == comm.size
+    timeout, store, told = library_timeout(deadline_s), None, {}
+    if comm.rank == 0:
+        try:
+            listen_on, host = (_LOOPBACK, _LOOPBACK) if one_machine else _reachable_address(hosts)
+            listener = socket.create_server((listen_on, 0), backlog=socket.SOMAXCONN)
+            port = listener.getsockname()[1]
+            store = distributed.TCPStore(
+                listen_on or _LOOPBACK, port, is_master=True, timeout=timeout, wait_for_workers=False,
+                master_listen_fd=listener.detach(), use_libuv=False,
+            )  # fmt: skip
+            told = {"host": host, "port": port}
+        except (OSError, RuntimeError) as error:
+            told = {"error": f"rank 0 cannot listen on {hosts[0]}: {error}"}
+    address: dict[str, Any] = comm.all_gather(told, "hear the address of rank 0")[0]
+    if "error" in address:
+        raise OSError(address["error"])
+    if store is None:
+        store = call_with_deadline(
+            lambda: distributed.TCPStore(address["host"], address["port"], timeout=timeout, use_libuv=False),
+            f"reach rank 0 at {address['host']}:{address['port']}",
+            limit_s,
+        )
+    return Rendezvous(store, comm.rank, comm.size, one_machine, deadline_s)
+
+
+def _reachable_address(hosts: list[str]) -> tuple[str, str]:
+    """Return (the address on which rank 0 listens, the one to which the others connect)."""
+    address = socket.gethostbyname(hosts[0])
+    if ipaddress.ip_address(address).is_loopback and len(set(hosts)) > 1:  # Debian's /etc/hosts: only others know it
+        return "", hosts[0]
+    return address, address
+
+
+@contextmanager
+def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+    before = {name: os.environ.get(name) for name in variables}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            if value is None:
+                del os.environ[name]
+            else:
+                os.environ[name] = value
