@@ -27,6 +27,7 @@ FREE = {
     "checkpoint.min_interval_s": 0,
     "compute.share_devices": True,
     "compute.deadline_s": 60,
+    "compute.backend": "gloo",
     "compute.device_pointers": "never",
 }
 OF_IMAGES = {"data.root": "packed.h5", "data.threads": 3, "data.stage": "$HERE/copies", "data.prefetch": 5}

@@ -188,6 +188,7 @@ FREE = {
     "checkpoint.min_interval_s": 60.0,
     "compute.share_devices": True,
     "compute.deadline_s": 5.0,
+    "compute.backend": "gloo",
     "compute.device_pointers": "never",
 }
 """Another value for each key that is free."""
