@@ -1,6 +1,6 @@
 """The first run on a machine with a GPU: what runs, what differs from the CPU, what waits, and how fast it is.
 
-    python benchmarks/gpu.py               # under ten minutes; two ranks share the first device
+    python benchmarks/gpu.py               # under ten minutes; two ranks take two devices, or share one
     python benchmarks/gpu.py --stand-in    # the same script on a CPU, for this script's own test
 
 A failing part does not stop the others, and the table ends with the failures. In the steps of methods and optimisers,
@@ -30,14 +30,20 @@ from torch.utils.flop_counter import FlopCounterMode
 import structlearn
 from structlearn import methods, models
 from structlearn.hpc.accelerator import device_setup as devices
+from structlearn.hpc.accelerator.backend_selection import select_backend
+from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data_images import CustomImages, ImageAugment
+from structlearn.hpc.config.sections.exchange import Sync
 from structlearn.hpc.data import BatchLoader, build_loader, load_dataset
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.exchange import PauseSchedule
+from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.methods import build_optimizer
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
@@ -280,14 +286,54 @@ def as_rank(folder: Path) -> None:
         found.append(attempt(f"two ranks, {name}", look))
 
     def pointers() -> str:
-        never = {"compute": {"device_pointers": "never"}}
-        one, other = trained(folder / "auto", comm), trained(folder / "never", comm, **never)
+        other, one = (
+            trained(folder / choice, comm, compute={"backend": "mpi", "device_pointers": choice})
+            for choice in ("never", "auto")
+        )
         used = "device pointers" if comm.device_pointers else "no device pointers"
         return f"{used}; {apart(one, other).replace('on the CPU', 'through the host')}"
 
     found.append(attempt("two ranks, pointers of the device against the host's way", pointers))
+    found += of_backends(folder, comm)
     if comm.rank == 0:
         print(json.dumps(found))
+
+
+def of_backends(folder: Path, comm: Communicator) -> Iterator[Row]:
+    """Try NCCL, which needs two GPUs; without them gloo runs the same code. Collective."""
+    compute = {**RUN["compute"], "backend": "nccl" if torch.cuda.device_count() > 1 else "gloo"}
+    config, name = validate_config({"compute": compute}), f"two ranks, {compute['backend']}"
+    device = devices.select_device(config.compute, comm)
+
+    def steps() -> str:
+        chosen = select_backend(config, comm, device)
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(512, 512), nn.Linear(512, 8)).to(device)
+        for payload in ("float32", "bfloat16"):
+            sync = SyncStrategy(chosen, model, PauseSchedule(1000, None, comm.size), Sync(payload=payload))
+            model.zero_grad()
+            with no_waits(device if chosen.is_stream_ordered(device) else torch.device("cpu")):
+                (model(torch.ones(1, 512, device=device)).sum() * (2 * comm.rank + 1)).backward()
+                sync.after_backward()
+                with sync.consensus():
+                    mean = model[1].bias.grad.clone()
+            sync.close()
+            if not torch.equal(mean, torch.full_like(mean, 2)):
+                return f"FAILED: the mean of 1 and 3 is {mean[0]} in {payload}"
+        values = torch.zeros(2**26 if device.type == "cuda" else 2**16)
+        values = values.to(device) if chosen.supports_device(device) else values
+        took = seconds(lambda: chosen.start_mean(values, "time a mean").wait(), device, 5)
+        return f"{chosen.transport}; a mean of {values.nbytes / 2**20:g} MiB at {values.nbytes / took / 1e9:.2f} GB/s"
+
+    def run() -> str:
+        trained(folder / "backend", comm, 12, compute=compute)
+        ours = trained(folder / "backend", comm, compute=compute)
+        theirs = trained(folder / "never", comm, compute={"backend": "mpi", "device_pointers": "never"})  # it is done
+        return f"stopped, resumed, and {apart(ours, theirs).replace('on the CPU', 'with MPI')}"
+
+    yield attempt("two ranks, backend auto", lambda: select_backend(Config(), comm, device).transport)
+    yield attempt(f"{name}, steps without a wait for the device", steps)
+    yield attempt(f"{name}, a run", run)
 
 
 def of_losses(folder: Path) -> Iterator[Row]:

@@ -40,6 +40,7 @@ def configure_device_pointers(config: Config, comm: Communicator, device: torch.
     Returns:
         The reason, for the user; empty if no sums of device memory are needed.
     """
+    comm.device_pointers = False
     if device.type != "cuda" or not uses_allreduce(config):
         return ""
     if config.compute.device_pointers == "never":

@@ -156,7 +156,9 @@ class SlurmJob:
             f"--mpi={self.mpi}", "--kill-on-bad-exit=1", "--unbuffered",
         ]  # fmt: skip
         if needs.gpus_per_rank:
-            step.append(f"--gpus-per-task={needs.gpus_per_rank}")  # each task sees its own: srun's manual, --gpu-bind
+            step.append(f"--gpus-per-task={needs.gpus_per_rank}")
+        if needs.ranks_see_node_gpus:  # --gpus-per-task alone hides the other tasks' GPUs, also from NCCL and MPI
+            step.append("--gpu-bind=none")
         return step
 
     def environment(self, outer: Mapping[str, str]) -> dict[str, str]:

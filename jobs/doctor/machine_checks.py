@@ -17,7 +17,8 @@ from structlearn.hpc.config.data_files.locate import PUBLISHED_DATASETS, locate_
 from structlearn.hpc.config.sections.data import ImageFiles
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, count_cuda_devices
-from structlearn.hpc.machine.gpus import visible_devices_variable
+from structlearn.hpc.machine.gpus import torch_gpu_platform, visible_devices_variable
+from structlearn.hpc.machine.interconnect import SLINGSHOT_ADVICE, slingshot_problem
 from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.jobs.ranks import probes
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
@@ -168,7 +169,8 @@ def _check_mpi() -> Iterator[Finding]:
         return
     found = json.loads(result.out)
     message = f"{found['library']}, MPI {'.'.join(map(str, found['standard']))}, {found['level']}"
-    message += f"; reports support for {'memory of CUDA devices' if found['cuda'] else 'host memory only'}"
+    platform_name = "ROCm" if torch_gpu_platform() == "hip" else "CUDA"
+    message += f"; reports support for {f'memory of {platform_name} devices' if found['cuda'] else 'host memory only'}"
     if found["level"] in {"MPI_THREAD_SERIALIZED", "MPI_THREAD_MULTIPLE"}:
         yield Finding("mpi", "ok", message)
     else:
@@ -177,6 +179,8 @@ def _check_mpi() -> Iterator[Finding]:
             "an MPI built for MPI_THREAD_MULTIPLE"
         )
         yield Finding("mpi", "warn", message, advice)
+    if problem := slingshot_problem(found["library"]):
+        yield Finding("network", "warn", problem, SLINGSHOT_ADVICE)
     try:
         mpiexec = find_mpiexec()
         line = mpiexec_command(mpiexec, 2, probes.python_command(probes.RANK_PROBE, PYTHON_LIMIT_S))
@@ -195,6 +199,33 @@ def _check_mpi() -> Iterator[Finding]:
     else:
         seen = result.problem or f"ranks reported {reports}"
         yield Finding("mpiexec", "fail", f"{mpiexec}: two ranks do not come up ({seen})", INSTALL_HINT)
+
+
+def _check_transport() -> Iterator[Finding]:
+    """Say which path tensors take between two ranks of this machine. With two GPUs, the ranks try it."""
+    if (gpus := count_cuda_devices()) < 2:
+        where = "ranks that share this machine's only GPU cannot use NCCL" if gpus else "the default on CPUs"
+        yield Finding("tensors", "ok", f"go through MPI ({where}); under torchrun, through gloo")
+        return
+    try:
+        line = mpiexec_command(find_mpiexec(), 2, probes.python_command(probes.TRANSPORT_PROBE, PYTHON_LIMIT_S))
+    except ConfigError:
+        yield Finding("tensors", "warn", "NCCL was not tried: no mpiexec", "a run under torchrun says which it uses")
+        return
+    result = run_with_timeout(line, PYTHON_LIMIT_S, rank_environment(2))
+    said = [json.loads(line)["transport"] for line in result.out.splitlines() if line.startswith('{"transport"')]
+    yield transport_finding(said[0] if said else None, result.problem)
+
+
+def transport_finding(transport: str | None, problem: str) -> Finding:
+    """Return the finding for the path that two ranks with GPUs have chosen; None: they failed with ``problem``."""
+    if transport is None:
+        remedy = "if a library crashes, give compute.backend: mpi, or also compute.device_pointers: never"
+        return Finding("tensors", "warn", f"two ranks could not choose a backend ({problem})", remedy)
+    if "through the host" in transport:
+        remedy = "gradients are summed on the CPU, which is slow; NCCL_DEBUG=INFO shows why NCCL does not start"
+        return Finding("tensors", "warn", f"go through {transport}", remedy)
+    return Finding("tensors", "ok", f"go through {transport}")
 
 
 def _parse_rank_report(line: str) -> dict[str, Any] | None:
@@ -264,7 +295,9 @@ def _check_environment() -> Iterator[Finding]:
             f"{launcher.variable}={launcher.ranks}: this process is one of {launcher.ranks} ranks, or the variable was "
             f"left behind"
         )
-        wrong.append((message, f"run doctor without mpiexec, or unset {launcher.variable}"))
+        wrong.append(
+            (message, f"run doctor without {launcher.torch_launcher or 'mpiexec'}, or unset {launcher.variable}")
+        )
     elif left := not wrong and sorted(filter(_LAUNCHER_VARIABLES.match, os.environ)):
         wrong.append((f"left behind by a launcher: {', '.join(left)}", f"unset {' '.join(left)}"))
     for name in ("ROCR_VISIBLE_DEVICES", visible_devices_variable()):
@@ -284,6 +317,7 @@ CHECKS: Final[dict[str, Callable[[], Iterator[Finding]]]] = {
     "torch": _check_torch,
     "compiler": _check_compiler,
     "mpi": _check_mpi,
+    "tensors": _check_transport,
     "hdf5": _check_files,
     "data sets": _check_datasets,
     "environment": _check_environment,

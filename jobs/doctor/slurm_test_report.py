@@ -2,13 +2,14 @@
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.machine.interconnect import SLINGSHOT_ADVICE
 from structlearn.jobs.clusters.backends import mpi_plugin_for
 from structlearn.jobs.doctor import lock_check, network_benchmark
-from structlearn.jobs.doctor.machine_checks import Finding, gpu_findings
+from structlearn.jobs.doctor.machine_checks import Finding, gpu_findings, transport_finding
 from structlearn.jobs.sweep.log_tail import last_line
 from structlearn.jobs.sweep.resources import Resources
 
@@ -46,6 +47,7 @@ _RANK_ADVICE: Final[Mapping[str, str]] = {
     r"step creation|Unable to create step": "the job has less than its ranks ask for: cpus_per_rank, gpus_per_rank",
 }
 """Advice for errors that srun and the ranks print."""
+_CONSTRAIN_DEVICES: Final = "the nodes do not hide other jobs' devices: ask the staff about ConstrainDevices"
 _SEE_OUTPUT: Final = "see the ranks' output"
 _ASK_STAFF: Final = "show this to the cluster's staff"
 
@@ -120,7 +122,16 @@ def rank_findings(output: str, code: int, mpi: str, resources: Resources) -> lis
     if broken:
         message = f"it does not load on the nodes: {broken[0]}"
         return [*found, Finding("torch", "fail", message, find_advice(broken[0], _RANK_ADVICE, _SEE_OUTPUT))]
-    return [*found, Finding("torch", "ok", f"torch {reports[0]['torch']}"), *_device_findings(reports, resources)]
+    found.append(Finding("torch", "ok", f"torch {reports[0]['torch']}"))
+    return [*found, *_device_findings(reports, resources), *_transport_findings(reports[0])]
+
+
+def _transport_findings(report: Mapping[str, Any]) -> Iterator[Finding]:
+    """Say which path the tensors of GPUs take, and whether MPI can use the network."""
+    if report.get("slingshot"):
+        yield Finding("network", "warn", report["slingshot"], SLINGSHOT_ADVICE)
+    if "transport" in report:
+        yield transport_finding(report["transport"], report.get("transport_problem", ""))
 
 
 def _isolated_ranks_finding(reports: Sequence[Mapping[str, Any]], mpi: str) -> Finding:
@@ -153,14 +164,27 @@ def _device_findings(reports: Sequence[Mapping[str, Any]], resources: Resources)
         failed.append(Finding("gpus", "fail", f"{message}: a test kernel has crashed or hung", _SEE_OUTPUT))
     if any(finding.status == "fail" for finding in failed):
         return failed
+    if resources.ranks_see_node_gpus:
+        return [*failed, _sharing_finding(reports, resources.ranks // resources.nodes, message)]
     return [*failed, _binding_finding(reports, wanted, message)]
+
+
+def _sharing_finding(reports: Sequence[Mapping[str, Any]], per_node: int, message: str) -> Finding:
+    """Check that each rank sees the devices of all ranks on its node, and no others."""
+    if any(len(task["devices"]) < per_node for task in reports):
+        remedy = "NCCL and MPI cannot copy directly between hidden GPUs: ask the staff why --gpu-bind=none is ignored"
+        return Finding("gpus", "warn", f"{message}: the ranks do not see each other's", remedy)
+    if any(len(task["devices"]) > per_node for task in reports):
+        return Finding(
+            "gpus", "warn", f"{message}: more than the {per_node} that the job has there", _CONSTRAIN_DEVICES
+        )
+    return Finding("gpus", "ok", message)
 
 
 def _binding_finding(reports: Sequence[Mapping[str, Any]], wanted: int, message: str) -> Finding:
     """Check that each rank sees only the devices that it requested."""
     if wanted and any(len(task["devices"]) > wanted for task in reports):
-        remedy = "the nodes do not hide other jobs' devices: ask the staff about ConstrainDevices"
-        return Finding("gpus", "warn", f"{message}: more than the {wanted} that each has asked for", remedy)
+        return Finding("gpus", "warn", f"{message}: more than the {wanted} that each has asked for", _CONSTRAIN_DEVICES)
     seen = [(task["node"], device) for task in reports for _, device in task["devices"] if device]
     if wanted and len(set(seen)) < len(seen):
         remedy = "srun does not bind them here: ask the staff about gres.conf and cgroups"

@@ -46,6 +46,14 @@ from mpi4py import MPI
 os.write(1, json.dumps({"rank": MPI.COMM_WORLD.rank, "size": MPI.COMM_WORLD.size}).encode() + b"\\n")
 """
 
+TRANSPORT_PROBE: Final = """
+from mpi4py import MPI
+from structlearn.jobs.doctor.transport_probe import find_transport
+transport = find_transport(MPI)
+if MPI.COMM_WORLD.rank == 0:
+    print(json.dumps({"transport": transport}))
+"""
+
 # The program of the test job's ranks. Each result is printed at once, on its own line: a crash does not lose it.
 # Its argument is the folder in which locks are tried.
 TEST_JOB_PROBE: Final = """
@@ -77,7 +85,15 @@ from structlearn.jobs.doctor.network_benchmark import measure_link
 if world.size == 2:
     say(locks=try_locks(Path(sys.argv[1]), world.rank, world.Barrier), link=None)
     say(link=measure_link(world))
+from structlearn.hpc.machine.interconnect import slingshot_problem
+say(slingshot=slingshot_problem(MPI.Get_library_version()))
 world.Barrier()
+if "torch" in sys.modules and torch.cuda.device_count():
+    try:
+        from structlearn.jobs.doctor.transport_probe import find_transport
+        say(transport=find_transport(MPI))
+    except Exception as error:
+        say(transport=None, transport_problem=f"{type(error).__name__}: {error}")
 """
 
 FILES_PROBE: Final = """

@@ -39,7 +39,8 @@ class Resources:
     """CPU cores of each rank, and so its number of threads. SLURM counts a hardware thread as a CPU where nodes have
     hyperthreading; `sbatch: {threads-per-core: 1}` asks for whole cores."""
     gpus_per_rank: Natural = 0
-    """GPUs of each rank; with one, each rank sees its own and no other."""
+    """GPUs of each rank. With one, the ranks of a node see each other's, which NCCL needs for direct copies, and each
+    takes its own; `sbatch: {gpu-bind: 'per_task:1'}` hides them."""
     mem_gb: Positive | None = None
     """SLURM only: memory on each node; null: the site's default."""
     timeout_min: Annotated[Count, IN_MINUTES] = 60
@@ -76,6 +77,12 @@ class Resources:
     """The site's preset: a YAML file with keys of `resources` (all but `ranks`, `nodes` and `site`), which apply where
     the sweep does not set them. Left out: the file that STRUCTLEARN_SITE names, else ~/.config/structlearn/site.yaml if
     it is there. null, if it is written: no preset."""
+
+    @property
+    def ranks_see_node_gpus(self) -> bool:
+        """Whether srun is told not to bind each rank to its GPU. Each then takes the one of its local rank."""
+        bound = any(key.replace("_", "-") in {"gpu-bind", "tres-bind"} for key in self.sbatch)
+        return self.gpus_per_rank == 1 and self.ranks > self.nodes and not bound
 
     def problems(self) -> list[str]:
         """Return a message for each setting that is not allowed, or does not fit the others."""

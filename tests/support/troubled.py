@@ -27,7 +27,8 @@ class Troubled(nn.Module):
         if self.training and "TROUBLE" in os.environ:
             self.steps += 1
             kind, rank, step = os.environ["TROUBLE"].split()
-            if int(os.environ.get("PMI_RANK", os.environ.get("OMPI_COMM_WORLD_RANK", "0"))) == int(rank):
+            names = ("PMI_RANK", "OMPI_COMM_WORLD_RANK", "RANK")
+            if next((os.environ[name] for name in names if name in os.environ), "0") == rank:
                 self.trouble(kind, int(step))
         return self.layers(images)
 

@@ -1,10 +1,10 @@
-"""Launchers of torch.distributed are refused; variables that only look like theirs are not."""
+"""Launchers of torch.distributed are joined, or refused without an address; stray variables are ignored."""
 
 import pytest
 
 import structlearn
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.machine.launcher import detect_launch
+from structlearn.hpc.machine.launcher import LaunchInfo, detect_launch
 from structlearn.jobs.commands.landscape import run_landscape
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
 from structlearn.jobs.ranks.start_training import run_training
@@ -33,6 +33,13 @@ def test_the_launcher_is_named(environ, name):
     with pytest.raises(ConfigError, match=f"2 processes started by {name}.*--ranks 2"):
         detect_launch(environ)
     assert detect_launch(without_launcher_variables(environ)) is None
+
+
+def test_with_an_address_they_are_joined():
+    environ = TORCHRUN | SRUN | {"RANK": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
+    assert detect_launch(environ) == LaunchInfo("WORLD_SIZE", 2, 1, torch_launcher="torchrun")
+    with pytest.raises(ConfigError, match="with RANK='2', MASTER_PORT='x' it cannot find the others"):
+        detect_launch(environ | {"RANK": "2", "MASTER_PORT": "x"})
 
 
 @pytest.mark.parametrize(

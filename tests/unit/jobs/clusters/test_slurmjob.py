@@ -172,6 +172,15 @@ def test_a_job_leaves_a_run_alone_that_a_newer_one_was_made_for(fake, pair, note
     assert json.loads((pair.run_dir("b") / "status.json").read_text())["state"] == "done"
 
 
+@pytest.mark.parametrize(
+    ("keys", "unbound"),
+    [({}, True), ({"nodes": 2}, False), ({"gpus_per_rank": 2}, False), ({"sbatch": {"gpu-bind": "closest"}}, False)],
+)
+def test_ranks_of_a_node_see_each_others_gpus_unless_they_are_bound(keys, unbound) -> None:
+    needs = Resources(**{"ranks": 2, "gpus_per_rank": 1, **keys})
+    assert ("--gpu-bind=none" in SlurmJob([], needs, "pmix").srun_prefix()) == unbound
+
+
 def test_ranks_are_started_as_their_needs_say(pair) -> None:
     needs = Resources(ranks=4, nodes=2, cpus_per_rank=3, gpus_per_rank=1)
     job = SlurmJob([pair.run_dir("a")], needs, "pmix")

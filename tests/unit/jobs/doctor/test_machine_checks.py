@@ -269,3 +269,21 @@ def test_the_rank_program_is_what_mpiexec_is_given(answers: Any, monkeypatch: An
     ((mpiexec, ranks, program),) = given
     assert (mpiexec, ranks) == (Path("mpiexec"), 2)
     assert program[-1].endswith(RANK_PROBE)
+
+
+@pytest.mark.parametrize(
+    ("gpus", "answer", "status", "words"),
+    [
+        (0, None, "ok", "go through MPI (the default on CPUs)"),
+        (2, {"transport": "NCCL from GPU memory (it passed a trial)"}, "ok", "go through NCCL from GPU memory"),
+        (2, {"transport": "MPI through the host (no NCCL: why)"}, "warn", "no NCCL: why"),
+        (2, no("Segmentation fault"), "warn", "Segmentation fault"),
+    ],
+)
+def test_the_path_of_tensors(gpus: int, answer: Any, status: str, words: str, answers: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(machine_checks, "count_cuda_devices", lambda: gpus)
+    monkeypatch.setattr(machine_checks, "find_mpiexec", lambda: Path("/opt/mpiexec"))
+    monkeypatch.setattr(machine_checks, "mpiexec_command", lambda *line: line[2])
+    answers({"find_transport": answer})
+    assert found("tensors")["tensors"].status == status
+    assert words in found("tensors")["tensors"].finding

@@ -27,6 +27,8 @@ from structlearn.jobs.sweep.resources import Resources
 
 TWO = Resources(ranks=2, nodes=2)
 GPUS = replace(TWO, gpus_per_rank=1)
+ONE_NODE = replace(GPUS, nodes=1)
+BOTH = [["H", "a"], ["H", "b"]]
 TCP = "export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=tcp"
 
 
@@ -76,6 +78,10 @@ def device(number: int, identity: str, visible: str = "0") -> str:
         (rank(0) + rank(1), GPUS, "gpus", "fail", "0 device(s), CUDA_VISIBLE_DEVICES not set", "gpus-per-node"),
         (device(0, "a") + rank(1, node="n1", devices=[["H", "a"]]), GPUS, "gpus", "fail", "share", "bind"),
         (rank(0, devices=[["H", "a"], ["H", "b"]]) + device(1, "a"), GPUS, "gpus", "warn", "more than the 1", "Cons"),
+        (rank(0, devices=BOTH) + rank(1, devices=BOTH), ONE_NODE, "gpus", "ok", "rank 0: 2 device(s)", ""),
+        (device(0, "a") + device(1, "b"), ONE_NODE, "gpus", "warn", "do not see each other's", "--gpu-bind=none"),
+        (rank(0, transport="NCCL from GPU memory") + rank(1), TWO, "tensors", "ok", "go through NCCL", ""),
+        (rank(0, slingshot="no provider") + rank(1), TWO, "network", "warn", "no provider", "Cray MPICH"),
     ],
 )  # fmt: skip
 def test_the_verdict(output: str, needs: Resources, what: str, status: str, words: str, remedy: str) -> None:
