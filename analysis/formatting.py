@@ -116,6 +116,8 @@ _COLUMN_FORMATS = {
     "skipped": ColumnFormat("skipped", format_count),
     "bytes_sent": ColumnFormat("data sent", format_bytes),
     "mass": ColumnFormat("mass", format_number),
+    "chosen_exchange": ColumnFormat("chosen exchange"),
+    "exchange_reason": ColumnFormat("why"),
     "seconds_blocked": ColumnFormat("blocked", format_duration),
     **{
         phase: ColumnFormat(phase, format_duration)

@@ -73,7 +73,8 @@ class Records:
             `inference_ms` is the time for one sample, and `inference_batch_ms` for `inference_batch` samples, on
             `inference_device`; NaN and empty unless they were measured after the run's last epoch.
             If any run has metrics or a monitor, there are also `valid_NAME` and `test_NAME` for each metric, `metrics`
-            (their directions, as JSON) and `monitor`.
+            (their directions, as JSON) and `monitor`. If `exchange.name: auto` has chosen in any run, `chosen_exchange`
+            says what, and `exchange_reason` why; they are empty for other runs.
         epochs: One row for each run and epoch, with the columns of all metrics that any run has.
         exchange: One row for each run and rank.
         profile: One row for each run and epoch: seconds by phase.
@@ -207,6 +208,8 @@ def _build_records(root: Path, found: dict[str, RunRecord], problems: list[Recor
     outcomes = pd.DataFrame([summarize_run(name, _relative_folder(run.file, root), run) for name, run in found.items()])
     if MONITOR in outcomes:
         outcomes[[METRICS, MONITOR]] = outcomes[[METRICS, MONITOR]].fillna("")
+    if "chosen_exchange" in outcomes:
+        outcomes = outcomes.fillna({"chosen_exchange": "", "exchange_reason": ""})
     scores = {
         f"{part}_{name}": "float64" for run in found.values() for name in run.metrics for part in ("valid", "test")
     }

@@ -43,6 +43,7 @@ def run_table(runs: pd.DataFrame) -> pd.DataFrame:
     frame = group_runs(runs)
     chosen = varied_columns(runs)
     first = ["run", *(name for name in chosen if name != "world_size"), "world_size", "seed"]
+    first += ["chosen_exchange"] if "chosen_exchange" in frame else []
     late = (frame["test_epoch"] < frame["epochs"]).any()
     last = ["best_epoch", "seconds", "samples_per_second", *_size_columns(frame)]
     # The validation loss stands in where there is no accuracy; both would make the table too wide to read.
@@ -152,6 +153,12 @@ def exchange_table(exchange: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row for each run and rank, in the order of the runs' table."""
     order = {run: index for index, run in enumerate(group_runs(runs)["run"])}
     return exchange.sort_values(["run", "rank"], key=lambda part: part.map(order) if part.name == "run" else part)
+
+
+def exchange_choices(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return one row for each run in which `exchange.name: auto` has chosen: what, and why."""
+    frame = group_runs(runs).reindex(columns=["run", "chosen_exchange", "exchange_reason"], fill_value="")
+    return frame[frame["chosen_exchange"] != ""].reset_index(drop=True)
 
 
 def exchange_sums(exchange: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:

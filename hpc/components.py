@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 from structlearn.hpc.callbacks.callback_list import CallbackList
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.exchange import AutoExchange
 from structlearn.hpc.data import BatchLoader
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
@@ -33,6 +34,7 @@ class Components:
     """The components of a run on one rank; ``structlearn.hpc.run.build_components`` builds them."""
 
     config: Config
+    """The run, with the chosen exchange in place of ``auto``."""
     comm: Communicator
     device: torch.device
     training: Training
@@ -64,6 +66,15 @@ class Components:
     """Number of epochs after which this attempt pauses, in a sweep with successive halving; 0: no pause."""
     example_batch: Any = None
     """``DataSet.example_batch``. Like `data`, it is stored in every checkpoint."""
+    exchange_choice: dict[str, Any] | None = None
+    """What ``exchange.name: auto`` has chosen (``auto_exchange/choice.py``); None if the run names its exchange."""
+    measuring_s: float = 0.0
+    """Seconds that this attempt has taken for that choice. They count as training time."""
+
+    @property
+    def given_config(self) -> Config:
+        """The configuration as it was given, which is the run's identity."""
+        return self.config if self.exchange_choice is None else self.config.with_exchange(AutoExchange())
 
     def at_rung(self, epoch: int) -> bool:
         """Return whether the run must pause after ``epoch`` finished epochs."""

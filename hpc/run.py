@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from structlearn.hpc import data, exchange
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.accelerator.backend_selection import select_backend
+from structlearn.hpc.auto_exchange.choice import apply_choice, choose_exchange, earlier_choice
 from structlearn.hpc.callbacks.build_callbacks import build_callbacks
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.components import Components, StopFlag
@@ -27,7 +28,7 @@ from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.config.sections.exchange import Gossip, count_workers
+from structlearn.hpc.config.sections.exchange import AutoExchange, Gossip, count_workers
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.console import message_stream, print_line
 from structlearn.hpc.data import BatchLoader, DataSet
@@ -114,8 +115,9 @@ def _start_engine(
     else:
         engine.prepare_to_train()  # before a rank can be lost, and before the model's size is shown
     display = _open_display(engine, progress, as_json)
+    engine.state.progress.seconds += 0.0 if engine.state.progress.ended_by else components.measuring_s
     if comm.rank == 0:
-        _show_opening_lines(display, _opening_line(config, comm, components, engine, loaded), components.comm)
+        _show_opening_lines(display, _opening_line(config, comm, components, engine, loaded), engine)
         if changed:
             position = engine.state.progress
             first = f"step {position.step + 1}" if config.steps else f"epoch {position.epoch + 1}"
@@ -128,10 +130,15 @@ def _start_engine(
     return engine, display
 
 
-def _show_opening_lines(display: ProgressDisplay, first: str, comm: Communicator) -> None:
+def _show_opening_lines(display: ProgressDisplay, first: str, engine: Engine) -> None:
+    """Show what the run is, the path that tensors take between ranks, and what ``exchange.name: auto`` has chosen."""
+    components = engine.components
     display.message(first)
-    if comm.size > 1:
-        display.message(f"tensors go through {comm.transport}")
+    if components.comm.size > 1:
+        display.message(f"tensors go through {components.comm.transport}")
+    if choice := engine.state.record.exchange_choice:
+        verb = "takes" if components.measuring_s else "keeps"
+        display.message(f"exchange auto {verb} {choice['label']}: {choice['reason']}")
 
 
 def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDisplay:
@@ -146,15 +153,17 @@ def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDispl
     )  # fmt: skip
 
 
-def build_components(config: Config, comm: Communicator, stop: StopFlag, notify: Callable[[str], None]) -> Components:
+def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: Callable[[str], None]) -> Components:
     """Build the components of a run, ready for an engine. Collective.
 
     Args:
-        config: the run; its folder must exist and hold the frozen configuration.
+        given: the run; its folder must exist and hold the frozen configuration.
         comm: the ranks.
         stop: set when the run has been asked to stop.
         notify: called with messages for the user; it is enough to show those of rank 0.
     """
+    kept = earlier_choice(given, comm)
+    config = apply_choice(given, kept, comm.size)
     device_setup.configure_torch(config.compute, comm)
     device = device_setup.select_device(config.compute, comm)
     comm = select_backend(config, comm, device, partial(abort_all_ranks, config=config, comm=comm, holding=True))
@@ -179,7 +188,9 @@ def build_components(config: Config, comm: Communicator, stop: StopFlag, notify:
         keep=not config.uses_custom_code,
     ).with_accumulation(config.accumulate)
     built = build_run_model(config, dataset, loader, pretrained, device, comm, notify)
-    of_ranks = _build_rank_components(config, comm, loader, built.model, built.optimizer, built.data, notify)
+    choice = kept or choose_exchange(given, built, loader, comm)
+    config = apply_choice(given, choice, comm.size)
+    of_ranks = _build_rank_components(config, given, comm, loader, built.model, built.optimizer, built.data, notify)
     components: Components = Components(
         config=config,
         device=device,
@@ -191,6 +202,8 @@ def build_components(config: Config, comm: Communicator, stop: StopFlag, notify:
         sources=comm.all_gather(custom_source_checksums([config]), "hear which code rank 0 has")[0],
         stop=stop,
         rung=requested_rung(),
+        exchange_choice=choice if isinstance(given.exchange, AutoExchange) else None,
+        measuring_s=choice["measured"]["seconds"] if choice and not kept else 0.0,
         **built._asdict(),
         **of_ranks,
     )
@@ -240,8 +253,9 @@ def _rebuild_for_survivors(components: Components, comm: Communicator) -> Compon
         remove_heartbeats_from(Path(components.config.run_dir), comm.size)
     loader = components.loader.for_rank(comm.rank, comm.size)
     rebuilt = _build_rank_components(
-        components.config, comm, loader, components.model, components.optimizer, components.data, lambda _: None
-    )
+        components.config, components.given_config, comm, loader, components.model, components.optimizer,
+        components.data, lambda _: None,
+    )  # fmt: skip
     survivors = replace(components, **rebuilt)
     survivors.exchange.structure_version = components.pruning.version
     return survivors
@@ -249,6 +263,7 @@ def _rebuild_for_survivors(components: Components, comm: Communicator) -> Compon
 
 def _build_rank_components(
     config: Config,
+    given: Config,
     comm: Communicator,
     loader: BatchLoader,
     model: nn.Module,
@@ -256,8 +271,8 @@ def _build_rank_components(
     about: dict[str, Any],
     notify: Callable[[str], None],
 ) -> dict[str, Any]:
-    """Build the components that depend on the set of ranks. Collective."""
-    run_dir, identity = Path(config.run_dir), compute_run_id(config)
+    """Build the components that depend on the set of ranks. Collective. ``given`` may have ``exchange.name: auto``."""
+    run_dir, identity = Path(config.run_dir), compute_run_id(given)
     rewind = config.sparsity.rewind if isinstance(config.sparsity, ticket) else 0
     length, workers = RunLength.of(config, loader.steps_per_epoch), count_workers(config.exchange, comm.size)
     pause_schedule = PauseSchedule(
@@ -269,8 +284,8 @@ def _build_rank_components(
     def constant() -> dict[str, Any]:
         return {
             "run_id": identity,
-            "config": config_to_yaml(config),
-            "added_keys": json.dumps(added_key_defaults(config), separators=(",", ":")),
+            "config": config_to_yaml(given),
+            "added_keys": json.dumps(added_key_defaults(given), separators=(",", ":")),
             "versions": _versions_json(comm.vendor, comm.transport),
         }
 
@@ -347,6 +362,6 @@ def _opening_line(
             position += f", from a checkpoint of {loaded.world_size} rank(s)"
     return (
         f"{config.run_dir}: {config.model.name} ({parameters:,} parameters) on {config.data.name}, "
-        f"{comm.size} rank(s) on {components.device.type}, {config.exchange.name}, "
+        f"{comm.size} rank(s) on {components.device.type}, {components.config.exchange.name}, "
         f"{config.optimizer.name}{method}{position}"
     )

@@ -8,6 +8,7 @@ Only this module names the files of a run folder::
     samples.npz     which samples were trained on and held out, for runs that start from this run's weights
     inherited.npz   the same, plus scaling, columns and classes, for the weights that this run started from
     widths.json     the widths of those weights, if they were pruned to a size
+    exchange.json   the exchange that `exchange.name: auto` has chosen, and its measurements
     checkpoints/    checkpoints to resume from, and the run's previous configurations (RUN_ID.yaml)
     masks/          the masks of a sparse run, one file for each level
     landscapes/     results of structlearn landscape, one folder each
@@ -34,6 +35,7 @@ RECORD_FILE: Final = "record.h5"
 SAMPLES_FILE: Final = "samples.npz"
 INHERITED_FILE: Final = "inherited.npz"
 WIDTHS_FILE: Final = "widths.json"
+EXCHANGE_FILE: Final = "exchange.json"
 MASKS_DIR: Final = "masks"
 LOGS_DIR: Final = "logs"
 LOCK_FILE: Final = ".lock"

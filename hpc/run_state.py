@@ -95,7 +95,9 @@ class RunState:
         scaler = GradientScaler(components.optimizer, components.device, enabled=config.compute.scales_loss)
         counter = SizeCounter(components.model, components.training.setting.inputs, components.pruning.counted_copy)
         recurrent = RecurrentState(components.model)
-        return cls(length, groups, schedule, patience, losses, recurrent, scaler, keeps_answer, counter)
+        record = Record()
+        record.exchange_choice = components.exchange_choice or {}
+        return cls(length, groups, schedule, patience, losses, recurrent, scaler, keeps_answer, counter, record)
 
     @property
     def steps_per_epoch(self) -> int:

@@ -283,7 +283,7 @@ MOVED_MODULES: Final = {
     "structlearn.jobs.doctor.trial": "structlearn.jobs.doctor.slurm_test_job",
     "structlearn.jobs.doctor.verdict": "structlearn.jobs.doctor.slurm_test_report",
     "structlearn.jobs.forecast.choice": "structlearn.jobs.forecast.recommendation",
-    "structlearn.jobs.forecast.model": "structlearn.jobs.forecast.throughput_model",
+    "structlearn.jobs.forecast.model": "structlearn.hpc.config.exchange_choice.throughput_model",
     "structlearn.jobs.forecast.recorded": "structlearn.jobs.forecast.run_profile",
     "structlearn.jobs.ranks.controller": "structlearn.jobs.ranks.job_controller",
     "structlearn.jobs.ranks.launch": "structlearn.jobs.ranks.mpi_launch",

@@ -94,6 +94,8 @@ def _css_class(name: str, names: SettingLabels | None) -> str:
     """Return the CSS class of a column's cells."""
     if name in ("run", "state", "key", "value"):
         return name
+    if name == "exchange_reason":
+        return "value"
     return "" if formatting.column_format(name, names).write is None else "number"
 
 
@@ -174,6 +176,7 @@ def template_context(records: Records, names: SettingLabels | None = None) -> di
         "all_averaged": bool(runs.loc[runs["failed"] != "", "averaged"].all()),
         "exchange": make_page_table(exchange, "exchange"),
         "sums": make_page_table(tables.exchange_sums(exchange, runs), "exchange_sums"),
+        "choices": make_page_table(tables.exchange_choices(runs), "exchange_choices"),
         "profile": make_page_table(tables.profile_table(records.profile, runs), "profile"),
         "shared": group_shared_settings(tables.shared_table(runs)),
         "differing": make_page_table(_differing_settings(runs), "config_differing"),

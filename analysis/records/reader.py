@@ -16,6 +16,7 @@ import yaml
 
 from structlearn.analysis.records.record_schema import (
     DTYPES,
+    EXCHANGE_CHOICE,
     METRICS,
     OPTIONAL_ATTRIBUTES,
     OPTIONAL_COLUMNS,
@@ -53,6 +54,7 @@ class RunRecord:
         status: State and error from the run's status file, which is not read once the record is done.
         inference: The content of the run's `inference.json`; empty if there is none.
         metrics: The direction of each metric beside loss and accuracy, by name.
+        exchange_choice: What `exchange.name: auto` has chosen; empty for other runs.
     """
 
     file: Path
@@ -65,6 +67,7 @@ class RunRecord:
     status: tuple[str, str] = ("", "")
     inference: dict[str, Any] = field(default_factory=dict)
     metrics: dict[str, str] = field(default_factory=dict)
+    exchange_choice: dict[str, Any] = field(default_factory=dict)
 
 
 def read_record(file: Path) -> RunRecord:
@@ -113,6 +116,9 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
         versions=_parse_mapping(file, "versions", attributes["versions"]),
         groups=_read_groups(file, record, metrics),
         metrics=metrics,
+        exchange_choice=_parse_mapping(file, EXCHANGE_CHOICE, chosen)
+        if (chosen := attributes[EXCHANGE_CHOICE])
+        else {},
     )
 
 

@@ -43,6 +43,8 @@ METRICS: Final = "metrics"
 """The attribute with the metrics of a run, as JSON: min, max or "" by name. Each has `valid_NAME` and `test_NAME`."""
 MONITOR: Final = "monitor"
 """The attribute with the column of /epochs that selected the model; empty for the default rule."""
+EXCHANGE_CHOICE: Final = "exchange_choice"
+"""The attribute with what `exchange.name: auto` has chosen, as JSON; `label` and `reason` say it in words."""
 OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     SELECTED_EPOCH: 0,
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
@@ -50,6 +52,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     "added_keys": "",  # JSON: the settings that older records may lack, with the values that then stand for them
     METRICS: "",
     MONITOR: "",
+    EXCHANGE_CHOICE: "",
 }
 """Attributes that older records lack, with their defaults."""
 

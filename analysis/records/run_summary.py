@@ -66,7 +66,17 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
         **_inference_columns(run.inference if timed else {}),
         **{f"{part}_{name}": row[f"{part}_{name}"] for name in run.metrics for part, row in parts.items()},
         **({key: run.attributes[key] for key in (METRICS, MONITOR)} if run.metrics or run.attributes[MONITOR] else {}),
+        **_exchange_columns(run.exchange_choice),
     }
+
+
+def _exchange_columns(choice: dict[str, Any]) -> dict[str, str]:
+    """Return the exchange that `auto` has chosen, and why; nothing for other runs."""
+    return (
+        {"chosen_exchange": str(choice.get("label", "")), "exchange_reason": str(choice.get("reason", ""))}
+        if choice
+        else {}
+    )
 
 
 def _inference_columns(measured: dict[str, Any]) -> dict[str, Any]:

@@ -36,10 +36,10 @@ from structlearn.hpc import exchange
 from structlearn.hpc.comm.allreduce import PairwiseMean
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config.exchange_choice import throughput_model
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange.gossip import GossipStrategy
 from structlearn.jobs.doctor.network_benchmark import measure_link
-from structlearn.jobs.forecast import throughput_model
 from structlearn.jobs.forecast.recommendation import EXCHANGES
 
 PARTS = ("costs", "training", "waiting")

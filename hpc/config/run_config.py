@@ -1,5 +1,6 @@
 """The top-level configuration of one run. Its sections are defined in ``sections/``."""
 
+from copy import copy
 from dataclasses import replace
 from typing import Annotated, Literal
 
@@ -131,6 +132,12 @@ class Config:
             every = self.evaluation.every_steps or default_every_steps(self.steps)
             object.__setattr__(self, "evaluation", replace(self.evaluation, every_steps=every))
             object.__setattr__(self, "epochs", -(-self.steps // every))
+
+    def with_exchange(self, exchange: ExchangeConfig) -> "Config":
+        """Return a copy with another exchange, without validating all sections again."""
+        other = copy(self)
+        object.__setattr__(other, "exchange", exchange)
+        return other
 
     @property
     def custom_sections(self) -> dict[str, CustomSection]:

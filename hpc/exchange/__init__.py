@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 from structlearn.alrao import Alrao
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync
+from structlearn.hpc.config.sections.exchange import AutoExchange, Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync
 from structlearn.hpc.config.sections.optimizer import PerUnit
 from structlearn.hpc.exchange.downpour import DownpourStrategy
 from structlearn.hpc.exchange.easgd import build_easgd
@@ -49,3 +49,5 @@ def build_exchange(
             return build_easgd(comm, model, elastic, pause_schedule, seed=seed, deadline_s=deadline_s)
         case Downpour() as downpour:
             return DownpourStrategy(comm, model, downpour, pause_schedule, seed=seed, deadline_s=deadline_s)
+        case AutoExchange():
+            raise AssertionError("apply_choice replaces auto before an exchange is built")

@@ -12,7 +12,8 @@ Schema 1: attributes ``schema_version``, ``run_id``, ``config`` (YAML), ``versio
 ``steps``, ``consensus``, ``ranks``, ``resized``, ``lost``, ``noise``, ``smoothness`` and ``sizes``, each with a
 one-dimensional dataset for each column, all of equal length; and ``alrao``, ``structure``, ``changes`` and ``sparsity``
 (`record_tables.py`). A run with metrics has the attributes ``metrics`` and ``monitor``, and two more columns of
-``epochs`` for each. A packed copy follows (`record_packed_copy.py`).
+``epochs`` for each. One whose exchange ``auto`` has chosen has the attribute ``exchange_choice`` (JSON). A packed copy
+follows (`record_packed_copy.py`).
 
 To add a table, add it to :data:`COLUMNS` and to the copy of the schema in `analysis`.
 """
@@ -168,6 +169,8 @@ class Record:
         """The direction of each metric that the run has ever had, by name: min, max, or empty if it is unknown."""
         self.monitor = ""
         """The column of /epochs that selects the model; empty for the default rule."""
+        self.exchange_choice: dict[str, Any] = {}
+        """What ``exchange.name: auto`` has chosen; empty if it has not."""
 
     def declare_metrics(self, modes: Mapping[str, str | None], monitor: str) -> None:
         """Give /epochs the columns `valid_NAME` and `test_NAME` of some metrics, and note the monitor."""
@@ -209,6 +212,7 @@ class Record:
             **({"sparsity": self.sparsity.state_dict()} if len(self.sparsity) else {}),
             "answer": {"epoch": torch.tensor(self.selected_epoch)},
             **({"metrics": {"modes": dict(self.metrics), "monitor": self.monitor}} if self._has_metrics else {}),
+            **({"exchange_choice": self.exchange_choice} if self.exchange_choice else {}),
         }
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
@@ -225,6 +229,7 @@ class Record:
         self.changes.load(state.get("changes", {}))  # checkpoints of earlier versions lack it
         self.sparsity.load(state.get("sparsity", {}))
         self.selected_epoch = int(state["answer"]["epoch"])
+        self.exchange_choice = dict(state.get("exchange_choice", {}))
 
     def contents(self, attributes: Mapping[str, Any]) -> "RecordContents":
         """Return a snapshot of the file's contents, which later rows do not change."""
@@ -235,6 +240,8 @@ class Record:
         always = COLUMNS.keys() - OPTIONAL_TABLES
         if self._has_metrics:
             attributes = {**attributes, "metrics": json.dumps(self.metrics), "monitor": self.monitor}
+        if self.exchange_choice:
+            attributes = {**attributes, "exchange_choice": json.dumps(self.exchange_choice)}
         return RecordContents(
             {"schema_version": SCHEMA_VERSION, **attributes, "answer_epoch": self.selected_row().get("epoch", 0)},
             {name: table.arrays() for name, table in groups.items() if len(table) or name in always},

@@ -55,6 +55,7 @@ class BudgetPruning(UnitCuts[StepPruner]):
         self._steps_per_epoch, self._epochs = steps_per_epoch, epochs
         self._levels = int(pruner.schedule.stages == 1)
         """The number of levels that have begun. A run with one size has no start of a level."""
+        self.final_fraction = pruner.limit.limits[-1] / pruner.limit.measure.full
         # As in the budget, Alrao's other heads, switches and the like do not count.
         exporter = ModelExporter(training.model, training.regularizers, nullcontext)
         self.counted_copy = partial(exporter.pruned_copy, pruner.structure, Plan())

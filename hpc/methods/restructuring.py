@@ -41,6 +41,8 @@ class Restructuring:
     """The step after which :meth:`cut_after_step` is due; None if no further cut is made between steps."""
     cuts_often = False
     """Whether the next cuts follow each other too closely for compiling the model in between."""
+    final_fraction = 1.0
+    """The fraction of the model that will be left in the end, where that is known."""
     counted_copy: Callable[[], nn.Module] | None = None
     """Returns the model whose parameters and FLOPs are recorded; None: it is the one that is trained."""
 

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from structlearn.hpc import exchange
+from structlearn.hpc.auto_exchange.choice import apply_choice
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.components import Components
 from structlearn.hpc.config.frozen_config import load_previous_config
@@ -45,14 +46,14 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
             f"model.name: {components.config.model.name} gives different outputs than when this run was trained, "
             f"with the same weights: its code has changed. Restore it, or start in a new run_dir{hint}"
         )
-    before, progress = checkpoint_config(components.config, loaded), RunProgress(**shared["place"])
-    changed = config_changes(before, components.config)
-    if changed and (
-        why := resume_objection(progress.ended_by, progress.epoch, before, components.config, progress.step)
-    ):
+    given = components.given_config
+    before, progress = checkpoint_config(given, loaded), RunProgress(**shared["place"])
+    changed = config_changes(before, given)
+    if changed and (why := resume_objection(progress.ended_by, progress.epoch, before, given, progress.step)):
         raise ConfigError(why)
     _restore_regularizers(components, shared)
-    saved_exchange = _checkpoint_exchange(before, components)
+    saved_choice = shared["record"].get("exchange_choice", {})
+    saved_exchange = _checkpoint_exchange(apply_choice(before, saved_choice, loaded.world_size), components)
     state.load_shared_state(shared if before.monitor == components.config.monitor else _without_patience(shared))
     epoch_steps = shared["epoch_steps"]
     if before.evaluation.every_steps and changed and state.length.levels == 1:
@@ -69,6 +70,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     else:
         _load_merged_state(state, components, loaded, saved_exchange, epoch_steps)
     if not state.progress.ended_by:
+        state.record.exchange_choice = components.exchange_choice or {}
         _restore_schedule_and_callbacks(state, components, loaded, before)
         _restore_pruning(state, components, loaded)
         components.loader.load_state_dict(shared.get("stream", {}), state.steps_since_rewind(state.progress.step))

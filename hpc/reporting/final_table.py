@@ -61,6 +61,7 @@ def build_final_table(summary: dict[str, Any]) -> "Table":
         "phase": _PHASES.get(summary.get("phase", "")),
         "selected": f"the network of epoch {summary['answer_epoch']}" if "answer_epoch" in summary else None,
         "ranks": f"{summary['world_size']}",
+        "chosen exchange": summary.get("exchange", {}).get("label"),
         "parameters": f"{summary['parameters']:,}",
         "FLOPs for one sample": _format_count(summary.get("flops")),
         "weights kept": f"{summary['weights_kept']:,} of {summary['weights']:,}" if "weights" in summary else None,

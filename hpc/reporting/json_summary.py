@@ -15,6 +15,7 @@ from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.run_state import RunState
 from structlearn.hpc.task.task import Task
 
+_CHOICE_KEYS: Final = ("label", "reason", "measured")
 _SCORE_KEYS: Final = ("test_accuracy", "test_loss", "valid_accuracy", "valid_loss")
 TOP5_KEYS: Final = ("valid_top5_accuracy", "test_top5_accuracy")
 
@@ -57,6 +58,8 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         "world_size": len(rows["rank"]),
         "exchange": {key: sum(rows[key]) for key in ("sent", "received", "skipped", "mass")},
     }
+    if choice := state.record.exchange_choice:
+        summary["exchange"] |= {"chosen": choice["exchange"], **{key: choice[key] for key in _CHOICE_KEYS}}
     if components.comm.rank == 0:
         elsewhere = {"state", "run_dir", "epochs", "steps"}
         about = {key: value for key, value in summary.items() if key not in elsewhere}

@@ -122,11 +122,12 @@ def forecast(
     gpu: Annotated[bool, typer.Option("--gpu", help="Train on GPUs, so that CPU cores can communicate.")] = False,
     tau: Annotated[int, typer.Option(help="exchange.tau of persyn; gossip has rho 1 / tau.")] = 10,
     bucket_mb: Annotated[float, typer.Option(help="exchange.bucket_mb of sync.")] = 2.0,
+    compress: Annotated[str, typer.Option(help="exchange.compress: none, bf16, int8, sign or powersgd.")] = "none",
     ranks: Annotated[list[int] | None, typer.Option(help="May be repeated; default: 8, 16, ... 4,096.")] = None,
     out: Annotated[Path | None, typer.Option(help="Write a figure, .png or .pdf (overwritten).")] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Predict the throughput of sync, persyn and gossip on many ranks, and recommend one of them."""
+    """Predict the throughput of sync, persyn and gossip on many ranks, and recommend an exchange."""
     from structlearn.jobs.commands import forecast as command
     from structlearn.jobs.forecast.recommendation import CAUTION
 
@@ -135,12 +136,12 @@ def forecast(
         "parameters": parameters, "step_ms": step_ms, "spread": spread, "slowest": slowest, "layers": layers,
         "tau": tau, "bucket_mb": bucket_mb,
     }  # fmt: skip
-    result = command.make_forecast(run, numbers, ranks or [], gpu=gpu)
+    result = command.make_forecast(run, numbers, ranks or [], gpu=gpu, compress=compress)
     if out is not None:
         kind = figure_format(out)
         from structlearn.analysis.plots.throughput_forecast import throughput_figure
 
-        rows = [(row.ranks, row.speedup, row.take) for row in result.rows]
+        rows = [(row.ranks, row.speedup | {"auto": row.auto_speedup}, "auto") for row in result.rows]
         write_figure(throughput_figure(rows, result.title, CAUTION), kind, out)
     command.print_forecast(result, out, as_json=as_json)
 

@@ -7,20 +7,24 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.config.exchange_choice.candidates import MAX_COST
+from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload, push_rate
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.forecast.recommendation import (
     CAUTION,
+    COMPRESSIONS,
     DEFAULT_RANK_COUNTS,
     EXCHANGES,
     GOOD_ENOUGH_FRACTION,
     ForecastRow,
     compare_exchanges,
+    describe_auto,
     describe_recommendation,
     describe_workload,
+    workload_of,
 )
 from structlearn.jobs.forecast.run_profile import MAX_SPREAD, read_workload
-from structlearn.jobs.forecast.throughput_model import Link, Workload, push_rate
 
 _ALLOWED_RANGES: Final[dict[str, tuple[float, float]]] = {
     "latency_us": (0, 10**7), "bandwidth_gb": (0.0001, 10**4), "ranks_per_node": (1, 4096), "ranks": (2, 2**20),
@@ -41,16 +45,17 @@ class Forecast:
     def title(self) -> str:
         """The assumptions, in two lines."""
         work, link = self.work, self.link
+        compressed = f"; {' and '.join(COMPRESSIONS[work.compress])}: compress {work.compress}"
         return (
             f"{describe_workload(work)}\n"
             f"latency {1e6 * link.latency_s:g} us, {link.bandwidth / 1e9:.3g} GB/s for each rank; "
-            f"sync: {work.allreduces_per_step:,} all-reduce(s) a step, "
-            f"persyn: tau {work.tau}, gossip: rho {1 / work.tau:.3g}"
+            f"sync: {workload_of('sync', work).allreduces_per_step:,} all-reduce(s) a step, "
+            f"persyn: tau {work.tau}, gossip: rho {1 / work.tau:.3g}{compressed * (work.compress != 'none')}"
         )
 
 
 def make_forecast(
-    run: Path | None, options: Mapping[str, float | None], ranks: Sequence[int], *, gpu: bool
+    run: Path | None, options: Mapping[str, float | None], ranks: Sequence[int], *, gpu: bool, compress: str = "none"
 ) -> Forecast:
     """Compute the forecast for the given command-line options.
 
@@ -59,6 +64,7 @@ def make_forecast(
         options: the numeric options by name; None for those not given.
         ranks: the rank counts to predict; empty: 8 to 4,096.
         gpu: whether training runs on GPUs.
+        compress: the compression of the strategies that have it.
 
     Raises:
         ConfigError: a number is missing or out of range, or the run has no record.
@@ -68,6 +74,8 @@ def make_forecast(
         low, high = _ALLOWED_RANGES[name]
         if not low <= value <= high:
             raise ConfigError(f"--{name.replace('_', '-')}: got {value}; give a number from {low:,} to {high:,}")
+    if compress not in COMPRESSIONS:
+        raise ConfigError(f"--compress: got {compress}; give one of {', '.join(COMPRESSIONS)}")
     if not {"latency_us", "bandwidth_gb"} <= given.keys():
         raise ConfigError("--latency-us and --bandwidth-gb: give both; structlearn doctor --test-job measures them")
     if run is None and not {"parameters", "step_ms"} <= given.keys():
@@ -75,29 +83,32 @@ def make_forecast(
     link = Link(given.pop("latency_us") / 1e6, given.pop("bandwidth_gb") * 1e9 / given.pop("ranks_per_node", 1))
     if "step_ms" in given:
         given["step_s"] = given.pop("step_ms") / 1e3
-    work = Workload(**(read_workload(run) if run else {}) | given, gpu=gpu)
+    work = Workload(**(read_workload(run) if run else {}) | given, gpu=gpu, compress=compress)
     return Forecast(work, link, compare_exchanges(work, link, sorted(set(ranks or DEFAULT_RANK_COUNTS))))
 
 
 def print_forecast(forecast: Forecast, figure: Path | None, *, as_json: bool) -> None:
     """Print a forecast and the path of its figure."""
-    sent = push_rate(forecast.work, forecast.link) * forecast.work.tau
+    sent = push_rate(workload_of("gossip", forecast.work), forecast.link) * forecast.work.tau
     if as_json:
         words = {
             "answer": describe_recommendation(forecast.rows),
+            "auto": describe_auto(forecast.rows),
             "caution": CAUTION,
             "figure": str(figure) if figure else None,
         }
         print_line(json.dumps(asdict(forecast) | {"pushes_sent": sent} | words), sys.stdout)
         return
     lines = [forecast.title, "", "Expected speedup over a single rank:"]
-    lines.append(f"{'ranks':>9}{''.join(f'{name:>12}' for name in EXCHANGES)}   take")
+    lines.append(f"{'ranks':>9}{''.join(f'{name:>12}' for name in EXCHANGES)}   take  {'auto':>12}")
     for row in forecast.rows:
         cells = "".join(f"{value:12,.1f}" for value in row.speedup.values())
-        lines.append(f"{row.ranks:9,}{cells}   {row.take}")
+        lines.append(f"{row.ranks:9,}{cells}   {row.take:6}{row.auto_speedup:12,.1f}   {row.auto}")
     lines += [
         "",
-        f"Take {describe_recommendation(forecast.rows)}.",
+        f"Take {describe_auto(forecast.rows)}.",
+        f"That is what exchange.name: auto chooses; it aims to add less than {100 * MAX_COST:.0f} % to a step.",
+        f"Among the three columns, take {describe_recommendation(forecast.rows)}.",
         f"That is the first of the three to reach {100 * GOOD_ENOUGH_FRACTION:.0f} % of the best.",
     ]
     if sent < GOOD_ENOUGH_FRACTION:

@@ -5,9 +5,9 @@ from statistics import median
 from time import perf_counter
 from typing import Any, Final
 
+from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload
 from structlearn.jobs.doctor.machine_checks import Finding
-from structlearn.jobs.forecast.recommendation import compare_exchanges, describe_recommendation, describe_workload
-from structlearn.jobs.forecast.throughput_model import Link, Workload
+from structlearn.jobs.forecast.recommendation import compare_exchanges, describe_auto, describe_workload
 
 LARGE_MESSAGE_BYTES: Final = 2**24
 """Size of the messages that measure the bandwidth."""
@@ -62,7 +62,7 @@ def network_findings(reports: Sequence[Mapping[str, Any]], remedy: str) -> list[
     link, work = Link(**reports[0]["link"]), Workload(gpu=all(task.get("devices") for task in reports))
     latency, bandwidth = f"{1e6 * link.latency_s:.1f}", f"{link.bandwidth / 1e9:.3g}"
     where = f"on {one} (not measured between nodes)" if one == other else f"between {one} and {other}"
-    recommendation = describe_recommendation(compare_exchanges(work, link))
+    recommendation = describe_auto(compare_exchanges(work, link))
     message = f"for example with {describe_workload(work)}: {recommendation}; throughput is not accuracy"
     command = f"structlearn forecast RUN_DIR --latency-us {latency} --bandwidth-gb {bandwidth}{' --gpu' * work.gpu}"
     return [

@@ -79,12 +79,13 @@ def test_every_optimizer_can_be_built(name: str) -> None:
 @pytest.mark.parametrize("name", sorted(sections(ExchangeConfig)))
 def test_every_exchange_can_be_built(name: str) -> None:
     from structlearn.hpc import exchange
+    from structlearn.hpc.auto_exchange.choice import apply_choice
     from structlearn.hpc.comm.single_process import SingleProcess
 
     network = torch.nn.Linear(2, 2)
     stepper = torch.optim.SGD(network.parameters(), lr=0.1)
     needed = {"gossip": {"rho": 0.5}} | {key: {"tau": 4} for key in ("persyn", "easgd", "downpour")}
-    config = validate_config({"exchange": {"name": name, **needed.get(name, {})}})
+    config = apply_choice(validate_config({"exchange": {"name": name, **needed.get(name, {})}}), {}, 1)
     assert (
         exchange.build_exchange(config, SingleProcess(), network, stepper, exchange.PauseSchedule(1, None, 1))
         is not None

@@ -21,10 +21,11 @@ from structlearn.hpc.config.checks.pruning_checks import unit_pruning_problems
 from structlearn.hpc.config.checks.regularization_checks import penalty_problems, regularizer_problems
 from structlearn.hpc.config.checks.teacher_checks import teacher_problems
 from structlearn.hpc.config.checks.training_checks import combination_problems, evaluation_problems, swa_problems
+from structlearn.hpc.config.exchange_choice.candidates import CANDIDATES, Candidate
 from structlearn.hpc.config.frozen_config import check_run_folder
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import missing_module_problem
-from structlearn.hpc.config.sections.exchange import count_workers
+from structlearn.hpc.config.sections.exchange import AutoExchange, count_workers
 from structlearn.hpc.errors import ConfigError
 
 
@@ -36,7 +37,23 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
         local_ranks: number of ranks that will share this machine's devices; None if the run is for other machines.
         world_size: number of ranks on all machines.
     """
+    find = _auto_exchange_problems if isinstance(config.exchange, AutoExchange) else _option_problems
     problems = [
+        *find(config, local_ranks, world_size),
+        *device_problems(config, local_ranks),
+        *custom_module_problems(config),
+        *pretrained_problems(config),
+        *teacher_problems(config),
+        *dataset_problems(config, count_workers(config.exchange, world_size)),
+        *collect_problems(lambda: check_run_folder(config)),
+    ]
+    if problems:
+        raise ConfigError(problems)
+
+
+def _option_problems(config: Config, local_ranks: int | None, world_size: int) -> list[str]:
+    """Return the problems that need no look at any file. All checks that concern the exchange belong here."""
+    return [
         *combination_problems(config),
         *optimizer_problems(config),
         *precision_problems(config),
@@ -46,15 +63,10 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
         *metric_problems(config),
         *monitor_problems(config),
         *model_data_problems(config),
-        *device_problems(config, local_ranks),
         *backend_problems(config, local_ranks),
         *architecture_problems(config),
         *init_problems(config),
         *swa_problems(config),
-        *custom_module_problems(config),
-        *pretrained_problems(config),
-        *teacher_problems(config),
-        *dataset_problems(config, count_workers(config.exchange, world_size)),
         *persyn_problems(config),
         *gossip_problems(config, world_size),
         *fault_tolerance_problems(config),
@@ -66,10 +78,32 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
         *training_checks.record_problems(config, world_size),
         *penalty_problems(config),
         *regularizer_problems(config),
-        *collect_problems(lambda: check_run_folder(config)),
     ]
-    if problems:
-        raise ConfigError(problems)
+
+
+def _problems_by_candidate(config: Config, local_ranks: int | None, world_size: int) -> dict[Candidate, list[str]]:
+    return {
+        each: _option_problems(config.with_exchange(each.section()), local_ranks, world_size) for each in CANDIDATES
+    }
+
+
+def allowed_candidates(config: Config, world_size: int) -> list[Candidate]:
+    """Return the exchanges that ``auto`` may choose, the most exact first: those with the fewest problems."""
+    problems = _problems_by_candidate(config, None, world_size)
+    fewest = min(map(len, problems.values()))
+    return [each for each, found in problems.items() if len(found) == fewest]
+
+
+def _auto_exchange_problems(config: Config, local_ranks: int | None, world_size: int) -> list[str]:
+    """Return the problems that any exchange would have, and one more if each of them has further ones."""
+    by_candidate = _problems_by_candidate(config, local_ranks, world_size)
+    common = [text for text in by_candidate[CANDIDATES[0]] if all(text in found for found in by_candidate.values())]
+    further = {each: [text for text in found if text not in common] for each, found in by_candidate.items()}
+    if not all(further.values()):
+        return common
+    reasons = {each.name: found[0] for each, found in reversed(further.items())}
+    listed = "".join(f"\n  {name}: {text}" for name, text in reversed(reasons.items()))
+    return [*common, f"exchange.name: auto finds no exchange that the other keys allow; change one of them:{listed}"]
 
 
 def custom_module_problems(config: Config) -> Iterator[str]:

@@ -94,13 +94,24 @@ class Downpour:
     """
 
 
+@section
+class AutoExchange:
+    """Measure the step, the link and the ranks' speeds at the start, and choose an exchange that suits them.
+
+    It is the most exact one that adds less than a tenth to a step. A resumed run keeps it.
+    """
+
+    name: Literal["auto"] = "auto"
+
+
 ExchangeConfig = Annotated[
     Annotated[NoExchange, Tag("none")]
     | Annotated[Sync, Tag("sync")]
     | Annotated[PerSyn, Tag("persyn")]
     | Annotated[Gossip, Tag("gossip")]
     | Annotated[Easgd, Tag("easgd")]
-    | Annotated[Downpour, Tag("downpour")],
+    | Annotated[Downpour, Tag("downpour")]
+    | Annotated[AutoExchange, Tag("auto")],
     name_discriminator("sync"),
 ]
 

@@ -58,7 +58,7 @@ def test_the_last_network_counts_and_options_win(ask: Ask, tmp_path: Path) -> No
 @pytest.mark.parametrize(
     "option",
     ["latency-us 9", "bandwidth-gb 1", "ranks-per-node 4", "parameters 9", "step-ms 9", "spread 0", "slowest 2",
-     "layers 9", "gpu", "tau 3", "bucket-mb 9", "ranks 3"],
+     "layers 9", "gpu", "tau 3", "bucket-mb 9", "ranks 3", "compress sign", "compress powersgd"],
 )  # fmt: skip
 def test_every_option_changes_the_rows(option: str, ask: Ask) -> None:
     assert json.loads(ask(f"{WHOLE} --json --{option}"))["rows"] != json.loads(ask(f"{WHOLE} --json"))["rows"]
@@ -72,6 +72,7 @@ def test_every_option_changes_the_rows(option: str, ask: Ask) -> None:
         (f"{WHOLE} --spread nan", "--spread: got nan; give a number from 0 to 0.5"),
         (f"{WHOLE} --bandwidth-gb 0", "--bandwidth-gb: got 0"),
         (f"{WHOLE} --ranks 1", "--ranks: got 1"),
+        (f"{WHOLE} --compress zip", "--compress: got zip; give one of none, bf16"),
         (f"{WHOLE} --out a.txt", ".png or .pdf"),
         (f"{LINK} nowhere", "no such file"),
         (f"{LINK} text", "not the record of a run"),
@@ -87,6 +88,15 @@ def test_mistakes_are_told(words: str, message: str, ask: Ask, tmp_path: Path) -
 def test_skipped_pushes_are_told(ask: Ask) -> None:
     assert "Gossip sends only 11 %" in ask(f"{WHOLE} --bandwidth-gb 0.001")
     assert "Gossip sends only" not in ask(WHOLE)
+
+
+def test_compression_is_recommended_on_a_slow_link_only(ask: Ask) -> None:
+    assert "Take sync on 2 ranks." in ask(f"{WHOLE} --ranks 2")
+    slow = f"{WHOLE} --ranks 2 --bandwidth-gb 0.001"
+    assert "Take persyn (tau" in ask(slow)
+    (row,) = json.loads(ask(f"{slow} --json"))["rows"]
+    assert row["auto_speedup"] > 1.5
+    assert row["speedup"]["sync"] < 0.2
 
 
 def test_it_needs_neither_torch_nor_matplotlib(cold: dict[str, str], tmp_path: Path) -> None:

@@ -6,9 +6,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from structlearn.jobs.forecast import throughput_model
+from structlearn.hpc.config.exchange_choice import throughput_model
+from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload
 from structlearn.jobs.forecast.recommendation import EXCHANGES, compare_exchanges, describe_recommendation
-from structlearn.jobs.forecast.throughput_model import Link, Workload
 
 LINK = Link(30e-6, 1e9)
 WORK = Workload(parameters=2_000_000, step_s=0.02, spread=0.2)

@@ -4,17 +4,23 @@ A message costs the latency plus its size divided by the bandwidth. A rank sends
 one at the same time. Step times are independent and normally distributed; expectations are computed, not sampled. Not
 modeled: congested switches, evaluation, checkpoints. `benchmarks/distributed/forecast.py` compares the model with real
 ranks, and measures MEAN_S, PEER_S and MEMORY_BANDWIDTH, which depend on the processor.
+
+Sync's messages overlap with the backward pass at most. Those of compressed persyn and of gossip overlap with the next
+steps, but encoding and decoding them takes time on the device.
 """
 
 import math
 from collections import Counter
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from functools import cache
 from itertools import pairwise
 from statistics import NormalDist
 from typing import Final
 
-# Copies of constants in hpc, whose modules need torch. A test keeps them equal.
+CODEC_BITS: Final = {"bf16": 16.0, "int8": 8.125, "sign": 1.25}
+
+# Copies of constants whose modules need torch. A test keeps them equal.
 OWN_MESSAGE_BYTES: Final = 2**18
 AGREE_EVERY: Final = 4
 POLLING_FRACTION: Final = 0.004
@@ -37,14 +43,32 @@ GOSSIP_NOTICE_S: Final = 0.01
 """Seconds until the receiver's progress thread notices a gossip message; it sleeps for 5 to 35 ms at a time."""
 BACKWARD_FRACTION: Final = 0.6
 """Fraction of a GPU step that the backward pass takes."""
+CODEC_S: Final = {"bf16": 0.4e-9, "int8": 1.5e-9, "sign": 2.5e-9, "powersgd": 2e-9}
+"""Seconds that a CPU core takes to encode and decode one number, where that is not measured."""
+GPU_CODEC_SPEEDUP: Final = 100
+"""How many times as fast a GPU does that: the ratio of the memory bandwidths. An estimate, not a measurement."""
+PERSYN_CODEC_PASSES: Final = 2.5
+"""The work of one round of compressed persyn, in encodings and decodings of the model."""
+GOSSIP_CODEC_PASSES: Final = 2.0
+"""The same for one push of gossip, at the sender and at the receiver."""
+POWERSGD_RANK: Final = 4
+"""The rank of PowerSGD's factors."""
 
 
 @dataclass(frozen=True)
 class Link:
-    """A rank's connection to the others: latency in seconds, and bandwidth in bytes per second in each direction."""
+    """A rank's connection to the others.
+
+    Attributes:
+        latency_s: the time of an empty message.
+        bandwidth: bytes per second in each direction.
+        allreduce_s: the time of an empty all-reduce, if the link was measured by all-reduces among all ranks. It and
+            the bandwidth then include the ranks' own work, which the model otherwise adds.
+    """
 
     latency_s: float
     bandwidth: float
+    allreduce_s: float | None = None
 
     def seconds(self, size: float) -> float:
         """Return the transfer time of a message of `size` bytes."""
@@ -56,7 +80,7 @@ class Workload:
     """The training workload of each rank, and the options of the strategies. The defaults are an example.
 
     Attributes:
-        parameters: the number of model parameters, which are sent as float32.
+        parameters: the number of model parameters.
         step_s: the mean step time without communication.
         spread: the standard deviation of the step time divided by its mean.
         slowest: the mean step time of one straggler relative to that of the other ranks.
@@ -64,6 +88,10 @@ class Workload:
         gpu: whether training runs on a GPU, which leaves the core free to move messages.
         tau: steps between two averagings in persyn; gossip's rho is 1 / tau.
         bucket_mb: sync's largest message, in MiB.
+        compress: the strategy's compression; none: it sends float32.
+        accumulate: the number of backward passes in a step.
+        codec_s: measured seconds to encode and decode the model once, by compression.
+        low_rank_size: the numbers that PowerSGD sends in a step; None: as for square layers of equal size.
     """
 
     parameters: int = 10_000_000
@@ -74,27 +102,41 @@ class Workload:
     gpu: bool = False
     tau: int = 10
     bucket_mb: float = 2.0
+    compress: str = "none"
+    accumulate: int = 1
+    codec_s: Mapping[str, float] = field(default_factory=dict)
+    low_rank_size: int | None = None
 
     @property
-    def size(self) -> int:
-        """The model's size in bytes."""
-        return 4 * self.parameters
+    def size(self) -> float:
+        """The model's size in bytes, as it is sent."""
+        if self.compress == "powersgd":
+            return 4 * (self.low_rank_size or 2 * POWERSGD_RANK * math.sqrt(self.parameters * self.layers))
+        return self.parameters * (32 if self.compress == "none" else CODEC_BITS[self.compress]) / 8
+
+    @property
+    def coding_s(self) -> float:
+        """The seconds that it takes to encode and decode the model once."""
+        if self.compress == "none":
+            return 0.0
+        usual = self.parameters * CODEC_S[self.compress] / (GPU_CODEC_SPEEDUP if self.gpu else 1)
+        return self.codec_s.get(self.compress, usual)
 
     @property
     def allreduces_per_step(self) -> int:
         """The number of all-reduces in a sync step: those of the large gradients, and one for all small ones."""
+        if self.compress == "powersgd":
+            return 2  # one for each factor
         return max(math.ceil(self.size / (self.bucket_mb * 2**20)), self.layers) + (self.size >= OWN_MESSAGE_BYTES)
 
 
 def sync_step_time(work: Workload, link: Link, ranks: int) -> float:
     """Return the step time: the slowest rank's, plus one all-reduce per bucket. A GPU overlaps some with backward."""
-    one = allreduce_time(work.size / work.allreduces_per_step, link, ranks)
-    hidden = (
-        (work.allreduces_per_step - 1) * min(one, BACKWARD_FRACTION * work.step_s / work.allreduces_per_step)
-        if work.gpu
-        else 0.0
-    )
-    return slowest_rank_time(work, 1, ranks) + work.allreduces_per_step * one - hidden
+    training = slowest_rank_time(work, 1, ranks) + work.coding_s
+    count, backward_s = work.allreduces_per_step, BACKWARD_FRACTION * work.step_s / work.accumulate
+    one = allreduce_time(work.size / count, link, ranks)
+    overlaps = work.gpu and work.compress != "powersgd"
+    return training + count * one - overlaps * (count - 1) * min(one, backward_s / count)
 
 
 def persyn_step_time(work: Workload, link: Link, ranks: int) -> float:
@@ -102,6 +144,8 @@ def persyn_step_time(work: Workload, link: Link, ranks: int) -> float:
 
     Ranks also wait when they agree on whether to stop. That collective is non-blocking, but with more than two ranks it
     has several rounds, and MPI starts the later ones only when the ranks ask for the result.
+
+    With compression, the all-reduce is in flight during the next tau steps, and only what it takes beyond them counts.
     """
     every = AGREE_EVERY if ranks > 2 else work.tau
     period = math.lcm(work.tau, every)
@@ -109,15 +153,35 @@ def persyn_step_time(work: Workload, link: Link, ranks: int) -> float:
     stretches = Counter(end - start for start, end in pairwise(meetings))
     training = sum(count * slowest_rank_time(work, steps, ranks) for steps, count in stretches.items()) / period
     agreeing = math.ceil(math.log2(ranks)) * link.latency_s / AGREE_EVERY
-    return training + agreeing + (allreduce_time(work.size, link, ranks) + 2 * work.size / MEMORY_BANDWIDTH) / work.tau
+    transfer = allreduce_time(work.size, link, ranks)
+    if work.compress == "none":
+        return training + agreeing + (transfer + 2 * work.size / MEMORY_BANDWIDTH) / work.tau
+    carrying = 0.0 if work.gpu else 2 * _carrying_time(work, link)
+    overhead = MEAN_S + (ranks - 1) * PEER_S + PERSYN_CODEC_PASSES * work.coding_s
+    return max(training + agreeing + carrying / work.tau, transfer / work.tau) + overhead / work.tau
 
 
 def gossip_step_time(work: Workload, link: Link, ranks: int) -> float:
     """Return the mean step time. No rank waits; each one packs, mixes and polls."""
-    carrying, polling = (0.0, 0.0) if work.gpu else (work.size / max(link.bandwidth, TCP_BANDWIDTH), POLLING_FRACTION)
-    extra = push_rate(work, link) * (2 * work.size / MEMORY_BANDWIDTH + carrying)
+    carrying, polling = (0.0, 0.0) if work.gpu else (_carrying_time(work, link), POLLING_FRACTION)
+    mixing = 2 * work.size / MEMORY_BANDWIDTH + GOSSIP_CODEC_PASSES * work.coding_s
+    extra = push_rate(work, link) * (mixing + carrying)
     steps = (ranks - 1) / (work.step_s + extra) + 1 / (work.slowest * work.step_s + extra)
     return ranks / (steps * (1 - polling))
+
+
+def _carrying_time(work: Workload, link: Link) -> float:
+    """Return the time that a core spends on sending the model once."""
+    return work.size / max(link.bandwidth, TCP_BANDWIDTH)
+
+
+STEP_TIMES: Final = {"sync": sync_step_time, "persyn": persyn_step_time, "gossip": gossip_step_time}
+"""The model of each strategy, by its name."""
+
+
+def ideal_step_time(work: Workload, ranks: int) -> float:
+    """Return the mean step time if nothing were sent, and no rank waited for the straggler."""
+    return work.step_s * ranks / (ranks - 1 + 1 / work.slowest)
 
 
 def push_rate(work: Workload, link: Link) -> float:
@@ -130,11 +194,18 @@ def allreduce_time(size: float, link: Link, ranks: int) -> float:
 
     With many ranks, small chunks are relayed: half of them move in each round, and the results spread by doubling.
     """
+    if link.allreduce_s is not None:
+        return link.allreduce_s + allreduce_bytes(size, ranks) / link.bandwidth
     rounds = math.ceil(math.log2(ranks))
     if ranks >= RELAY_MIN_RANKS and size * rounds <= RELAY_MAX_BYTES * ranks:
         sent = size * (rounds / 2 + 1 - 1 / ranks)
         return rounds * (ROUND_S + 2 * link.latency_s) + sent / link.bandwidth + size * RELAYED_S
     return MEAN_S + (ranks - 1) * (PEER_S + 2 * link.seconds(size / ranks)) + size / MEMORY_BANDWIDTH
+
+
+def allreduce_bytes(size: float, ranks: int) -> float:
+    """Return the bytes that each rank sends in an all-reduce of `size` bytes."""
+    return 2 * size * (ranks - 1) / ranks
 
 
 def slowest_rank_time(work: Workload, steps: int, ranks: int) -> float:

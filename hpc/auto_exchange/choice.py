@@ -1,0 +1,138 @@
+"""Choose the exchange of a run once, and find that choice again when the run resumes.
+
+A choice is plain data: ``exchange`` has the name and the keys of the section, ``label`` and ``reason`` put it into
+words, and ``measured`` has the numbers behind it. It is empty for a run that has not chosen. Checkpoints and the record
+hold it. So does a file of its own, which is there before the first checkpoint, and is quicker to read.
+"""
+
+import json
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from time import perf_counter
+from typing import Any
+
+from structlearn.hpc.auto_exchange.device_timing import measure_codecs
+from structlearn.hpc.auto_exchange.link_timing import measure_link
+from structlearn.hpc.auto_exchange.step_timing import measure_workload
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.checks.all_checks import allowed_candidates
+from structlearn.hpc.config.exchange_choice.candidates import (
+    MAX_COST,
+    Candidate,
+    build_section,
+    recommend_exchange,
+    waiting_cost,
+)
+from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload
+from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.exchange import AutoExchange
+from structlearn.hpc.data import BatchLoader
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.methods.run_model import RunModel
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, EXCHANGE_FILE, has_results
+
+Choice = dict[str, Any]
+
+
+def earlier_choice(config: Config, comm: Communicator) -> Choice:
+    """Return the choice that a run has made before, the same on all ranks. Collective.
+
+    It is forgotten if the run now names an exchange, or if the configuration or the launcher forbids the chosen one.
+    """
+    is_auto = isinstance(config.exchange, AutoExchange)
+    choice = _read_choice(config) if is_auto and comm.rank == 0 else {}
+    if choice and not _is_allowed(choice, _candidates(config, comm)):
+        choice = {}
+    if comm.rank == 0 and not choice:
+        Path(config.run_dir, EXCHANGE_FILE).unlink(missing_ok=True)
+    return comm.all_gather(choice, "look for the chosen exchange")[0] if is_auto else {}
+
+
+def choose_exchange(config: Config, built: RunModel, loader: BatchLoader, comm: Communicator) -> Choice:
+    """Measure, and return the choice, the same on all ranks. Collective. Only ``auto`` on several ranks chooses."""
+    if not isinstance(config.exchange, AutoExchange) or comm.size == 1:
+        return {}
+    began, candidates = perf_counter(), _candidates(config, comm)
+    work, link = measure(config, built, loader, comm, candidates)
+    choice = describe_choice(work, link, comm.size, candidates, built.pruning.final_fraction)
+    choice["measured"]["seconds"] = round(perf_counter() - began, 3)
+    choice = comm.all_gather(choice, "hear which exchange is chosen")[0]
+    if comm.rank == 0:
+        stored = {"run_id": compute_run_id(config), "choice": choice}
+        write_atomically(Path(config.run_dir, EXCHANGE_FILE), json.dumps(stored, indent=1) + "\n")
+    return choice
+
+
+def apply_choice(config: Config, choice: Choice, ranks: int) -> Config:
+    """Return a configuration with the chosen exchange in place of ``auto``; without a choice, with the most exact."""
+    if not isinstance(config.exchange, AutoExchange):
+        return config
+    section = build_section(choice["exchange"]) if choice else allowed_candidates(config, ranks)[0].section()
+    return config.with_exchange(section)
+
+
+def measure(
+    config: Config, built: RunModel, loader: BatchLoader, comm: Communicator, candidates: list[Candidate]
+) -> tuple[Workload, Link]:
+    """Measure the step, the codecs and the link. Collective."""
+    work = measure_workload(config, built.model, built.task, loader.first_batch(), comm)
+    trained = [each for each in built.model.parameters() if each.requires_grad]
+    names = dict.fromkeys(each.compress for each in candidates if each.compress != "none")
+    everyone = comm.all_gather(measure_codecs(trained, names), "measure the codecs (exchange.name: auto)")
+    work = replace(work, codec_s={name: min(each[name] for each in everyone) for name in names})
+    return work, measure_link(comm, built.task.device)
+
+
+def describe_choice(
+    work: Workload, link: Link, ranks: int, candidates: list[Candidate], final_fraction: float = 1.0
+) -> Choice:
+    """Return the choice for these measurements."""
+    recommended = recommend_exchange(work, link, ranks, candidates, final_fraction)
+    taken, bits = recommended.taken.candidate, 8 * link.bandwidth
+    speed = f"{bits / 1e9:,.1f} Gbit/s" if bits >= 1e9 else f"{bits / 1e6:,.1f} Mbit/s"
+    slow = f", on one rank {work.slowest:.1f} times as long" if waiting_cost(work, ranks) > MAX_COST else ""
+    found = f"step {1e3 * work.step_s:,.1f} ms{slow}; link {speed}, latency {1e3 * link.latency_s:.2f} ms"
+    return {
+        "exchange": {"name": taken.name, **taken.options},
+        "label": taken.label,
+        "reason": f"{recommended.reason} ({found})",
+        "measured": {
+            "ranks": ranks,
+            "step_s": work.step_s,
+            "slowest": work.slowest,
+            "latency_s": link.latency_s,
+            "bandwidth": link.bandwidth,
+            "codec_s": dict(work.codec_s),
+            "cost": recommended.taken.cost,
+        },
+    }
+
+
+def _read_choice(config: Config) -> Choice:
+    """Return the choice in the run's folder. If its file is lost or damaged, a checkpoint has it."""
+    run_dir, run_id = Path(config.run_dir), compute_run_id(config)
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        stored = json.loads((run_dir / EXCHANGE_FILE).read_text(encoding="utf-8"))
+        build_section(stored["choice"]["exchange"])
+        if stored["run_id"] == run_id or has_results(run_dir):  # else another experiment has failed in this folder
+            return {key: stored["choice"][key] for key in ("exchange", "label", "reason", "measured")}
+    with suppress(RunError):  # the resume reports damaged checkpoints
+        checkpoints = CheckpointManager(run_dir / CHECKPOINTS_DIR, SingleProcess(), run_id, 1, lambda _: None)
+        if found := checkpoints.read_shared():
+            return dict(found[0]["record"].get("exchange_choice", {}))
+    return {}
+
+
+def _candidates(config: Config, comm: Communicator) -> list[Candidate]:
+    """Return the candidates that the configuration and the launcher allow. Only MPI carries gossip."""
+    return [each for each in allowed_candidates(config, comm.size) if comm.has_channels or each.name != "gossip"]
+
+
+def _is_allowed(choice: Choice, candidates: list[Candidate]) -> bool:
+    name, compress = choice["exchange"]["name"], choice["exchange"].get("compress", "none")
+    return any((each.name, each.compress) == (name, compress) for each in candidates)

@@ -1,0 +1,184 @@
+"""The exchanges among which ``auto`` chooses, and the rule by which it does."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from structlearn.hpc.config.exchange_choice.throughput_model import (
+    POWERSGD_RANK,
+    STEP_TIMES,
+    Link,
+    Workload,
+    ideal_step_time,
+    push_rate,
+    slowest_rank_time,
+)
+from structlearn.hpc.config.sections.exchange import ExchangeConfig, Gossip, PerSyn, Sync
+
+MAX_COST: Final = 0.1
+"""The time that an exchange may add to a step, as a fraction of the step."""
+MAX_TAU: Final = 128
+"""The most steps between two exchanges."""
+TAU_EXPONENT: Final = 0.2
+"""With tau steps between two exchanges, a run needs tau to this power times as many steps as with one."""
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """An exchange that may be chosen.
+
+    Attributes:
+        name: the strategy.
+        compress: its compression.
+        steps: an estimate of the steps that it needs to reach a loss with a tau of 1, relative to those of sync.
+        max_tau: it is tried with each tau up to this one.
+        tau: steps between two exchanges; gossip's rho is 1 / tau.
+    """
+
+    name: str
+    compress: str = "none"
+    steps: float = 1.0
+    max_tau: int = 1
+    tau: int = 1
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """The keys of the section ``exchange`` that differ from their defaults, without the name."""
+        by_name: dict[str, dict[str, Any]] = {"persyn": {"tau": self.tau}, "gossip": {"rho": round(1 / self.tau, 4)}}
+        options = by_name.get(self.name, {}) | ({} if self.compress == "none" else {"compress": self.compress})
+        return options | ({"rank": POWERSGD_RANK} if self.compress == "powersgd" else {})
+
+    @property
+    def label(self) -> str:
+        """The exchange in words: "persyn (tau 2, compress sign)"."""
+        options = ", ".join(f"{key} {value}" for key, value in self.options.items())
+        return f"{self.name} ({options})" if options else self.name
+
+    def section(self) -> ExchangeConfig:
+        """Return the section ``exchange`` that names it."""
+        return build_section({"name": self.name, **self.options})
+
+    def step_time(self, work: Workload, link: Link, ranks: int) -> float:
+        """Return the expected time of a step with it."""
+        return STEP_TIMES[self.name](replace(work, tau=self.tau, compress=self.compress), link, ranks)
+
+
+CANDIDATES: Final = (
+    Candidate("sync"),
+    Candidate("persyn", steps=1.08, max_tau=MAX_TAU),
+    Candidate("gossip", steps=1.25, max_tau=MAX_TAU),
+)
+"""The candidates, the most exact first. Gossip is tried only if ranks differ in speed, or nothing else is allowed."""
+
+
+def build_section(values: dict[str, Any]) -> ExchangeConfig:
+    """Return the section of a candidate, given its name and keys. Raises ValueError if one is not valid."""
+    kinds: dict[str, Any] = {"sync": Sync, "persyn": PerSyn, "gossip": Gossip}
+    section: ExchangeConfig = kinds[values["name"]](**values)
+    return section
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """A candidate with one tau, and its cost: the time that it adds to a step, as a fraction of the step."""
+
+    candidate: Candidate
+    cost: float
+
+    @property
+    def time_to_loss(self) -> float:
+        """The expected time to reach a loss, relative to that of sync if it cost nothing."""
+        return float((1 + self.cost) * self.candidate.steps * self.candidate.tau**TAU_EXPONENT)
+
+
+@dataclass(frozen=True)
+class Recommendation:
+    """The exchange to take, with the others that explain it.
+
+    Attributes:
+        taken: the exchange.
+        most_exact: the first candidate.
+        first_fit: the first one that costs less than MAX_COST; None if none does.
+    """
+
+    taken: Estimate
+    most_exact: Estimate
+    first_fit: Estimate | None
+
+    @property
+    def reason(self) -> str:
+        """Why it is taken, as a phrase."""
+        taken, first, limit = self.taken, self.most_exact, _percent(MAX_COST)
+        adds = f"it adds {_percent(taken.cost)} to a step"
+        if taken != first:
+            adds += f", {first.candidate.label} {_percent(first.cost)}"
+        if self.first_fit is None:
+            return f"{adds}; none stays under {limit}, and this one should learn fastest"
+        if self.first_fit != taken:
+            return f"{adds}; {self.first_fit.candidate.label} stays under {limit}, but should learn more slowly"
+        return adds if taken == first else f"{adds}; it is the most exact that stays under {limit}"
+
+
+def _percent(fraction: float) -> str:
+    return f"{100 * fraction:,.0f} %" if fraction >= 0.01 else "less than 1 %"
+
+
+def recommend_exchange(
+    work: Workload, link: Link, ranks: int, candidates: Sequence[Candidate] = CANDIDATES, final_fraction: float = 1.0
+) -> Recommendation:
+    """Return the most exact candidate that adds less than MAX_COST to a step.
+
+    A more exact one is taken in its place if that is expected to reach a loss sooner: saving a few percent of a step is
+    not worth exchanging much less. If none is cheap enough, all are compared in this way.
+
+    Args:
+        work: the model and its step. Its ``spread`` is left out: a few steps at the start of a run cannot measure it.
+        link: the connection between the ranks.
+        ranks: their number, at least 2.
+        candidates: those that are allowed, the most exact first.
+        final_fraction: the fraction of the model that a budget leaves. The bytes and the step shrink together, so the
+            latency weighs more in the end. A candidate has the higher of its costs before and after.
+    """
+    work = replace(work, spread=0.0)
+    stages = [work] if final_fraction >= 1 else [work, _shrink(work, final_fraction)]
+    if waiting_cost(work, ranks) <= MAX_COST:
+        candidates = [each for each in candidates if each.name != "gossip"] or candidates
+    tried: list[Estimate] = []
+    for candidate in _with_each_tau(candidates, work, link):
+        cost = max(candidate.step_time(each, link, ranks) / ideal_step_time(each, ranks) - 1 for each in stages)
+        tried.append(Estimate(candidate, cost))
+        if cost < MAX_COST:
+            break
+    first_fit = tried[-1] if tried[-1].cost < MAX_COST else None
+    return Recommendation(min(tried, key=lambda each: each.time_to_loss), tried[0], first_fit)
+
+
+def waiting_cost(work: Workload, ranks: int) -> float:
+    """Return what waiting for the slowest rank adds to the mean step, as a fraction of it."""
+    return slowest_rank_time(work, 1, ranks) / ideal_step_time(work, ranks) - 1
+
+
+def _with_each_tau(candidates: Sequence[Candidate], work: Workload, link: Link) -> Iterator[Candidate]:
+    """Yield the candidates with each of their taus.
+
+    Gossip skips pushes instead of waiting for a slow link, so it would always seem cheap. A rho is therefore left out
+    if more than half of its pushes would be skipped, unless it is the last candidate's lowest.
+    """
+    for candidate in candidates:
+        for tau in range(1, candidate.max_tau + 1):
+            is_last = candidate is candidates[-1] and tau == candidate.max_tau
+            sent = tau * push_rate(replace(work, tau=tau, compress=candidate.compress), link)
+            if candidate.name != "gossip" or sent >= 0.5 or is_last:
+                yield replace(candidate, tau=tau)
+
+
+def _shrink(work: Workload, fraction: float) -> Workload:
+    """Return the workload of a model that was pruned to a fraction of its size."""
+    return replace(
+        work,
+        parameters=round(work.parameters * fraction),
+        step_s=work.step_s * fraction,
+        layers=max(1, round(work.layers * fraction)),
+        codec_s={name: seconds * fraction for name, seconds in work.codec_s.items()},
+        low_rank_size=work.low_rank_size and round(work.low_rank_size * fraction**0.5),
+    )

@@ -1,0 +1,119 @@
+"""The choice of ``exchange.name: auto`` as a function of the measurements, and the candidates that a run allows."""
+
+from dataclasses import replace
+
+import pytest
+
+from structlearn.hpc.config.checks.all_checks import allowed_candidates, check_config
+from structlearn.hpc.config.exchange_choice.candidates import MAX_COST, MAX_TAU, Candidate, recommend_exchange
+from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.errors import ConfigError
+
+FREE = dict.fromkeys(("bf16", "int8", "sign", "powersgd"), 0.0)
+WORK = Workload(parameters=10**6, step_s=1.0, codec_s=FREE, gpu=True, bucket_mb=100)
+"""4 MB a step. On two ranks, sync costs that over the bandwidth, less what a GPU hides of one of its two messages."""
+TABLE = (
+    Candidate("sync"),
+    Candidate("sync", "bf16"),
+    Candidate("persyn", "int8", steps=1.1),
+    Candidate("persyn", "sign", steps=1.15, max_tau=MAX_TAU),
+    Candidate("gossip", "sign", steps=1.25, max_tau=MAX_TAU),
+)
+
+
+def link(bandwidth, allreduce_s=0.0):
+    return Link(allreduce_s / 2, bandwidth, allreduce_s)
+
+
+def taken(work, connection, ranks=2, **options):
+    return recommend_exchange(work, connection, ranks, TABLE, **options).taken.candidate
+
+
+@pytest.mark.parametrize(
+    ("bandwidth", "label"),
+    [
+        (200e9, "sync"),
+        (21e6, "sync"),
+        (19e6, "sync (compress bf16)"),
+        (2e6, "persyn (tau 1, compress int8)"),
+        (2e5, "persyn (tau 1, compress sign)"),
+        (0.3 * replace(WORK, compress="sign").size, "persyn (tau 4, compress sign)"),
+    ],
+)
+def test_the_most_exact_exchange_under_a_tenth_is_taken(bandwidth, label):
+    found = recommend_exchange(WORK, link(bandwidth), 2, TABLE)
+    assert found.first_fit.candidate.label == label
+    assert found.first_fit.cost < MAX_COST
+    assert found.taken == found.first_fit or found.taken.candidate.tau == found.first_fit.candidate.tau - 1
+
+
+def test_the_cost_of_sync_is_its_transfer_over_the_step():
+    found = recommend_exchange(replace(WORK, gpu=False), link(1e6, 0.01), 4, TABLE)
+    assert found.most_exact.cost == pytest.approx(2 * 0.01 + 1.5 * 4)
+    assert "sync 602 %; it is the most exact that stays under 10 %" in found.reason
+
+
+def test_a_slow_codec_is_passed_over():
+    assert taken(replace(WORK, codec_s=FREE | {"int8": 0.2}), link(2e6)).compress == "sign"
+
+
+def test_a_small_saving_is_not_worth_rare_exchanges():
+    found = recommend_exchange(replace(WORK, codec_s=dict.fromkeys(FREE, 0.3)), link(14e6), 2, TABLE)
+    assert found.first_fit.candidate.tau > 4
+    assert found.taken.candidate.label == "sync"
+    assert "should learn more slowly" in found.reason
+
+
+def test_a_link_too_slow_for_all_gets_the_best_compromise():
+    found = recommend_exchange(WORK, link(10), 2, TABLE)
+    assert (found.first_fit, found.taken.candidate.name, found.taken.candidate.tau) == (None, "persyn", MAX_TAU)
+    assert "none stays under 10 %" in found.reason
+
+
+def test_gossip_is_for_ranks_that_differ_in_speed():
+    assert taken(replace(WORK, slowest=1.15), link(1e9)).name == "sync"
+    assert taken(replace(WORK, slowest=4), link(1e9)).options == {"rho": 1, "compress": "sign"}
+    assert taken(replace(WORK, slowest=4), link(1e4)).options["rho"] < 0.2
+    assert taken(replace(WORK, slowest=4), link(1)).name == "gossip"
+
+
+def test_a_budget_makes_the_latency_weigh_more():
+    assert taken(WORK, link(1e8), final_fraction=0.05).label == "sync"
+    assert taken(WORK, link(1e9, 0.02)).label == "sync"
+    assert taken(WORK, link(1e9, 0.02), final_fraction=0.05).name == "persyn"
+
+
+@pytest.mark.parametrize("ranks", [2, 64])
+def test_a_slower_link_never_gets_more_bytes(ranks):
+    work = Workload(layers=8)
+    chosen = [recommend_exchange(work, link(10 ** (power / 4), 1e-4), ranks).taken for power in range(46, 20, -1)]
+    assert chosen[0].candidate.label == "sync"
+    assert chosen[-1].candidate.tau > 1
+    taus = [each.candidate.tau for each in chosen]
+    assert taus == sorted(taus)
+
+
+@pytest.mark.parametrize(
+    ("given", "names"),
+    [
+        ({}, {"sync", "persyn", "gossip"}),
+        ({"record": {"noise_every": 5}}, {"sync"}),
+        ({"optimizer": {"name": "alrao", "rates": "per_rank"}}, {"persyn", "gossip"}),
+        ({"compute": {"fault_tolerance": "shrink"}}, {"gossip"}),
+    ],
+)
+def test_the_rest_of_the_configuration_leaves_candidates_out(given, names, tmp_path):
+    config = validate_config({"exchange": {"name": "auto"}, "run_dir": str(tmp_path), **given})
+    check_config(config, None, 2)
+    candidates = allowed_candidates(config, 2)
+    assert {each.name for each in candidates} == names
+    assert recommend_exchange(WORK, link(1e3), 2, candidates).taken.candidate.name in names
+
+
+def test_a_configuration_that_allows_no_exchange_is_refused(tmp_path):
+    given = {"record": {"noise_every": 5}, "compute": {"fault_tolerance": "shrink"}, "run_dir": str(tmp_path)}
+    with pytest.raises(ConfigError, match="auto finds no exchange") as raised:
+        check_config(validate_config({"exchange": {"name": "auto"}, **given}), None, 2)
+    assert "noise_every" in str(raised.value)
+    assert "shrink" in str(raised.value)
