@@ -264,6 +264,7 @@ def of_moves(folder: Path) -> Iterator[Row]:
 EXCHANGES: dict[str, dict[str, Any]] = {
     "sync": {"name": "sync"},
     "sync, bfloat16": {"name": "sync", "payload": "bfloat16"},
+    "sync, powersgd": {"name": "sync", "compress": "powersgd", "rank": 2},
     "persyn": {"name": "persyn", "tau": 5},
     "gossip": {"name": "gossip", "rho": 0.2},
     "gossip, int8": {"name": "gossip", "rho": 0.2, "payload": "int8"},

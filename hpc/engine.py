@@ -192,6 +192,7 @@ class Engine:
         while True:
             if state.schedule.changes_within_epoch(progress.step - level_start):
                 state.set_learning_rates(components)
+            exchange.loss_scale = scaler.factor
             loss = self._forward_backward(batches)
             timer.enter("exchange")
             exchange.after_backward()

@@ -4,6 +4,8 @@ Each strategy is one file, and ``strategy.py`` defines their interface. ``messag
 formats. ``study/`` has the same strategies as mixing matrices, without MPI.
 """
 
+from functools import partial
+
 from torch import nn
 from torch.optim import Optimizer
 
@@ -21,6 +23,7 @@ from structlearn.hpc.exchange.messages.exchanged_tensors import weights_and_buff
 from structlearn.hpc.exchange.messages.pause_schedule import Pause as Pause
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule as PauseSchedule
 from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy
+from structlearn.hpc.exchange.powersgd import PowerSgdStrategy
 from structlearn.hpc.exchange.strategy import Exchange as Exchange
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.methods.unit_pruning import UnitRemoval
@@ -37,7 +40,8 @@ def build_exchange(
             return NoExchangeStrategy(comm, model, pause_schedule, seed=seed, consensus_every=every)
         case Sync() as sync:
             mixtures = [module for module in model.modules() if isinstance(module, Alrao)]
-            return SyncStrategy(comm, model, pause_schedule, sync, lambda: [each.evidence for each in mixtures])
+            strategy = partial(PowerSgdStrategy, seed=seed) if sync.compress == "powersgd" else SyncStrategy
+            return strategy(comm, model, pause_schedule, sync, lambda: [each.evidence for each in mixtures])
         case PerSyn() as persyn:
             return LocalSgdStrategy(comm, model, optimizer, persyn, pause_schedule, seed=seed)
         case Gossip() as gossip:

@@ -80,6 +80,8 @@ class Exchange(ABC):
         """Whether this rank trains. A dedicated parameter server calls :meth:`serve` instead of making steps."""
         self.structure_version = 0
         """Number of times that the model has been pruned."""
+        self.loss_scale = 1.0
+        """The factor on the loss in the coming backward passes. A loop that scales the loss sets it."""
         self.counters = ExchangeCounters(mass=1.0 / comm.size)
         self.consensus_errors: list[tuple[int, float]] = []
         """(step, estimate of sum_m ||w_m - mean(w)||^2) since the engine last read them; the same on every rank."""

@@ -6,7 +6,7 @@ See Blot 2018, algorithm 1.
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar
 
 import torch
 from torch import nn
@@ -17,8 +17,6 @@ from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.gradient_buckets import GradientObserver, GradientReducer
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.strategy import Exchange
-
-_MIB: Final = 2**20
 
 
 class SyncStrategy(Exchange):
@@ -63,7 +61,7 @@ class SyncStrategy(Exchange):
     def _register_hooks(self) -> None:
         """Register a hook on each parameter that reports when its gradient is ready."""
         parameters = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
-        limit, payload = int(self._config.bucket_mb * _MIB), getattr(torch, self._config.payload)
+        limit, payload = self._config.bucket_bytes, getattr(torch, self._config.sent_format)
         self._buckets = GradientReducer(self.comm, parameters, limit, payload)
         for index, parameter in enumerate(parameters):
             self._hooks.append(

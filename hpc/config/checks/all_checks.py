@@ -11,6 +11,7 @@ from structlearn.hpc.config.checks.distributed_checks import (
     gossip_problems,
     parameter_server_problems,
     persyn_problems,
+    sync_problems,
 )
 from structlearn.hpc.config.checks.metric_checks import metric_problems, monitor_problems
 from structlearn.hpc.config.checks.model_checks import architecture_problems, init_problems
@@ -67,6 +68,7 @@ def _option_problems(config: Config, local_ranks: int | None, world_size: int) -
         *architecture_problems(config),
         *init_problems(config),
         *swa_problems(config),
+        *sync_problems(config),
         *persyn_problems(config),
         *gossip_problems(config, world_size),
         *fault_tolerance_problems(config),

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from structlearn.hpc.config.checks.problems import collect_problems
 from structlearn.hpc.config.gossip_matrix import read_gossip_matrix
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, PerSyn
+from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, PerSyn, Sync
 from structlearn.hpc.machine.cores_and_mpi import count_cuda_devices
 
 
@@ -21,6 +21,20 @@ def device_problems(config: Config, local_ranks: int | None) -> Iterator[str]:
             f"compute.device: {local_ranks} ranks on this machine, but {found} CUDA device(s); start {found} rank(s), "
             f"or set compute.share_devices: true, or compute.device: cpu"
         )
+
+
+def sync_problems(config: Config) -> Iterator[str]:
+    """Check that ``rank`` and ``payload`` fit the compression."""
+    exchange = config.exchange
+    if not isinstance(exchange, Sync):
+        return
+    if exchange.compress != "powersgd" and exchange.rank != Sync().rank:
+        yield (
+            f"exchange.rank: got {exchange.rank}, but exchange.compress is {exchange.compress}, which has no rank; "
+            f"set exchange.compress: powersgd, or leave it out"
+        )
+    if exchange.compress == "bf16" and exchange.payload == "float16":
+        yield "exchange.compress: got bf16, beside exchange.payload: float16; both give a number format: leave one out"
 
 
 def persyn_problems(config: Config) -> Iterator[str]:

@@ -113,6 +113,8 @@ def record_problems(config: Config, ranks: int) -> Iterator[str]:
         got = f"record.noise_every: got {record.noise_every}, but"
         if not isinstance(exchange, Sync):
             yield f"{got} with {exchange.name} ranks hold different networks; take exchange.name: sync, or give auto"
+        elif exchange.compress == "powersgd":
+            yield f"{got} with powersgd no rank has the exact mean gradient; take exchange.compress: none, or give auto"
         elif ranks == 1 and config.task is not None:
             yield f"{got} one rank splits the outputs of its batch, which a task hides; use two ranks, or give auto"
         elif ranks == config.data.batch_size == 1:

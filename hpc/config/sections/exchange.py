@@ -32,6 +32,24 @@ class Sync:
     to 16 bits; they are added and divided in float32, and the mean is rounded to 16 bits once. float16 holds sizes from
     6e-8 to 65504: smaller gradients become zero, larger ones nan, which ends the run as diverged. bfloat16 has
     float32's range, and three bits less precision than float16."""
+    compress: Literal["none", "bf16", "powersgd"] = "none"
+    """Compression of the gradients. bf16: the same as `payload: bfloat16`; powersgd: each weight matrix is sent as two
+    thin factors in the format `payload`, and what they leave out is added to the next gradient (Vogels et al. 2019).
+    """
+    rank: Count = 4
+    """With `compress: powersgd`, the rank of the approximation: an n x m matrix is sent as rank (n + m) numbers.
+    Vectors, and matrices that would not shrink to less than half, are sent whole.
+    """
+
+    @property
+    def sent_format(self) -> str:
+        """The name of the torch dtype in which gradients are sent."""
+        return "bfloat16" if self.compress == "bf16" else self.payload
+
+    @property
+    def bucket_bytes(self) -> int:
+        """The bytes of the largest message."""
+        return int(self.bucket_mb * 2**20)
 
 
 PerSyn = local_sgd

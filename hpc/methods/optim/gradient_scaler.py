@@ -52,6 +52,11 @@ class GradientScaler:
         self._last_loss_finite = True
 
     @property
+    def factor(self) -> float:
+        """The current scale of the loss; 1 without float16."""
+        return self._scale
+
+    @property
     def exhausted(self) -> bool:
         """Whether the gradients have overflowed at every scale."""
         return self._scale < MIN_SCALE

@@ -1,0 +1,305 @@
+"""Synchronous training with low-rank gradients and error feedback: PowerSGD (Vogels et al. 2019).
+
+The means of one step, which all ranks start in this order:
+
+1. P of each bucket but the last, as soon as backward has computed the bucket's gradients.
+2. After backward, P of the last bucket, together with the gradients that are sent exactly.
+3. Q of each bucket, once its P has arrived.
+
+So a step waits for two round trips, whatever the number of layers. ``messages/low_rank.py`` has the arithmetic.
+"""
+
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, ClassVar, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.flat_buffer import copy_all
+from structlearn.hpc.config.sections.exchange import Sync as SyncConfig
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.exchange.messages.low_rank import MatrixBatch, matrix_shape, shrinks
+from structlearn.hpc.exchange.messages.ordered_means import MeanBuffer, OrderedMeans
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.strategy import Exchange
+from structlearn.seeding import make_generator
+from structlearn.torch_utils.averaging_rules import real_view
+
+MIN_BUCKET_NUMEL: Final = 6000
+"""Entries of P that are worth a message of their own: 24 kB, which take 2 ms at 100 Mbit/s."""
+MAX_BUCKETS: Final = 4
+"""More buckets would hide little more of the transfer, and only matrices of one bucket are batched."""
+
+
+@dataclass(eq=False)
+class _Bucket:
+    """Matrices whose factors are sent together."""
+
+    batches: list[MatrixBatch]
+    residuals: dict[str, Tensor]
+    p: MeanBuffer
+    q: MeanBuffer
+
+
+class PowerSgdStrategy(Exchange):
+    """All ranks step with the same low-rank approximation of their mean gradient, so their models stay identical.
+
+    What the approximation leaves out stays in a residual on each rank, and is added to the next gradient. The method
+    is linear: only the mean of the residuals affects training, and W ranks with batch b match any other number with
+    the same global batch, up to rounding. A single rank does not compress.
+
+    Every step is compressed, from the first. Rejected, by the validation loss of a two-layer ``gpt`` after 400 steps of
+    AdamW at rank 4 (2.39; exact gradients 2.29): a residual that decays by 0.9 a step (2.45), rows and columns scaled
+    as Adam scales them (2.39), noise in the warm start (2.40), and both factors in a single round (2.41).
+
+    Args:
+        comm: the communicator of all ranks.
+        model: this rank's model.
+        pause_schedule: when the ranks pause.
+        config: the section ``exchange``.
+        extra_sums: returns further tensors to sum exactly over ranks in every step: the likelihoods of Alrao's heads.
+        seed: the run's seed, from which the first Q is drawn.
+    """
+
+    replicated: ClassVar[bool] = True
+
+    def __init__(
+        self,
+        comm: Communicator,
+        model: nn.Module,
+        pause_schedule: PauseSchedule,
+        config: SyncConfig,
+        extra_sums: Callable[[], Sequence[Tensor]] = tuple,
+        *,
+        seed: int,
+    ) -> None:
+        super().__init__(comm, model, pause_schedule)
+        self._config, self._extra_sums, self._seed = config, extra_sums, seed
+        self._means = OrderedMeans(comm, config.bucket_bytes)
+        self._hooks: list[Any] = []
+        self._is_last_pass = True
+        self._residual_scale = 1.0
+        """The loss scale of the gradients in the residuals."""
+        self._build()
+
+    def _build(self) -> None:
+        """Allocate buckets and register hooks for the model in its current shape, with zero residuals."""
+        self._remove_hooks()
+        self._trained = {name: each for name, each in self.model.named_parameters() if each.requires_grad}
+        sent = self._trained if self.comm.size > 1 else {}
+        matrices = {name: each for name, each in reversed(sent.items()) if shrinks(each, self._config.rank)}
+        self._exact = [name for name in sent if name not in matrices]
+        parts = _split_into_buckets(matrices, self._config.rank) if sent else []
+        self._buckets = [self._build_bucket(part, number, len(parts)) for number, part in enumerate(parts, 1)]
+        batches = [batch for bucket in self._buckets for batch in bucket.batches]
+        self._residuals = {name: each for batch in batches for name, each in batch.residuals.items()}
+        self._directions = {name: each for batch in batches for name, each in batch.directions.items()}
+        self._leftovers: dict[str, Tensor] = {}
+        """Residuals of parameters that are no longer compressed. They are added to the next gradient."""
+        for name, q in self._directions.items():
+            drawn = make_generator(self._seed, "exchange", zlib.crc32(name.encode())).standard_normal(q.shape)
+            q.copy_(torch.from_numpy(drawn / q[0].numel() ** 0.5))
+        self._ready: set[str] = set()
+        self._num_sent = 0
+        self._hooks = [
+            each.register_post_accumulate_grad_hook(partial(self._on_gradient_ready, name))
+            for name, each in (matrices.items() if len(parts) > 1 else ())
+        ]
+
+    def _build_bucket(self, matrices: Mapping[str, Tensor], number: int, count: int) -> _Bucket:
+        alike: dict[object, dict[str, Tensor]] = {}
+        for name, each in matrices.items():
+            alike.setdefault((matrix_shape(each), each.dtype), {})[name] = each
+        batches = [MatrixBatch(each, self._config.rank) for each in alike.values()]
+        exact = [real_view(self._trained[name]).shape for name in self._exact if number == count]
+        views = [real_view(each) for each in self._trained.values()]
+        double = self._config.sent_format == "float32" and any(each.dtype == torch.float64 for each in views)
+        like = views[0].new_empty(0, dtype=torch.float64 if double else getattr(torch, self._config.sent_format))
+        label = f"average low-rank gradients (bucket {number} of {count}"
+        return _Bucket(
+            batches,
+            {name: each for batch in batches for name, each in batch.residuals.items()},
+            MeanBuffer(self.comm, [*(each.p_shape for each in batches), *exact], like, f"{label}, first factor)"),
+            MeanBuffer(self.comm, [each.q_shape for each in batches], like, f"{label}, second factor)"),
+        )
+
+    def _remove_hooks(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+        self._hooks = []
+
+    # --- one step --------------------------------------------------------------------------------------
+
+    def before_backward(self, *, last: bool) -> None:
+        """Send gradients only in the last backward pass of a step, and give the residuals the current loss scale."""
+        self._is_last_pass = last
+        if self.loss_scale not in {self._residual_scale, 0}:
+            for residual in (*self._residuals.values(), *self._leftovers.values()):
+                residual.mul_(self.loss_scale / self._residual_scale)
+            self._residual_scale = self.loss_scale
+
+    def _on_gradient_ready(self, name: str, _parameter: Tensor) -> None:
+        if not self._is_last_pass:
+            return
+        self._ready.add(name)
+        while self._num_sent < len(self._buckets) - 1 and self._buckets[self._num_sent].residuals.keys() <= self._ready:
+            self._send_next_p()
+        self._means.progress()
+
+    @torch.no_grad()
+    def _send_next_p(self) -> None:
+        bucket = self._buckets[self._num_sent]
+        self._num_sent += 1
+        self._add_gradients(bucket)
+        values = [batch.project() for batch in bucket.batches]
+        if bucket is self._buckets[-1]:
+            for parameter in (self._trained[name] for name in self._exact):
+                gradient = _take_gradient(parameter)
+                values.append(torch.zeros_like(real_view(parameter)) if gradient is None else gradient)
+        self._means.send(bucket.p, values)
+
+    def _add_gradients(self, bucket: _Bucket) -> None:
+        """Move the gradients that a bucket's parameters have into their residuals."""
+        for name, residual in bucket.residuals.items():
+            if (gradient := _take_gradient(self._trained[name])) is not None:
+                residual.add_(gradient)
+
+    @torch.no_grad()
+    def after_backward(self) -> None:
+        """Give every parameter the approximate mean gradient. One that was unused on this rank contributes zero."""
+        self._add_leftovers()
+        if not self._buckets:
+            return
+        while self._num_sent < len(self._buckets):
+            self._send_next_p()
+        self._ready, self._num_sent = set(), 0
+        own_qs = [self._send_q(bucket) for bucket in self._buckets]
+        for bucket, of_bucket in zip(self._buckets, own_qs, strict=True):  # while the means are in flight
+            for batch, q in zip(bucket.batches, of_bucket, strict=True):
+                batch.subtract(q)
+                self._means.progress()
+        last = self._buckets[-1]
+        means = [torch.empty_like(real_view(self._trained[name])) for name in self._exact]
+        copy_all(means, last.p.views[len(last.batches) :])
+        for name, mean in zip(self._exact, means, strict=True):
+            _set_gradient(self._trained[name], mean)
+        for bucket in self._buckets:
+            for batch, q in zip(bucket.batches, self._receive(bucket.q) if bucket.batches else (), strict=True):
+                for name, matrix in zip(batch.names, batch.decompress(q), strict=True):
+                    _set_gradient(self._trained[name], matrix.view(bucket.residuals[name].shape))
+        for values in self._extra_sums():
+            with self._through_host([values]) as flat:
+                self.comm.all_reduce_(flat, "sum the likelihoods of Alrao's heads")
+        self.counters.count_all_reduce(sum(each.p.sent.nbytes + each.q.sent.nbytes for each in self._buckets))
+
+    def _send_q(self, bucket: _Bucket) -> list[Tensor]:
+        """Wait for a bucket's P, and send its Q. Return this rank's, rounded as it is sent."""
+        self._add_gradients(bucket)  # those that came after P was sent, as from reentrant checkpointing
+        mean_ps = self._receive(bucket.p)
+        qs = [batch.back_project(p).to(p.dtype) for batch, p in zip(bucket.batches, mean_ps, strict=False)]
+        if qs:
+            self._means.send(bucket.q, qs)
+        return qs
+
+    def _receive(self, buffer: MeanBuffer) -> list[Tensor]:
+        with self._count_blocked_time():
+            return self._means.receive(buffer)
+
+    def _add_leftovers(self) -> None:
+        while self._leftovers:
+            name, residual = self._leftovers.popitem()
+            gradient = _take_gradient(self._trained[name])
+            _set_gradient(self._trained[name], residual if gradient is None else residual.add_(gradient))
+
+    def after_step(self, step: int) -> None:
+        """Do nothing: the models are already identical."""
+
+    def close(self) -> None:
+        """Shut down, and remove the hooks from the model. Collective."""
+        super().close()
+        self._remove_hooks()
+
+    # --- state -----------------------------------------------------------------------------------------
+
+    def restructure(self, carry: CutTransform) -> None:
+        """Prune the residuals and the warm starts, like optimizer state."""
+        super().restructure(carry)
+
+        def cut(name: str, value: Tensor) -> Tensor:
+            return carry({(name, 1): value})[name, 1]
+
+        residuals = {name: cut(name, each) for name, each in (self._residuals | self._leftovers).items()}
+        directions = {name: torch.stack([cut(name, each) for each in q]) for name, q in self._directions.items()}
+        self._build()
+        self._add_residuals(residuals, 1.0)
+        self._load_directions(directions)
+
+    def reset_to_model(self) -> None:
+        """Drop the residuals: they are gradients of weights that were discarded."""
+        self._leftovers = {}
+        for residual in self._residuals.values():
+            residual.zero_()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, including this rank's residuals and the warm starts."""
+        own = {"residuals": self._residuals | self._leftovers, "q": self._directions, "scale": self._residual_scale}
+        return {**super().state_dict(), "powersgd": own}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state that :meth:`state_dict` returned."""
+        super().load_state_dict(state)
+        self.inherit_states(iter([state]), 1)
+
+    def inherit_states(self, states: Iterator[dict[str, Any]], ranks: int) -> None:
+        """Give every rank the mean of the earlier ranks' residuals, and their warm starts."""
+        self.reset_to_model()
+        for state in states:
+            if (own := state.get("powersgd")) is None:
+                return
+            self._residual_scale = own["scale"]
+            self._add_residuals(own["residuals"], 1 / ranks)
+            self._load_directions(own["q"])
+
+    def _add_residuals(self, residuals: Mapping[str, Tensor], share: float) -> None:
+        for name in residuals.keys() & self._trained.keys():
+            value = residuals[name].to(self._trained[name].device)
+            held = self._residuals if name in self._residuals else self._leftovers
+            if name not in held:
+                held[name] = torch.zeros_like(value)
+            held[name].add_(value, alpha=share)
+
+    def _load_directions(self, directions: Mapping[str, Tensor]) -> None:
+        """Take over the warm starts that fit. A cut may have made the other side of a matrix the shorter one."""
+        for name, q in self._directions.items():
+            if name in directions and directions[name].shape[1:] == q.shape[1:]:
+                q[: len(directions[name])].copy_(directions[name][: len(q)])
+
+
+def _split_into_buckets(matrices: Mapping[str, Tensor], rank: int) -> list[dict[str, Tensor]]:
+    """Split matrices, in order, into at least one bucket, so that their factors P have about the same size."""
+    sizes = [rank * max(matrix_shape(each)) for each in matrices.values()]
+    total, before = sum(sizes), 0
+    count = min(MAX_BUCKETS, max(1, total // MIN_BUCKET_NUMEL))
+    buckets: list[dict[str, Tensor]] = [{} for _ in range(count)]
+    for (name, matrix), size in zip(matrices.items(), sizes, strict=True):
+        buckets[count * before // total][name] = matrix
+        before += size
+    return [each for each in buckets if each] or [{}]
+
+
+def _take_gradient(parameter: Tensor) -> Tensor | None:
+    """Detach a parameter's gradient, as a dense real tensor."""
+    gradient, parameter.grad = parameter.grad, None
+    return None if gradient is None else real_view(gradient.to_dense().resolve_conj())
+
+
+def _set_gradient(parameter: Tensor, values: Tensor) -> None:
+    """Make real values a parameter's gradient, in its dtype and memory format, as fused optimizers need it."""
+    like = real_view(parameter)
+    if (values.dtype, values.stride()) != (like.dtype, like.stride()):
+        values = torch.empty_like(like).copy_(values)
+    parameter.grad = torch.view_as_complex(values) if parameter.is_complex() else values
