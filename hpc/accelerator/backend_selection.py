@@ -71,7 +71,7 @@ def select_backend(
         reasons.append(f"the messages of {config.exchange.name} always go through MPI and the host")
     if on_gpu:
         reasons += [configure_device_pointers(config, comm, device)] if name == "MPI" else []
-        name += " from GPU memory" if chosen.supports_device(device) else " through the host"
+        name += " from GPU memory" if chosen.supports_device(device) else " via the host"
     if comm.local_size < comm.size and (problem := slingshot_problem(comm.vendor)):
         reasons.append(f"{problem}: {SLINGSHOT_ADVICE}")
     chosen.transport = f"{name} ({'; '.join(filter(None, [*reasons, *hidden]))})"

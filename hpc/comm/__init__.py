@@ -1,1 +1,1 @@
-"""Communication between ranks, over MPI or in a single process. Only ``connect.py`` imports mpi4py."""
+"""Communication between ranks, over MPI or torch.distributed, or in one process. Only ``connect.py`` imports mpi4py."""

@@ -222,7 +222,7 @@ def transport_finding(transport: str | None, problem: str) -> Finding:
     if transport is None:
         remedy = "if a library crashes, give compute.backend: mpi, or also compute.device_pointers: never"
         return Finding("tensors", "warn", f"two ranks could not choose a backend ({problem})", remedy)
-    if "through the host" in transport:
+    if "via the host" in transport:
         remedy = "gradients are summed on the CPU, which is slow; NCCL_DEBUG=INFO shows why NCCL does not start"
         return Finding("tensors", "warn", f"go through {transport}", remedy)
     return Finding("tensors", "ok", f"go through {transport}")

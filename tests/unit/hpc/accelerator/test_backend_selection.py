@@ -51,12 +51,12 @@ def machine(monkeypatch):
     [
         ({}, {}, "B", "NCCL from GPU memory (it passed a trial)"),
         ({}, {"visible": False}, "B", "NCCL from GPU memory (it passed a trial; the ranks of a node cannot see each"),
-        ({}, {}, "A", f"MPI through the host (no NCCL: ranks share a GPU, and it needs one for each; {HOST})"),
-        ({}, {"nccl": False}, "B", f"MPI through the host (no NCCL: torch {torch.__version__} is built without it;"),
-        ({}, {"error": RuntimeError("no\nroute")}, "B", "MPI through the host (no NCCL: its trial failed (no route);"),
-        ({"compute": {"backend": "mpi"}}, {}, "B", f"MPI through the host (compute.backend: mpi; {HOST})"),
-        ({"compute": {"backend": "gloo"}}, {}, "B", "gloo through the host (compute.backend: gloo)"),
-        (GOSSIP, {}, "B", "MPI through the host (gossip sums nothing in a step; the messages of gossip always go"),
+        ({}, {}, "A", f"MPI via the host (no NCCL: ranks share a GPU, and it needs one for each; {HOST})"),
+        ({}, {"nccl": False}, "B", f"MPI via the host (no NCCL: torch {torch.__version__} is built without it;"),
+        ({}, {"error": RuntimeError("no\nroute")}, "B", "MPI via the host (no NCCL: its trial failed (no route);"),
+        ({"compute": {"backend": "mpi"}}, {}, "B", f"MPI via the host (compute.backend: mpi; {HOST})"),
+        ({"compute": {"backend": "gloo"}}, {}, "B", "gloo via the host (compute.backend: gloo)"),
+        (GOSSIP, {}, "B", "MPI via the host (gossip sums nothing in a step; the messages of gossip always go"),
     ],
 )
 def test_the_path_and_its_reason(values, state, other, said, machine):

@@ -276,7 +276,7 @@ def test_the_rank_program_is_what_mpiexec_is_given(answers: Any, monkeypatch: An
     [
         (0, None, "ok", "go through MPI (the default on CPUs)"),
         (2, {"transport": "NCCL from GPU memory (it passed a trial)"}, "ok", "go through NCCL from GPU memory"),
-        (2, {"transport": "MPI through the host (no NCCL: why)"}, "warn", "no NCCL: why"),
+        (2, {"transport": "MPI via the host (no NCCL: why)"}, "warn", "no NCCL: why"),
         (2, no("Segmentation fault"), "warn", "Segmentation fault"),
     ],
 )
