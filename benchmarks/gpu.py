@@ -139,6 +139,8 @@ def of_methods(device: torch.device) -> Iterator[Row]:
     needed: dict[str, dict[str, Any]] = {
         "budget": {"flops": 0.5, "until_step": 5},  # it cuts after the first and the fifth step, which may wait
         "distill": {"teacher": network()},
+        "gossip": {"rho": 0.5},
+        "local_sgd": {"tau": 2},
         "swa": {"steps": 4},
     }
     for name, kind in vars(methods).items():

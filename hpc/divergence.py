@@ -6,7 +6,7 @@ which all return to the mean of their last good states.
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import torch
 from torch import Tensor
@@ -17,9 +17,8 @@ from structlearn.hpc.components import Components
 from structlearn.hpc.exchange import Pause
 from structlearn.hpc.run_state import RunState
 from structlearn.schedule_free import AutoRate
-from structlearn.schedule_free.auto_rate import EXPLODED, MAX_RECOVERIES
-from structlearn.schedule_free.rate_probe import MAX_RATE, PROBE_STEPS
-from structlearn.torch_utils.averaging_rules import real_view
+from structlearn.schedule_free.auto_rate import MAX_RECOVERIES
+from structlearn.schedule_free.rate_probe import PROBE_STEPS
 
 
 class DivergenceRecovery:
@@ -76,7 +75,8 @@ class DivergenceRecovery:
         if ends_epoch:
             auto.read_measurement()
         self._inform_server(auto)
-        diverged = auto.health.diverged or (ends_epoch and not self._looks_sound(auto))
+        is_sound = not ends_epoch or (self._state.losses.all_finite() and auto.has_sound_weights())
+        diverged = auto.health.diverged or not is_sound
         vote = [diverged, components.wants_to_stop, auto.health.recoveries]
         votes = components.comm.all_gather(vote, "ask whether training has diverged")
         diverged, stops, auto.health.recoveries = map(max, zip(*votes, strict=True))
@@ -102,12 +102,6 @@ class DivergenceRecovery:
             if before < PROBE_STEPS <= auto.steps:
                 self._show(auto.describe_rate())
 
-    def _looks_sound(self, auto: AutoRate) -> bool:
-        """Return whether all losses are finite, and the weights have not exploded since the last good state."""
-        trained = {name: each for name, each in auto.model.named_parameters() if name in auto.values}
-        limit = EXPLODED * (_mean_magnitude(auto.values[name] for name in trained) + MAX_RATE)
-        return self._state.losses.all_finite() and _mean_magnitude(trained.values()) < limit
-
     def _forget_undone_steps(self, auto: AutoRate) -> None:
         """Record the steps that were undone with the loss from before them, and drop the state that they left."""
         state = self._state
@@ -126,9 +120,3 @@ class DivergenceRecovery:
         """State the learning rate if the run was too short for a step to do so."""
         if self._auto is not None and self._auto.steps < PROBE_STEPS and self._state.progress.ended_by != "diverged":
             self._show(self._auto.describe_rate())
-
-
-def _mean_magnitude(tensors: Iterable[Tensor]) -> float:
-    views = [real_view(each.detach()) for each in tensors]
-    total = sum(float(each.abs().sum(dtype=torch.promote_types(each.dtype, torch.float32))) for each in views)
-    return total / max(1, sum(each.numel() for each in views))

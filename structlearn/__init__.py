@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from structlearn.hpc.callbacks.callback import CallbackContext as CallbackContext
     from structlearn.hpc.errors import ConfigError as ConfigError
     from structlearn.hpc.errors import RunError as RunError
+    from structlearn.hpc.own_loop import DistributedTraining as DistributedTraining
     from structlearn.hpc.trained.predictions import predict as predict
     from structlearn.hpc.trained.pruned_folder import load_pruned as load_pruned
     from structlearn.hpc.trained.pruned_folder import save_pruned as save_pruned
@@ -32,6 +33,7 @@ __all__ = [
     "Callback",
     "CallbackContext",
     "ConfigError",
+    "DistributedTraining",
     "RunError",
     "Training",
     "evaluate",
@@ -47,6 +49,7 @@ _LAZY_IMPORTS: Final = {
     "Callback": "hpc.callbacks.callback",
     "CallbackContext": "hpc.callbacks.callback",
     "ConfigError": "hpc.errors",
+    "DistributedTraining": "hpc.own_loop",
     "RunError": "hpc.errors",
     "Training": "training",
     "evaluate": "hpc.trained.score_samples",

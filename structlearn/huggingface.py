@@ -76,6 +76,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def __init__(self, run: Training, *arguments: Any, **options: Any) -> None:
         if not isinstance(run, Training):
             raise TypeError(f"this Trainer takes the result of structlearn.prepare, got a {type(run).__name__}")
+        if run.exchanges_weights:
+            raise ValueError(
+                "Trainer connects its processes with DistributedDataParallel, and saves on one of them; leave "
+                "local_sgd and gossip out, or write the loop yourself"
+            )
         self.run = run
         super().__init__(unwrap_alrao(run.model), *arguments, **options)
         _check_arguments(self)

@@ -3,20 +3,43 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, distributed, nn
 
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_IS_FIRST: Final[ContextVar[bool | None]] = ContextVar("is_first", default=None)
+"""Not None within :func:`ignore_default_group`."""
+
+
+@contextmanager
+def ignore_default_group(*, is_first: bool) -> Iterator[None]:
+    """Act as if there were no group within the block, because the ranks hold different models and are not in step.
+
+    Args:
+        is_first: Whether this rank is the one that logs.
+    """
+    token = _IS_FIRST.set(is_first)
+    try:
+        yield
+    finally:
+        _IS_FIRST.reset(token)
+
 
 def is_distributed() -> bool:
     """Return whether this process belongs to an initialized group of more than one rank."""
-    return distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1
+    has_group = distributed.is_available() and distributed.is_initialized()
+    return has_group and distributed.get_world_size() > 1 and _IS_FIRST.get() is None
 
 
 def is_first_rank() -> bool:
     """Return whether this process is rank 0, or has no group."""
-    return not is_distributed() or distributed.get_rank() == 0
+    return distributed.get_rank() == 0 if is_distributed() else _IS_FIRST.get() is not False
 
 
 def broadcast_value(value: Any, device: torch.device) -> Any:
@@ -52,7 +75,7 @@ class Collectives:
     @property
     def is_first(self) -> bool:
         """Whether this process is rank 0."""
-        return is_first_rank()
+        return not is_distributed() or is_first_rank()
 
     def agree(self, value: Any) -> Any:
         """Broadcast a JSON-serializable value from rank 0, and return it."""

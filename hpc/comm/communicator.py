@@ -168,6 +168,10 @@ class Communicator(Protocol):
         """Wait until every rank has called this."""
         ...
 
+    def subgroup(self, members: list[int]) -> Communicator:
+        """Return a communicator of some ranks, given in rising order. Only these call it, right after a collective."""
+        ...
+
     def open_channel(self, *, threaded: bool = True) -> Channel:
         """Open a channel that is isolated from all other messages. ``threaded``: a second thread will use it."""
         ...

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import torch
 
-from structlearn.hpc.comm.communicator import AllToAll, Channel, PendingMax, PendingMean
+from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
 from structlearn.hpc.comm.deadlines import ConnectionLostError, call_with_deadline, set_exit_alarm
 from structlearn.hpc.comm.rendezvous import Rendezvous
 from structlearn.hpc.comm.torch_group import GroupAllToAll, PendingWork, TorchGroup
@@ -86,6 +86,10 @@ class GlooCommunicator:
     def barrier(self, label: str) -> None:
         """Wait for all ranks, with the deadline."""
         self.start_max(0, label).wait()
+
+    def subgroup(self, members: list[int]) -> Communicator:
+        """Create the communicator, through the same store."""
+        return GlooCommunicator(self.rendezvous.among(members), self.launcher)
 
     def open_channel(self, *, threaded: bool = True) -> Channel:
         """Raise ConfigError: gloo cannot test or cancel a receive from any rank."""

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     import torch
 
-    from structlearn.hpc.comm.communicator import AllToAll, Channel, PendingMax, PendingMean
+    from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
 
 _NUM_TAG_PAIRS = 2**14  # MPI guarantees 2^15 tags, and each mean uses two
 _SPIN_S = 1.0  # seconds of busy polling: large messages make progress only inside polls
@@ -145,6 +145,11 @@ class MpiCommunicator:
     def barrier(self, label: str) -> None:
         """Wait for all ranks, with the deadline."""
         self._wait(self._comm.Ibarrier(), label)
+
+    def subgroup(self, members: list[int]) -> Communicator:
+        """Create the communicator. MPI has no call for it that does not block."""
+        comm = self._comm.Create_group(self._comm.group.Incl(members))
+        return MpiCommunicator(self._mpi, comm, self._deadline_s)
 
     def open_channel(self, *, threaded: bool = True) -> Channel:
         """Open a channel on a duplicate of the communicator, which isolates its messages from the collectives."""

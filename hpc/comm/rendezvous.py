@@ -40,6 +40,11 @@ class Rendezvous:
     deadline_s: float
     _groups: Iterator[int] = field(default_factory=itertools.count)
 
+    def among(self, members: list[int]) -> "Rendezvous":
+        """Return the rendezvous of some ranks, this one among them. Call it once for the same ranks."""
+        store = distributed.PrefixStore(f"ranks{members}", self.store)
+        return Rendezvous(store, members.index(self.rank), len(members), self.one_machine, self.deadline_s)
+
     def create_group(self, library: Library, device: torch.device, first_use: Callable[[Any], T], limit_s: float) -> T:
         """Create a process group, and return the result of its first use. Collective.
 

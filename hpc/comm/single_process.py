@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import torch
 
-    from structlearn.hpc.comm.communicator import AllToAll, Channel, PendingMax, PendingMean
+    from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
 
 
 class _CompletedMax:
@@ -77,6 +77,10 @@ class SingleProcess:
 
     def barrier(self, label: str) -> None:
         """Do nothing: there is no other rank."""
+
+    def subgroup(self, members: list[int]) -> Communicator:
+        """Return this communicator."""
+        return self
 
     def open_channel(self, *, threaded: bool = True) -> Channel:
         """Raise NotImplementedError: there is no other rank."""

@@ -128,6 +128,10 @@ class TorchCommunicator:
         """Wait for the hosts of all ranks."""
         self._host.barrier(label)
 
+    def subgroup(self, members: list[int]) -> Communicator:
+        """Return the host's communicator of these ranks, for which the caller selects a backend again."""
+        return self._host.subgroup(members)
+
     def open_channel(self, *, threaded: bool = True) -> Channel:
         """Open a channel of MPI."""
         return self._host.open_channel(threaded=threaded)

@@ -18,7 +18,7 @@ from structlearn.torch_utils.delayed_read import DelayedRead
 from structlearn.torch_utils.reductions import accumulation_dtype
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from torch.optim import Optimizer
 
@@ -54,6 +54,12 @@ class Health:
 
 def _is_measured(step: int) -> bool:
     return step % (PROBE_EVERY if step <= PROBE_STEPS else CHECK_EVERY) == 0
+
+
+def _mean_magnitude(tensors: Iterable[Tensor]) -> float:
+    views = [real_view(each.detach()) for each in tensors]
+    total = sum(float(each.abs().sum(dtype=torch.promote_types(each.dtype, torch.float32))) for each in views)
+    return total / max(1, sum(each.numel() for each in views))
 
 
 class AutoRate(ScheduleFreeAverage):
@@ -224,6 +230,12 @@ class AutoRate(ScheduleFreeAverage):
                 torch.where(healthy.to(good.device), average, good, out=good)
             else:  # a cache that has grown, say
                 self.values[name] = average.clone()
+
+    def has_sound_weights(self) -> bool:
+        """Return whether the weights have not exploded since the last good state. This waits for the device."""
+        trained = {name: each for name, each in self.model.named_parameters() if name in self.values}
+        limit = EXPLODED * (_mean_magnitude(self.values[name] for name in trained) + MAX_RATE)
+        return _mean_magnitude(trained.values()) < limit
 
     @property
     def has_diverged(self) -> bool:

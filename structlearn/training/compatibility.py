@@ -14,6 +14,7 @@ from structlearn.alrao import Alrao, PerUnit
 from structlearn.methods.alrao import AllRates
 from structlearn.methods.bn_lasso import bn_lasso
 from structlearn.methods.ema import ema
+from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.method import Method, MissingArgumentError, Setting
 from structlearn.methods.penalties import KinkedPenalty, bn_lasso_penalty
 from structlearn.methods.schedule_free import ScheduleFreeMethod
@@ -77,6 +78,7 @@ def check_methods(methods: Sequence[Method], *, criterion: bool) -> None:
         "decides which units go, and when pruning ends": [each for each in methods if isinstance(each, UnitRemoval)],
         "decides which weights and units go": [each for each in methods if isinstance(each, UnitRemoval | Sparsity)],
         "has an optimizer of its own": [each for each in methods if isinstance(each, AllRates | ScheduleFreeMethod)],
+        "says how ranks share their weights": [each for each in methods if isinstance(each, ExchangeMethod)],
         "exports an average of the weights": [
             each for each in methods if isinstance(each, ema | swa | ScheduleFreeMethod)
         ],
@@ -107,7 +109,7 @@ def methods_needing_optimizer(methods: Sequence[Method], regularizers: Regulariz
     acting = [
         each.name
         for each in methods
-        if isinstance(each, UnitRemoval | Sparsity | AllRates) or _overrides_any(each, Method, "act")
+        if isinstance(each, UnitRemoval | Sparsity | AllRates | ExchangeMethod) or _overrides_any(each, Method, "act")
     ]
     in_loss = [
         type(each).__name__

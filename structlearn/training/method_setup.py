@@ -10,6 +10,7 @@ import torch
 from torch import distributed
 
 from structlearn.alrao import Alrao
+from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.method import Method
 from structlearn.process_group import is_distributed
 from structlearn.regularizers import InputNoise, Regularizers, Shade
@@ -111,7 +112,8 @@ def create_step_hooks(
         penalties have added theirs, and before they are clipped. `auto` measures them between the two.
     """
     of_methods: list[StepHook] = []
-    early: list[StepHook] = [EvidenceAllReduce(model)] if isinstance(model, Alrao) else []
+    is_replicated = not any(isinstance(each, ExchangeMethod) for each in methods)
+    early: list[StepHook] = [EvidenceAllReduce(model)] if isinstance(model, Alrao) and is_replicated else []
     late: list[StepHook] = []
     for method in methods:
         with attribute_errors_to(method, model):

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
+import structlearn
 from structlearn.checks import check_choice, check_count
+from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.method import Method, Setting, Task
 from structlearn.sparse.weight_scores import checked_samples
 from structlearn.structure.cut_copies import deep_copy
@@ -20,7 +22,7 @@ from structlearn.training.task_losses import TASK_LOSSES, Criterion, InferredTas
 from structlearn.training.training import Training
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from structlearn.torch_utils.example_inputs import Example
 
@@ -38,6 +40,7 @@ def prepare(
     seed: int | None = None,
     inplace: bool = False,
     resuming: bool = False,
+    deadline_s: float | None = None,
 ) -> Training:
     """Prepare a model for training with any methods of :mod:`structlearn.methods`.
 
@@ -51,7 +54,8 @@ def prepare(
             optimizer.zero_grad()
         model = run.export_model()
 
-    The order of the methods does not matter.
+    The order of the methods does not matter. With `local_sgd` or `gossip`, start the script with mpiexec or srun, and
+    call ``run.finish()`` after the loop (:class:`~structlearn.DistributedTraining`).
 
     Args:
         model: The model, on any device. It is not modified, except with `inplace`.
@@ -73,6 +77,7 @@ def prepare(
         seed: Seed for the methods' random numbers; by default they come from torch's global generator.
         inplace: Modify the given model instead of a copy.
         resuming: Do not prune weights now, because :meth:`Training.load_state_dict` will load the masks.
+        deadline_s: With `local_sgd` or `gossip`, the longest wait for another rank in seconds; by default 600.
 
     Raises:
         ValueError: a method is incompatible with the model, or with another method.
@@ -92,7 +97,12 @@ def prepare(
     check_methods(methods, criterion=criterion is not None)
     check_options(methods, model, setting)
     loss = InferredTaskLoss() if task is None and criterion is None else criterion
-    run = Training(model if inplace else deep_copy(model, model), methods, setting, criterion=loss, seed=seed)
+    create: Callable[..., Training] = Training
+    if any(isinstance(each, ExchangeMethod) for each in methods):
+        create = partial(structlearn.DistributedTraining, deadline_s=deadline_s)  # imported on first use
+    elif deadline_s is not None:
+        raise ValueError("deadline_s is for the ranks of methods.local_sgd(...) or methods.gossip(...); leave it out")
+    run = create(model if inplace else deep_copy(model, model), methods, setting, criterion=loss, seed=seed)
     if run.sparsifier is not None and not resuming:
         run.next_level(batches)
     run.refuse_bypass()

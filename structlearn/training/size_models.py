@@ -35,9 +35,15 @@ class SizeModels:
         self._pruner, self._export = pruner, export
         self._kept: list[_Kept] = []
 
+    @property
+    def next_step(self) -> int | None:
+        """The last step of the size that has been reached, unless its model is kept already or it is the last size."""
+        reached, schedule = self._pruner.progress.reached, self._pruner.schedule
+        return reached * schedule.stage_steps if len(self._kept) < reached < schedule.stages else None
+
     def keep_if_due(self) -> None:
         """Keep the current model if the step that was just taken was the last one of its size."""
-        if self._pruner.is_approaching and len(self._kept) < self._pruner.progress.reached:
+        if self.next_step is not None and self._pruner.steps >= self.next_step:
             self._kept.append(self._current())
 
     def _current(self) -> _Kept:

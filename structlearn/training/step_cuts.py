@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import warnings
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -21,6 +22,7 @@ from structlearn.training.uncut_teacher import copy_teacher_if_due
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+    from contextlib import AbstractContextManager
 
     from torch import nn
     from torch.optim import Optimizer
@@ -98,12 +100,23 @@ class StepCuts:
         """Whether a cut follows the step that was just taken."""
         return self._pruner.steps >= (self._pruner.next_cut or inf)
 
-    def cut(self, apply: Callable[[Decision], object]) -> None:
-        """Make the cut that is due; `apply` prunes the model, the optimizer and all methods. All ranks call this."""
+    def cut(
+        self,
+        apply: Callable[[Decision], object],
+        collectives: Collectives | None = None,
+        weights: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        """Make the cut that is due. All ranks call this.
+
+        Args:
+            apply: Prunes the model, the optimizer and all methods.
+            collectives: Connects the ranks; by default through torch.distributed.
+            weights: Returns a context in which the model has the weights that represent all ranks.
+        """
         pruner, reached = self._pruner, self._pruner.progress.reached
         copy_teacher_if_due(self._regularizers, pruner, self._hooks)
-        collectives = Collectives(next(self._model.parameters()).device)
-        if decision := pruner.decide(pruner.steps, collectives, partial(self._inputs.run, self._model)):
+        collectives = collectives or Collectives(next(self._model.parameters()).device)
+        if decision := pruner.decide(pruner.steps, collectives, partial(self._inputs.run, self._model), weights):
             apply(decision)
         if pruner.strength and is_first_rank():
             _LOG.debug("after step %d the strength is %.3g", pruner.steps, pruner.strength)

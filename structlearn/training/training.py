@@ -7,14 +7,19 @@ from __future__ import annotations
 
 import copy
 import logging
+import os
 import warnings
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from torch import distributed
 
 from structlearn.alrao import Alrao
+from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.unit_pruning import UnitPruning
-from structlearn.process_group import Collectives, broadcast_value
+from structlearn.process_group import Collectives, broadcast_value, is_distributed
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision
 from structlearn.sparse.sparsifier import reset_optimizer_state
@@ -61,6 +66,9 @@ class Training(OptimizedModel):
         seed: Seed for the methods' random numbers; None: use torch's global generator.
     """
 
+    exchanges_weights: ClassVar[bool] = False
+    """Whether the class implements `local_sgd` and `gossip`."""
+
     def __init__(
         self,
         model: nn.Module,
@@ -72,7 +80,38 @@ class Training(OptimizedModel):
     ) -> None:
         self._loss = TrainingLoss(setting.task, criterion, causal=is_causal_language_model(model))
         check_methods(methods, criterion=self._loss.is_custom)
+        if not self.exchanges_weights and any(isinstance(each, ExchangeMethod) for each in methods):
+            raise ValueError("local_sgd and gossip need a DistributedTraining; create it with structlearn.prepare")
         super().__init__(model, methods, setting, seed)
+
+    # --- ranks: a loop that uses these also runs with `local_sgd` or `gossip` --------------------------
+
+    @property
+    def rank(self) -> int:
+        """The number of this process in the torch.distributed group; 0 without one."""
+        return distributed.get_rank() if is_distributed() else 0
+
+    @property
+    def world_size(self) -> int:
+        """The number of processes in the torch.distributed group; 1 without one."""
+        return distributed.get_world_size() if is_distributed() else 1
+
+    @property
+    def local_rank(self) -> int:
+        """The number of this process on its machine, as torchrun has announced it; 0 without a group."""
+        return int(os.environ.get("LOCAL_RANK", "0")) if is_distributed() else 0
+
+    @property
+    def exchange_statistics(self) -> dict[str, Any]:
+        """What `local_sgd` or `gossip` has exchanged; empty without them."""
+        return {}
+
+    def consensus(self) -> AbstractContextManager[None]:
+        """Return a context in which :attr:`model` represents all ranks, as it always does if they are synchronous."""
+        return nullcontext()
+
+    def finish(self) -> None:
+        """Leave the same model on all ranks after the loop. Synchronous ranks have it already."""
 
     # --- one step --------------------------------------------------------------------------------------
 

@@ -111,6 +111,12 @@ class ModelWrappers:
                 stacklevel=2,
             )
 
+    def is_data_parallel(self) -> bool:
+        """Return whether DistributedDataParallel wraps the model or a part of it."""
+        parameters = {id(each) for each in self._model.parameters()}
+        inside = any(isinstance(each, DistributedDataParallel) for each in self._model.modules())
+        return inside or any(_holds_any(each, parameters) for each in _DATA_PARALLEL)
+
     def _is_compiled(self) -> bool:
         in_place = any(getattr(each, "_compiled_call_impl", None) for each in self._model.modules())
         parameters = {id(each) for each in self._model.parameters()}

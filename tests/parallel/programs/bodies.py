@@ -86,6 +86,16 @@ def gather_keeps_order_and_content(comm: Communicator) -> None:
     assert everyone[comm.rank] == mine
 
 
+def subgroup_has_only_its_members(comm: Communicator) -> None:
+    members = list(range(comm.size))[-2:]
+    comm.barrier("test")
+    if comm.rank in members:
+        group = comm.subgroup(members)
+        assert (group.rank, group.size) == (members.index(comm.rank), len(members))
+        assert group.all_gather(comm.rank, "test") == members
+    comm.barrier("test")
+
+
 def max_is_the_largest(comm: Communicator) -> None:
     pending = comm.start_max(comm.rank, "test")
     assert pending.wait() == comm.size - 1

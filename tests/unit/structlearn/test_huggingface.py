@@ -57,6 +57,7 @@ METHODS = {
     "variational": m.variational(),
     "weight_noise": m.weight_noise(),
 }
+EXCHANGES = {"gossip": m.gossip(rho=0.5), "local_sgd": m.local_sgd(tau=2)}
 NEVER = {"bn_lasso", "bn_lasso_penalty", "input_noise", "maxmin", "norm_noise"}
 CHECKPOINTING = "activation_checkpointing"
 if not hasattr(transformers.TrainingArguments, CHECKPOINTING):  # its earlier name
@@ -155,9 +156,15 @@ def count_parameters(model):
 
 
 def test_all_methods_are_tried():
-    assert METHODS.keys() == {
+    assert METHODS.keys() | EXCHANGES.keys() == {
         name for name, each in vars(m).items() if isinstance(each, type) and issubclass(each, Method)
     }
+
+
+@pytest.mark.parametrize("name", EXCHANGES)
+def test_trainer_refuses_an_exchange(name, tmp_path):
+    with pytest.raises(ValueError, match="leave local_sgd and gossip out, or write the loop yourself"):
+        trainer_of(prepared("bert", EXCHANGES[name]), "bert", tmp_path)
 
 
 @pytest.mark.parametrize("name", METHODS)

@@ -17,7 +17,12 @@ from structlearn.methods.method import Method
 METHODS = {name: each for name, each in vars(m).items() if isinstance(each, type) and issubclass(each, Method)}
 OWN_KEYS = {"ema", "swa", "clip", "maxmin"}
 """Methods that a run does not choose by name in a section."""
-NEEDED = {"budget": {"flops": 0.5}, "distill": {"teacher": "runs/big"}}
+NEEDED = {
+    "budget": {"flops": 0.5},
+    "distill": {"teacher": "runs/big"},
+    "gossip": {"rho": 0.5},
+    "local_sgd": {"tau": 2},
+}
 """Options without a default."""
 
 

@@ -22,6 +22,8 @@ ALL = sorted(
 NEEDED = {
     "budget": {"flops": 0.5},
     "distill": {"teacher": nn.Sequential(nn.Flatten(), nn.Linear(64, 5))},
+    "gossip": {"rho": 0.5},
+    "local_sgd": {"tau": 2},
     "swa": {"steps": 2},
 }
 """Options without a default."""

@@ -14,7 +14,13 @@ from structlearn.methods.method import Method
 ALL = sorted(
     name for name, each in vars(methods).items() if isinstance(each, type) and issubclass(each, Method) and each.name
 )
-NEEDED = {"budget": {"flops": 0.5}, "distill": {"teacher": nn.Linear(6, 3)}, "swa": {"steps": 2}}
+NEEDED = {
+    "budget": {"flops": 0.5},
+    "distill": {"teacher": nn.Linear(6, 3)},
+    "swa": {"steps": 2},
+    "gossip": {"rho": 0.5},
+    "local_sgd": {"tau": 2},
+}
 """Options without a default."""
 
 

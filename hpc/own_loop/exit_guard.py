@@ -1,0 +1,72 @@
+"""What happens if a rank's script ends before its training is finished. The other ranks would wait for it."""
+
+import atexit
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.console import print_line
+from structlearn.hpc.errors import RankTimeoutError
+
+
+class ExitGuard:
+    """At exit, aborts all ranks if this one has failed, and otherwise finishes its training.
+
+    Args:
+        comm: all ranks.
+
+    Attributes:
+        finish: finishes the training; None while it has not begun.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self.finish: Callable[[], None] | None = None
+        self._error: BaseException | None = None
+        self._earlier_error = _uncaught_error()
+
+    def arm(self) -> None:
+        """Act at exit, before the handlers that are registered so far: those of process groups close them."""
+        self.disarm()
+        if self._comm.size > 1:
+            atexit.register(self._at_exit)
+
+    def disarm(self) -> None:
+        """Do nothing at exit."""
+        atexit.unregister(self._at_exit)
+
+    @contextmanager
+    def communicating(self) -> Iterator[None]:
+        """Return a context after whose errors the ranks are out of step for good, even if the script catches them."""
+        try:
+            yield
+        except RankTimeoutError as error:
+            self._error = RankTimeoutError(str(error).replace("compute.deadline_s", "deadline_s of prepare"))
+            raise self._error from None
+        except BaseException as error:
+            self._error = error
+            raise
+
+    def _at_exit(self) -> None:
+        error = self._error if _uncaught_error() is self._earlier_error else _uncaught_error()
+        if error is None and self.finish is not None:
+            self._say(
+                "has ended without run.finish(), so a model that it has saved is its own and not the consensus; call "
+                "run.finish() on all ranks after the loop. Ranks that still train continue without this one"
+            )
+            try:
+                self.finish()
+            except BaseException as failure:  # noqa: BLE001 - whatever it is, the other ranks must not wait
+                error = failure
+        if error is not None:
+            self._say(f"has failed before run.finish(), which ends all ranks: {type(error).__name__}: {error}")
+            self._comm.abort(1)
+
+    def _say(self, text: str) -> None:
+        print_line(f"structlearn: rank {self._comm.rank} {text}", sys.stderr)
+
+
+def _uncaught_error() -> BaseException | None:
+    """Return the last exception whose traceback the interpreter has printed."""
+    return getattr(sys, "last_value", None)

@@ -1,0 +1,58 @@
+"""Checks of `local_sgd` and `gossip` in a user's loop, before the first step."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch import nn
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.checks.distributed_checks import gossip_problems, persyn_problems
+from structlearn.hpc.config.run_config import Config
+from structlearn.methods.exchange import gossip
+from structlearn.methods.method import Method
+from structlearn.methods.sparsity import Sparsity
+from structlearn.methods.unit_pruning import UnitRemoval
+
+
+def check_exchange_options(config: Config, methods: Sequence[Method], world_size: int) -> None:
+    """Raise ValueError if the options of the exchange do not fit each other, the ranks, or the other methods."""
+    name = type(config.exchange).__name__
+    for problem in (*persyn_problems(config), *gossip_problems(config, world_size)):
+        raise ValueError(f"{name}: {problem.replace('exchange.', '').replace('persyn', name)}")
+    for each in methods:
+        if isinstance(each, Sparsity):
+            raise ValueError(  # noqa: TRY004  each alone is of the right type
+                f"{each.name} does not work with {name} in your own loop; use DistributedDataParallel, or "
+                f"structlearn.train"
+            )
+        if isinstance(each, UnitRemoval) and each.size_target is None:
+            raise ValueError(
+                f"{each.name} removes units at the ends of epochs, which does not work with {name} in your own loop; "
+                f"prune to a size, with methods.budget(...) or the option target, or use structlearn.train"
+            )
+
+
+def check_transport(config: Config, comm: Communicator) -> None:
+    """Raise ValueError if the launcher's processes cannot gossip."""
+    if isinstance(config.exchange, gossip) and comm.size > 1 and not comm.has_channels:
+        raise ValueError(
+            "gossip needs MPI, but these processes were started by a launcher of torch.distributed; start them with "
+            "mpiexec or srun, or use methods.local_sgd(...)"
+        )
+
+
+def find_difference(config: Config, methods: Sequence[Method], model: nn.Module, comm: Communicator) -> str:
+    """Return how the ranks' methods or tensors differ, as an error message; empty if they do not. Collective."""
+    tensors = (*model.named_parameters(), *model.named_buffers())
+    mine: list[Any] = [
+        repr(config.exchange),
+        f"the methods {', '.join(each.name for each in methods)}",
+        *(f"{name} of shape {tuple(each.shape)} in {each.dtype}" for name, each in tensors),
+        "no further tensor",
+    ]
+    first = comm.all_gather(mine if comm.rank == 0 else None, "compare the models")[0]
+    difference = next(([own, other] for own, other in zip(mine, first, strict=False) if own != other), None)
+    for rank, found in enumerate(comm.all_gather(difference, "compare the models")):
+        if found:
+            return f"rank {rank} has {found[0]}, where rank 0 has {found[1]}; all ranks need the same model and methods"
+    return ""

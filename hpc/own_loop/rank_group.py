@@ -1,0 +1,289 @@
+"""The ranks of a user's loop, which may take different numbers of steps between their collective calls.
+
+A *meeting* is a call that all ranks make, each at a step of its own: an evaluation, a checkpoint, the end.
+
+1. A rank that arrives early keeps taking part in the exchange without training, as under DDP's ``Join``. It asks for a
+   pause through the exchange, once.
+2. In every pause, also one for a cut or a recovery, all ranks say which call they are in, if any.
+3. Ranks in ``finish`` leave: the weights are merged, and the others continue with a new exchange among themselves. So
+   a finished rank's stale weights never slow down the rest.
+4. If all that remain are in the same call, the meeting takes place. Otherwise they resume.
+
+Ranks that have left only take part in step 2. The others pause ten times in a deadline, so that these do not time out.
+
+Ranks of a synchronous strategy also vote in each step on whether any of them has trained. Only a waiting rank needs
+the result at once. If all have stopped at the same step they meet right there, and the meeting changes no result.
+"""
+
+import logging
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
+from typing import Any, Final, Protocol
+
+from structlearn.hpc.comm.communicator import Communicator, PendingMax
+from structlearn.hpc.errors import RunError
+from structlearn.hpc.exchange import Exchange, PauseSchedule
+from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.messages.progress_thread import POLL_S
+from structlearn.hpc.exchange.strategy import ExchangeCounters
+from structlearn.hpc.own_loop.exit_guard import ExitGuard
+
+FINISH: Final = "finish"
+MAX_OPEN_VOTES: Final = 8
+"""Steps by which a rank that trains may be ahead of the slowest one between two exchanges."""
+_PAUSES_PER_DEADLINE: Final = 10
+_ENDLESS_EPOCH: Final = 2**40
+_MAX_IDLE_STEP_S: Final = 1.0
+_MIN_SUSPICIOUS_STEPS: Final = 100
+
+
+class Participant(Protocol):
+    """What a :class:`RankGroup` needs from the training of one rank."""
+
+    def build_exchange(self, comm: Communicator, schedule: PauseSchedule) -> Exchange:
+        """Return a new exchange among these ranks, which hold the same weights. Collective."""
+        ...
+
+    def next_pause(self) -> int | None:
+        """Return the step after which all ranks must pause, if any; the same on all ranks."""
+        ...
+
+    def before_step(self) -> None:
+        """Take note of an optimizer step."""
+        ...
+
+    def idling(self) -> AbstractContextManager[None]:
+        """Return a context in which the model takes part in the exchange as it did in its last step."""
+        ...
+
+    def wants_pause(self) -> bool:
+        """Return whether this rank needs a pause soon."""
+        ...
+
+    def at_pause(self, exchange: Exchange, step: int, calls: set[str]) -> None:
+        """Do what is due. ``calls`` are those that the ranks are in; "" is training. Collective."""
+        ...
+
+    def merge(self, exchange: Exchange) -> None:
+        """Give all ranks of an exchange the same weights. Collective."""
+        ...
+
+
+class RankGroup:
+    """Drives the exchange from a rank's optimizer steps, and brings the ranks together for meetings.
+
+    Args:
+        world: all ranks.
+        participant: this rank's training.
+        deadline_s: longest wait for another rank.
+        guard: is told of errors.
+
+    Attributes:
+        members: the ranks that have not left.
+        comm: their communicator.
+        steps: this rank's step count. In a synchronous strategy it includes the steps that it has waited.
+        consensus_errors: the estimates so far, as in :attr:`Exchange.consensus_errors`.
+    """
+
+    def __init__(self, world: Communicator, participant: Participant, deadline_s: float, guard: ExitGuard) -> None:
+        self._world, self._participant, self._guard = world, participant, guard
+        self._pause_every_s = deadline_s / _PAUSES_PER_DEADLINE
+        self.members, self.comm = list(range(world.size)), world
+        self.steps = self._idle_steps = self._met_at = 0
+        self.consensus_errors: list[tuple[int, float]] = []
+        self.counters = ExchangeCounters()
+        self._exchange: Exchange | None = None
+        self._votes: deque[PendingMax] = deque()
+        self._call, self._announced, self._paused = "", False, True
+        self._resumed_at = self._stepped_at = time.monotonic()
+        self._step_s = POLL_S
+
+    @property
+    def exchange(self) -> Exchange:
+        """The exchange among the members."""
+        if self._exchange is None:
+            raise RuntimeError("an earlier error has left this training without its exchange; prepare the model again")
+        return self._exchange
+
+    @property
+    def is_open(self) -> bool:
+        """Whether there is an exchange."""
+        return self._exchange is not None
+
+    @property
+    def is_member(self) -> bool:
+        """Whether this rank has not left."""
+        return self._world.rank in self.members
+
+    # --- the exchange's life ---------------------------------------------------------------------------
+
+    def open(self, state: dict[str, Any] | None = None) -> None:
+        """Build the exchange, with the result of :meth:`state_dict` or else from equal weights. Collective."""
+        schedule = PauseSchedule(_ENDLESS_EPOCH, None, self.comm.size)
+        self._exchange = exchange = self._participant.build_exchange(self.comm, schedule)
+        if state is None:
+            exchange.counters = replace(self.counters, mass=exchange.counters.mass)
+        else:
+            exchange.load_state_dict(state["strategy"])
+            self.steps, self._idle_steps = state["steps"], state["idle_steps"]
+        self.counters, self._met_at = exchange.counters, self.steps
+
+    def close(self) -> None:
+        """Shut the exchange down, in a pause. All members continue from the same step count. Collective."""
+        self.steps = self.exchange.global_step(self.steps)
+        self.exchange.close()
+        self._exchange = None
+
+    def resume(self) -> None:
+        """Start training, or resume after a pause. Collective."""
+        self.exchange.pause_schedule.next_cut = self._participant.next_pause()
+        self.exchange.resume(0, self.steps)
+        self._paused, self._resumed_at = False, time.monotonic()
+        self._guard.arm()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's state, in a meeting."""
+        return {"steps": self.steps, "idle_steps": self._idle_steps, "strategy": self.exchange.state_dict()}
+
+    # --- steps -----------------------------------------------------------------------------------------
+
+    def before_step(self) -> None:
+        """Call it when the gradients of an optimizer step are ready."""
+        with self._guard.communicating():
+            if self._paused:  # the script has caught an exception in a meeting
+                self.resume()
+            self._participant.before_step()
+            self.exchange.after_backward()
+
+    def after_step(self) -> None:
+        """Call it after an optimizer step."""
+        with self._guard.communicating():
+            if self._is_lockstep:
+                self._start_vote(trained=True)
+                # With NCCL the script may block on the device, and the vote that a waiting rank needs would stall.
+                while len(self._votes) > (MAX_OPEN_VOTES if self._has_host_collectives else 0):
+                    self._votes.popleft().wait()
+            now = time.monotonic()
+            self._step_s, self._stepped_at = now - self._stepped_at, now
+            self.steps += 1
+            self.exchange.after_step(self.steps + self._idle_steps)
+            if self._is_pause_due():
+                self._pause()
+                self.resume()
+
+    @property
+    def _is_asynchronous(self) -> bool:
+        return self.comm.size > 1 and isinstance(self.exchange, AsynchronousExchange)
+
+    @property
+    def _is_lockstep(self) -> bool:
+        return self.comm.size > 1 and not isinstance(self.exchange, AsynchronousExchange)
+
+    @property
+    def _has_host_collectives(self) -> bool:
+        return self.exchange.comm is self.comm
+
+    def _start_vote(self, *, trained: bool) -> None:
+        self._votes.append(self.comm.start_max(int(trained), "take a step or call a method of run"))
+
+    def _is_pause_due(self) -> bool:
+        # A pause has a deadline, so it also shows a waiting rank that an asynchronous one hangs.
+        waits = len(self.members) < self._world.size or (self._call and self._is_asynchronous)
+        is_overdue = waits and time.monotonic() - self._resumed_at > self._pause_every_s
+        requested = is_overdue or (self._call and not self._announced) or self._participant.wants_pause()
+        return self.exchange.check_pause(self.steps, requested=bool(requested)) is not None
+
+    # --- meetings --------------------------------------------------------------------------------------
+
+    @contextmanager
+    def meeting(self, call: str) -> Iterator[None]:
+        """Wait until all members make this call, and run the block with no message in flight."""
+        self._wait_for_members(call)
+        yield
+        with self._guard.communicating():
+            self.resume()
+
+    def finish(self) -> None:
+        """Leave, and wait until all ranks have finished. Those that were the last are still members, in a pause."""
+        self._wait_for_members(FINISH)
+        with self._guard.communicating():
+            while not self.is_member and set(self._hear_calls()) != {FINISH}:
+                pass
+
+    def _wait_for_members(self, call: str) -> None:
+        self._call, self._announced = call, False
+        with self._guard.communicating():
+            if self._paused:
+                self.resume()
+            arrived_at = self.exchange.global_step(self.steps)
+            usual_steps = max(_MIN_SUSPICIOUS_STEPS, arrived_at - self._met_at)
+            while True:
+                with self._participant.idling():
+                    self._idle_until_pause()
+                if self._pause():
+                    break
+                self.resume()
+        if call == FINISH:
+            return
+        self._call, self._met_at = "", self.exchange.global_step(self.steps)
+        if self._met_at - arrived_at > usual_steps:
+            logging.getLogger("structlearn").warning(
+                "rank %d has waited in run.%s() while the others took %d steps; all ranks must make this call",
+                self._world.rank, call, self._met_at - arrived_at,
+            )  # fmt: skip
+
+    def _idle_until_pause(self) -> None:
+        """Take part in the exchange without training, until the ranks pause."""
+        while self._is_lockstep:
+            self._start_vote(trained=False)
+            if not self._votes.pop().wait():
+                return
+            self.steps += 1
+            self.exchange.after_backward()
+            self.exchange.after_step(self.steps)
+            if self._is_pause_due():
+                return
+        while self._is_asynchronous and not self._is_pause_due():
+            time.sleep(POLL_S)
+            # At its usual pace a rank passes on as much push-sum weight as it receives.
+            if time.monotonic() - self._stepped_at > min(self._step_s, _MAX_IDLE_STEP_S, self._pause_every_s):
+                self._stepped_at, self._idle_steps = time.monotonic(), self._idle_steps + 1
+                self.exchange.after_step(self.steps + self._idle_steps)
+
+    def _pause(self) -> bool:
+        """Do what is due in a pause. Return whether this rank's meeting takes place, or it has left."""
+        exchange, self._paused = self.exchange, True
+        if self._is_asynchronous:
+            exchange.check_pause(self.steps, requested=False)  # or the request would cause another pause
+        while self._votes:
+            self._votes.popleft().wait()
+        exchange.quiesce()
+        self.consensus_errors += exchange.consensus_errors
+        exchange.consensus_errors.clear()
+        everyone, self._announced = self._hear_calls(), True
+        calls = {rank: everyone[rank] for rank in self.members}
+        self._participant.at_pause(exchange, exchange.global_step(self.steps), set(calls.values()))
+        staying = {rank: call for rank, call in calls.items() if call != FINISH}
+        if staying and staying != calls:
+            self._continue_with(list(staying))
+        if not self.is_member or not staying:
+            return True
+        if all(staying.values()) and len(set(staying.values())) > 1:
+            first_ranks = {call: rank for rank, call in reversed(staying.items())}
+            found = " and ".join(f"rank {rank} is in run.{call}()" for call, rank in sorted(first_ranks.items()))
+            raise RunError(f"{found}; all ranks must make these calls, in the same order")
+        return all(staying.values())
+
+    def _hear_calls(self) -> list[str]:
+        return self._world.all_gather(self._call, "hear which ranks still train")
+
+    def _continue_with(self, members: list[int]) -> None:
+        self._participant.merge(self.exchange)
+        self.close()
+        self.members = members
+        if self.is_member:
+            self.comm = self._world.subgroup(members)
+            self.open()
