@@ -124,9 +124,10 @@ class GlooCommunicator:
     def claim_error_report(self) -> bool:
         """Count the ranks that have failed in the store. The launcher ends the others only with a stop signal."""
         try:
-            return call_with_deadline(lambda: self.rendezvous.store.add("errors", 1), "report", _CLAIM_TIMEOUT_S) == 1
+            count: int = call_with_deadline(lambda: self.rendezvous.store.add("errors", 1), "report", _CLAIM_TIMEOUT_S)
         except (RuntimeError, RankTimeoutError):  # the store has ended with rank 0
             return True
+        return count == 1
 
     def abort(self, code: int) -> None:
         """Exit at once. The other ranks lose their connection to this one in their next collective."""
