@@ -133,13 +133,14 @@ def _start_library(
 
 def _find_obstacle(comm: Communicator, library: Library, device: torch.device) -> str:
     """Return why the library need not even be tried, or an empty string. Collective."""
+    missing = f"torch {torch.__version__} is built without it"
     if library == "gloo":
-        return "" if distributed.is_gloo_available() else f"torch {torch.__version__} is built without it"
+        return "" if distributed.is_available() and distributed.is_gloo_available() else missing
     if device.type != "cuda":
         return "the ranks train on the CPU, and it needs GPUs"
     if len(set(comm.all_gather(device_identity(device), "compare devices"))) < comm.size:
         return "ranks share a GPU, and it needs one for each"
-    return "" if distributed.is_nccl_available() else f"torch {torch.__version__} is built without it"
+    return "" if distributed.is_available() and distributed.is_nccl_available() else missing
 
 
 def _agree_on_failure(comm: Communicator, failure: str) -> str:

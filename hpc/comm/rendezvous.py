@@ -15,14 +15,14 @@ from datetime import timedelta
 from typing import Any, Final, Literal, TypeVar
 
 import torch
-from torch import distributed
-from torch.distributed import PrefixStore, Store, TCPStore, rendezvous  # type: ignore[attr-defined]  # public, but not in its stubs
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.deadlines import call_with_deadline
 
 Library = Literal["nccl", "gloo"]
 T = TypeVar("T")
+
+distributed: Any = torch.distributed  # its stubs lack the stores, and some builds of torch have none
 
 _LOOPBACK: Final = "127.0.0.1"
 _MAX_TIMEOUT_S: Final = 20 * 86400.0  # libraries count milliseconds in 32 bits
@@ -33,7 +33,7 @@ _LAUNCHER_CONNECTIONS: Final = itertools.count()
 class Rendezvous:
     """A rank's connection to the store. All ranks create their groups in the same order."""
 
-    store: Store
+    store: Any
     rank: int
     size: int
     one_machine: bool
@@ -43,7 +43,7 @@ class Rendezvous:
 
     def among(self, members: list[int]) -> "Rendezvous":
         """Return the rendezvous of some ranks, this one among them. Call it once for the same ranks."""
-        store = PrefixStore(f"ranks{members}", self.store)
+        store = distributed.PrefixStore(f"ranks{members}", self.store)
         return Rendezvous(store, members.index(self.rank), len(members), self.one_machine, self.deadline_s)
 
     def create_group(self, library: Library, device: torch.device, first_use: Callable[[Any], T], limit_s: float) -> T:
@@ -55,7 +55,7 @@ class Rendezvous:
             first_use: called with the group. NCCL connects only in the first collective, which blocks.
             limit_s: deadline for all of this.
         """
-        store = PrefixStore(f"group{next(self._groups)}", self.store)
+        store = distributed.PrefixStore(f"group{next(self._groups)}", self.store)
         timeout = library_timeout(self.deadline_s)
 
         def create() -> T:
@@ -84,13 +84,12 @@ def library_timeout(deadline_s: float) -> timedelta:
 def join_launcher_store(rank: int, size: int, deadline_s: float) -> Rendezvous:
     """Connect to the store of torchrun or a similar launcher, at MASTER_ADDR and MASTER_PORT. Collective."""
 
-    def connect() -> Store:
-        store, _, _ = next(rendezvous("env://", rank, size, timeout=library_timeout(deadline_s)))
-        return store
+    def connect() -> Any:
+        return next(distributed.rendezvous("env://", rank, size, timeout=library_timeout(deadline_s)))[0]
 
     # The store may outlive this process (--max-restarts), and the user's code may use it too.
     prefix = f"structlearn/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{next(_LAUNCHER_CONNECTIONS)}"
-    store = PrefixStore(prefix, call_with_deadline(connect, "reach MASTER_ADDR", deadline_s))
+    store = distributed.PrefixStore(prefix, call_with_deadline(connect, "reach MASTER_ADDR", deadline_s))
     return Rendezvous(store, rank, size, os.environ.get("LOCAL_WORLD_SIZE") == str(size), deadline_s)
 
 
@@ -107,7 +106,7 @@ def start_store(comm: Communicator, deadline_s: float, limit_s: float) -> Rendez
             listen_on, host = (_LOOPBACK, _LOOPBACK) if one_machine else _reachable_address(hosts)
             listener = socket.create_server((listen_on, 0), backlog=socket.SOMAXCONN)
             port = listener.getsockname()[1]
-            store = TCPStore(
+            store = distributed.TCPStore(
                 listen_on or _LOOPBACK, port, is_master=True, timeout=timeout, wait_for_workers=False,
                 master_listen_fd=listener.detach(), use_libuv=False,
             )  # fmt: skip
@@ -119,7 +118,7 @@ def start_store(comm: Communicator, deadline_s: float, limit_s: float) -> Rendez
         raise OSError(address["error"])
     if store is None:
         store = call_with_deadline(
-            lambda: TCPStore(address["host"], address["port"], timeout=timeout, use_libuv=False),
+            lambda: distributed.TCPStore(address["host"], address["port"], timeout=timeout, use_libuv=False),
             f"reach rank 0 at {address['host']}:{address['port']}",
             limit_s,
         )
