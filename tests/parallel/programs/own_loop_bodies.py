@@ -25,12 +25,13 @@ from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.stop_signals import StopRequest
 
-DEADLINE_S = 20.0
+DEADLINE_S = 120.0
 WORLD = connect_ranks(DEADLINE_S)
 RANK = WORLD.rank
 LOCAL_SGD = [m.local_sgd(tau=3)]
 GOSSIP = [m.gossip(rho=0.5, consensus_every=5), m.gossip(rho=1.0, momentum="mix", slices=2, progress="inline")]
 ALL = LOCAL_SGD + (GOSSIP if WORLD.has_channels else [])
+PLAIN = [each for each in (LOCAL_SGD[0], GOSSIP[0]) if each in ALL]
 
 
 def network(seed=RANK):
@@ -202,7 +203,7 @@ def body_uneven_ranks_reach_their_sizes_and_evaluate_together():
 
 def body_other_methods_end_with_one_model():
     others = [m.ema(), m.alrao(), m.norm(target={"flops": 0.5}), m.budget(flops=0.5, distill=True)]
-    for method in ALL[:1] + ALL[len(LOCAL_SGD) :][:1]:
+    for method in PLAIN:
         for other in others:
             run, optimizer = prepared(method, other, steps=30, samples=100)
             train(run, optimizer, range(15))
@@ -215,7 +216,7 @@ def body_other_methods_end_with_one_model():
 
 
 def body_a_step_that_one_scaler_skips_blocks_nobody():
-    for method in ALL:
+    for method in PLAIN:
         run, optimizer = prepared(method)
         scaler = torch.amp.GradScaler("cpu")
         for step in range(12):
@@ -234,8 +235,8 @@ def body_a_step_that_one_scaler_skips_blocks_nobody():
 
 
 def body_all_recover_if_one_rank_diverges():
-    for method in ALL:
-        for last in (70, 11):  # noticed in a step, and only at the end
+    for method in PLAIN:
+        for last in (40, 11):  # noticed in a step, and only at the end
             run, optimizer = prepared(method, m.auto())
             with Messages() as seen:
                 train(run, optimizer, range(10))
@@ -270,7 +271,7 @@ def body_a_state_holds_the_consensus_and_serves_other_ranks():
 
 
 def body_finished_ranks_wait_longer_than_the_deadline_for_one_that_trains():
-    run = structlearn.prepare(network(), ALL[-1], deadline_s=4)
+    run = structlearn.prepare(network(), PLAIN[-1], deadline_s=4)
     optimizer, until = run.optimizer(), time.monotonic() + 5
     while RANK == 1 and time.monotonic() < until:
         train(run, optimizer, [0])

@@ -313,6 +313,7 @@ def main():
     except BaseException as error:  # noqa: BLE001 - as Python does
         while (trace := error.__traceback__) and trace.tb_frame.f_code.co_filename == __file__:
             error.__traceback__ = trace.tb_next
+        sys.last_value = error
         sys.excepthook(type(error), error, error.__traceback__)
         end(1, signal.SIGINT if isinstance(error, KeyboardInterrupt) else None)
     end(0)

@@ -1,0 +1,31 @@
+"""A loop on two ranks in which rank 1 does something wrong. The arguments are the method and the mistake."""
+
+import sys
+import time
+
+import torch
+from torch import nn
+
+import structlearn
+from structlearn import methods as m
+
+method, mistake = {"gossip": m.gossip(rho=0.5), "local_sgd": m.local_sgd(tau=2)}[sys.argv[1]], sys.argv[2]
+run = structlearn.prepare(nn.Linear(2, 2), method, deadline_s=5 if mistake == "hangs" else 300)
+optimizer = run.optimizer()
+for step in range(200):
+    if run.rank == 1 and step == 5:
+        if mistake == "raises":
+            raise KeyError("a bad sample")
+        if mistake == "hangs":
+            time.sleep(300)
+        if mistake == "forgets":
+            sys.exit()
+    if step == 5 and mistake == "mixes calls":
+        run.state_dict() if run.rank else run.end_epoch(0.0)
+    if step == 5 and mistake == "saves alone" and run.rank:
+        run.state_dict()
+    run.loss(run.model(torch.randn(4, 2)), torch.arange(4) % 2).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+run.finish()
+print(f"rank {run.rank} has finished\n", end="")

@@ -1,0 +1,92 @@
+"""`prepare` with `local_sgd` and `gossip` on real ranks."""
+
+import re
+import socket
+import subprocess
+import sys
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.parallel
+PROGRAMS, EXAMPLES = Path(__file__).parent / "programs", Path(__file__).parents[2] / "examples"
+BODIES, FAILURES = PROGRAMS / "own_loop_bodies.py", PROGRAMS / "own_loop_failures.py"
+NAMES = re.findall(r"^def (body_\w+)", BODIES.read_text(), re.MULTILINE)
+
+
+@pytest.fixture
+def without_mpi(environment):
+    """Run a file with the variables that torchrun sets. Under torchrun itself, each process would import torch."""
+
+    def run(size, *program):
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            world = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1]), "WORLD_SIZE": str(size)}
+
+        def start(rank):
+            env = environment | world | {"RANK": str(rank), "LOCAL_RANK": str(rank)}
+            line = [sys.executable, *map(str, program)]
+            return subprocess.run(line, env=env, capture_output=True, text=True, timeout=300, check=False)
+
+        with ThreadPoolExecutor(size) as pool:
+            return list(pool.map(start, range(size)))
+
+    return run
+
+
+@pytest.mark.slow
+def test_three_ranks_of_mpi(ranks, tmp_path):
+    done = ranks(3, str(BODIES), str(tmp_path))
+    assert done.returncode == 0, done.stderr
+    assert Counter(done.stdout.splitlines()) == {f"passed {name}": 3 for name in NAMES}
+
+
+@pytest.mark.slow
+def test_three_processes_of_torchrun(without_mpi, tmp_path):
+    names = [name for name in NAMES if re.search("weights_of_a_run|uneven|differences", name)]
+    for done in without_mpi(3, BODIES, tmp_path, *names):
+        assert done.returncode == 0, done.stderr
+        assert done.stdout.splitlines() == [f"passed {name}" for name in names]
+
+
+def test_the_example_learns_and_prunes_on_two_ranks(ranks):
+    done = ranks(2, str(EXAMPLES / "loop_ranks.py"))
+    assert done.returncode == 0, done.stderr
+    assert len(re.findall(r"^epoch \d+: accuracy", done.stdout, re.MULTILINE)) == 10
+    ((accuracy, parameters),) = re.findall(r"^plain network: accuracy (\S+), (\d+) param", done.stdout, re.MULTILINE)
+    assert float(accuracy) > 0.9
+    assert int(parameters) < 18_000  # of 34110
+
+
+def test_a_rank_that_forgets_to_finish_is_told_and_the_other_trains_on(ranks):
+    done = ranks(2, str(FAILURES), "gossip", "forgets")
+    assert (done.returncode, done.stdout) == (0, "rank 0 has finished\n"), done.stderr
+    assert "rank 1 has ended without run.finish()" in done.stderr
+
+
+def test_a_process_of_torchrun_that_forgets_to_finish_still_has_its_groups(without_mpi):
+    first, second = without_mpi(2, FAILURES, "local_sgd", "forgets")
+    assert (first.returncode, second.returncode, first.stdout) == (0, 0, "rank 0 has finished\n"), second.stderr
+    assert "rank 1 has ended without run.finish()" in second.stderr
+
+
+def test_a_rank_that_saves_alone_is_told(ranks):
+    done = ranks(2, str(FAILURES), "local_sgd", "saves alone")
+    assert done.returncode == 0, done.stderr
+    assert re.search(r"rank 1 has waited in run.state_dict\(\) while the others took 195 steps", done.stderr)
+
+
+@pytest.mark.parametrize(
+    ("method", "mistake", "message"),
+    [
+        ("local_sgd", "raises", "rank 1 has failed before run.finish(), which ends all ranks: KeyError: 'a bad"),
+        ("local_sgd", "mixes calls", "rank 0 is in run.end_epoch() and rank 1 is in run.state_dict(); all ranks must"),
+        pytest.param("gossip", "hangs", "(deadline_s of prepare: 5; raise it", marks=pytest.mark.slow),
+    ],
+)
+def test_a_failure_ends_all_ranks_and_is_named(method, mistake, message, ranks):
+    done = ranks(2, str(FAILURES), method, mistake)
+    assert done.returncode != 0
+    assert message in done.stderr
+    assert "has finished" not in done.stdout
