@@ -1,7 +1,7 @@
 """Distributed training strategies: what ranks send each other, and when.
 
 Each strategy is one file, and ``strategy.py`` defines their interface. ``messages/`` has the transports and message
-formats. ``study/`` has the same strategies as mixing matrices, without MPI.
+formats, and ``compressed/`` local SGD and gossip with compression. ``study/`` has strategies as mixing matrices.
 """
 
 from functools import partial
@@ -14,6 +14,8 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import AutoExchange, Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync
 from structlearn.hpc.config.sections.optimizer import PerUnit
+from structlearn.hpc.exchange.compressed.gossip import CompressedGossipStrategy
+from structlearn.hpc.exchange.compressed.local_sgd import CompressedLocalSgdStrategy
 from structlearn.hpc.exchange.downpour import DownpourStrategy
 from structlearn.hpc.exchange.easgd import build_easgd
 from structlearn.hpc.exchange.gossip import GossipStrategy
@@ -29,7 +31,7 @@ from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.methods.unit_pruning import UnitRemoval
 
 
-def build_exchange(
+def build_exchange(  # noqa: PLR0911  one case for each strategy
     config: Config, comm: Communicator, model: nn.Module, optimizer: Optimizer, pause_schedule: PauseSchedule
 ) -> Exchange:
     """Build the exchange strategy that a configuration selects."""
@@ -43,7 +45,10 @@ def build_exchange(
             strategy = partial(PowerSgdStrategy, seed=seed) if sync.compress == "powersgd" else SyncStrategy
             return strategy(comm, model, pause_schedule, sync, lambda: [each.evidence for each in mixtures])
         case PerSyn() as persyn:
-            return LocalSgdStrategy(comm, model, optimizer, persyn, pause_schedule, seed=seed)
+            kind = LocalSgdStrategy if persyn.compress == "none" else CompressedLocalSgdStrategy
+            return kind(comm, model, optimizer, persyn, pause_schedule, seed=seed)
+        case Gossip() as gossip if gossip.compress != "none":
+            return CompressedGossipStrategy(comm, model, gossip, pause_schedule, seed=seed, deadline_s=deadline_s)
         case Gossip() as gossip:
             return GossipStrategy(
                 comm, model, optimizer, gossip, pause_schedule, seed=seed, deadline_s=deadline_s,

@@ -1,7 +1,8 @@
 """Local SGD (``persyn``): the weights are periodically averaged over all ranks (Blot 2018, algorithm 2)."""
 
+from collections.abc import Iterator
 from fractions import Fraction
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -20,6 +21,7 @@ from structlearn.hpc.exchange.messages.exchanged_tensors import (
 )
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.outer_optimizer import OuterOptimizer
 from structlearn.hpc.exchange.synchronous_base import SynchronousExchange
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 
@@ -37,6 +39,8 @@ class LocalSgdStrategy(SynchronousExchange):
     ``momentum: keep`` leaves the optimizer's running averages local, as in Blot 2018; ``mix`` averages them with the
     weights; ``reset`` zeroes them. A Schedule-Free optimizer's leads are always averaged, so that both of its weight
     sequences are.
+
+    With ``outer_lr`` or ``outer_momentum`` this is DiLoCo: see :class:`OuterOptimizer`. It also acts on a single rank.
 
     Args:
         comm: the communicator of all ranks.
@@ -61,16 +65,59 @@ class LocalSgdStrategy(SynchronousExchange):
         self._optimizer, self._momentum = optimizer, config.momentum
         self._rate = Fraction(1, config.tau) if config.tau is not None else Fraction(str(config.rate))  # 0.1 exactly
         self._buffer: CoalescedTensors | None = None
+        self._options, self._needs_anchor = config, config.has_outer_step
+        self._outer: OuterOptimizer | None = None
+
+    def resume(self, epoch: int, step: int) -> None:
+        """Start training, or resume after a pause. Collective."""
+        super().resume(epoch, step)
+        if self._needs_anchor and self._outer is None:
+            self._outer = OuterOptimizer.start(self.model, self.comm, self._options)
 
     def restructure(self, carry: CutTransform) -> None:
-        """Discard the buffer, which no longer fits the pruned model."""
+        """Prune the outer optimizer, and discard the buffer, which no longer fits the pruned model."""
         super().restructure(carry)
         self._buffer = None
+        if self._outer is not None:
+            self._outer.restructure(self.model, self.comm.size, carry)
+
+    def reset_to_model(self) -> None:
+        """Start the outer optimizer from the new weights, at the next :meth:`resume`."""
+        self._outer = None
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, including that of the outer optimizer."""
+        return super().state_dict() | ({} if self._outer is None else {"outer": self._outer.state_dict()})
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state that :meth:`state_dict` returned."""
+        super().load_state_dict(state)
+        self._load_outer_state(state)
+
+    def inherit_states(self, states: Iterator[dict[str, Any]], ranks: int) -> None:
+        """Keep the outer optimizer, which was the same on all ranks."""
+        if self._needs_anchor:
+            self._load_outer_state(next(states))
+
+    def _load_outer_state(self, state: dict[str, Any]) -> None:
+        if self._needs_anchor and "outer" in state:
+            self._outer = OuterOptimizer.load(self.model, self.comm.size, self._options, state["outer"])
+
+    def _is_due(self, step: int) -> bool:
+        return int(step * self._rate) > int((step - 1) * self._rate)
 
     def synchronize(self, step: int) -> None:
-        """Average the weights, if that is due."""
-        if int(step * self._rate) == int((step - 1) * self._rate) or self.comm.size == 1:
+        """Average the weights and take the outer step, if that is due."""
+        if not self._is_due(step):
             return
+        if self.comm.size > 1:
+            self._average_weights()
+        if self._outer is not None:
+            self._outer.step_from_mean()
+        if self.comm.size > 1 or self._outer is not None:
+            self._update_spectral_norms()
+
+    def _average_weights(self) -> None:
         values = weights_and_buffers(self.model)
         same = self._find_constants(values)
         constants = [each.clone() for each in same]
@@ -84,7 +131,6 @@ class LocalSgdStrategy(SynchronousExchange):
             self._check_same_numel(self._buffer.numel)
         self._average(self._buffer, values, "average weights")
         copy_all(same, constants)
-        self._update_spectral_norms()
         self.counters.count_all_reduce(self._buffer.nbytes)
 
     def _find_constants(self, values: list[Tensor]) -> list[Tensor]:

@@ -6,7 +6,7 @@ from typing import Any
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.checks.distributed_checks import gossip_problems, persyn_problems
+from structlearn.hpc.config.checks.distributed_checks import compression_problems, gossip_problems, persyn_problems
 from structlearn.hpc.config.run_config import Config
 from structlearn.methods.exchange import gossip
 from structlearn.methods.method import Method
@@ -17,7 +17,7 @@ from structlearn.methods.unit_pruning import UnitRemoval
 def check_exchange_options(config: Config, methods: Sequence[Method], world_size: int) -> None:
     """Raise ValueError if the options of the exchange do not fit each other, the ranks, or the other methods."""
     name = type(config.exchange).__name__
-    for problem in (*persyn_problems(config), *gossip_problems(config, world_size)):
+    for problem in (*persyn_problems(config), *gossip_problems(config, world_size), *compression_problems(config)):
         raise ValueError(f"{name}: {problem.replace('exchange.', '').replace('persyn', name)}")
     for each in methods:
         if isinstance(each, Sparsity):

@@ -5,7 +5,9 @@ from typing import Annotated, Literal
 from pydantic import Field, Strict
 
 from structlearn.methods.method import Method
-from structlearn.methods.options import Count, PathText, section
+from structlearn.methods.options import Count, PathText, Positive, section
+
+Compression = Literal["none", "bf16", "int8", "sign"]
 
 
 class ExchangeMethod(Method):
@@ -31,6 +33,21 @@ class local_sgd(ExchangeMethod):
     """Steps between two estimates of the distance between the ranks' models, for the record's /consensus. If both are
     due, the estimate is made right before the weights are averaged; null: never.
     """
+    compress: Compression = "none"
+    """Send the changes of the trained weights in 16, 8 or 1 bit each, with error feedback, while the next steps run."""
+    delay: Annotated[int, Strict(), Field(ge=0)] | None = None
+    """With `compress`, the steps that a rank takes before it waits for the mean, at most until the next averaging;
+    null: until then, or 1 with an outer step.
+    """
+    outer_lr: Positive = 1.0
+    """Learning rate of the outer step, which applies the ranks' mean change. DiLoCo (Douillard et al. 2023) has 0.7."""
+    outer_momentum: Annotated[float, Strict(), Field(ge=0, lt=1)] = 0.0
+    """Nesterov momentum of the outer step. DiLoCo has 0.9, with a `tau` in the hundreds."""
+
+    @property
+    def has_outer_step(self) -> bool:
+        """Whether the ranks do more than average their weights."""
+        return self.outer_lr != 1 or self.outer_momentum != 0
 
 
 @section
@@ -67,4 +84,8 @@ class gossip(ExchangeMethod):
     consensus_every: Count | None = 100
     """Steps between two estimates of the distance between the ranks' models, for the record's /consensus; null:
     never.
+    """
+    compress: Compression = "none"
+    """Swap differences of the trained weights with fixed neighbors, in 16, 8 or 1 bit each, with error feedback. A rank
+    has up to four neighbors, or two with `peers: ring`, and keeps 2 bytes per weight for each.
     """

@@ -6,6 +6,7 @@ from structlearn.hpc.config.checks import ignored_options, pruning_checks, train
 from structlearn.hpc.config.checks.backend_checks import backend_problems
 from structlearn.hpc.config.checks.data_checks import dataset_problems, model_data_problems, unused_data_key_problems
 from structlearn.hpc.config.checks.distributed_checks import (
+    compression_problems,
     device_problems,
     fault_tolerance_problems,
     gossip_problems,
@@ -71,6 +72,7 @@ def _option_problems(config: Config, local_ranks: int | None, world_size: int) -
         *sync_problems(config),
         *persyn_problems(config),
         *gossip_problems(config, world_size),
+        *compression_problems(config),
         *fault_tolerance_problems(config),
         *parameter_server_problems(config, world_size),
         *unit_pruning_problems(config, world_size),

@@ -65,6 +65,28 @@ def gossip_problems(config: Config, world_size: int) -> Iterator[str]:
         yield from collect_problems(lambda: read_gossip_matrix(matrix, world_size))
 
 
+def compression_problems(config: Config) -> Iterator[str]:
+    """Check the keys that have no meaning with ``compress``, or none without it."""
+    exchange = config.exchange
+    if not isinstance(exchange, PerSyn | Gossip):
+        return
+    if exchange.compress == "none":
+        if isinstance(exchange, PerSyn) and exchange.delay is not None:
+            yield f"exchange.delay: got {exchange.delay}, but only exchange.compress overlaps with steps; give both"
+        return
+    allowed: dict[str, tuple[object, ...]] = {"momentum": ("keep",)}
+    if isinstance(exchange, Gossip):
+        allowed |= {"payload": ("float32",), "slices": (1,), "peers": ("uniform", "ring")}
+    for key, values in allowed.items():
+        if (value := getattr(exchange, key)) not in values:
+            yield (
+                f"exchange.{key}: got {value}, but exchange.compress: {exchange.compress} works only with "
+                f"{' or '.join(map(str, values))}; leave one of the two keys out"
+            )
+    if exchange.compress == "sign" and config.sparsity is not None:
+        yield f"exchange.compress: sign would move the weights that {config.sparsity.name} holds at zero; use int8"
+
+
 def fault_tolerance_problems(config: Config) -> Iterator[str]:
     """Check that the exchange strategy can continue after a rank dies."""
     exchange = config.exchange

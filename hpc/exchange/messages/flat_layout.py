@@ -97,6 +97,10 @@ class CutTransform:
     def _transform(self, name: str, slot: int, value: torch.Tensor) -> torch.Tensor:
         if slot != VALUE_SLOT:  # optimizer state is neither shifted nor scaled
             return self._cut.select(name, value)
-        if (shift := self._shifts.get(name)) is not None:
+        return self.carry(name, value)
+
+    def carry(self, name: str, value: torch.Tensor, *, shifted: bool = True) -> torch.Tensor:
+        """Return the pruned version of a model tensor or, if not ``shifted``, of a difference of two such tensors."""
+        if shifted and (shift := self._shifts.get(name)) is not None:
             value = value + shift.to(value)
         return self._cut.carry(name, value)

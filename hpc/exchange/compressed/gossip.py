@@ -1,0 +1,213 @@
+"""Gossip in which neighbors swap compressed differences of their weights (``gossip`` with ``compress``)."""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.compressed.codecs import CODECS
+from structlearn.hpc.exchange.compressed.neighbors import OfferSchedule, neighbors_of
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
+from structlearn.hpc.exchange.messages.gossip_transport import GossipTransport
+from structlearn.hpc.exchange.messages.message_format import Message, MessageHeader, now_ns
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.messages.progress_thread import DUTY_EXPECTING, TransportOptions
+from structlearn.methods.exchange import gossip
+
+MIXING: Final = 0.42
+"""The fraction of their difference by which two neighbors move towards each other, if the codec does not overshoot.
+
+A rank replies to others while its own offer is in flight, so it may give away parts of the same difference twice. With
+replies that take several steps, 0.5 is at the edge of stability, and 0.6 beyond it.
+"""
+_MAX_CREDIT: Final = 2.0
+"""Messages that a rank can save up while it has to skip them."""
+
+
+class _SwapTransport(GossipTransport):
+    """Polls more often while idle: an offer comes unannounced, and grows stale until it is noticed."""
+
+    idle_duty = 0.0
+
+    def _progress_messages(self) -> float:
+        return max(super()._progress_messages(), self.idle_duty)
+
+
+class CompressedGossipStrategy(AsynchronousExchange):
+    """Asynchronous pairwise averaging, compressed against a copy of the weights that both neighbors hold.
+
+    Two neighbors i and j share an *anchor* a. A swap is two messages, an offer and its reply; two offers that cross
+    reply to each other. Rank i sends c_i = compress(x_i - a), and j sends c_j. Each keeps training until it has both::
+
+        x_i += f (c_j - c_i)        x_j += f (c_i - c_j)        a += (c_i + c_j) / 2
+
+    with f from :data:`MIXING`. One gains exactly what the other loses, so the ranks' mean is unchanged and all keep
+    the same mass. What compression has missed is still in x - a, and is sent in later swaps: that is the error
+    feedback. The anchor plays the part of the public copies in CHOCO-SGD (Koloskova et al. 2019), but needs no common
+    clock.
+
+    Rejected: a sender that gives away its half at once, as in push-sum. Half of every rank's latest progress is then
+    in flight, so all gradients are computed behind the mean, and most of the gain over one rank is lost.
+
+    Anchors are kept in bfloat16. Both sides round alike, so that only limits how closely they agree. A checkpoint needs
+    no anchors: a resumed run starts them from the ranks' mean.
+
+    Args:
+        comm: the communicator of all ranks.
+        model: this rank's model.
+        config: the section ``exchange``.
+        pause_schedule: when the ranks pause.
+        seed: the run's seed.
+        deadline_s: longest wait for another rank, in seconds.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        model: nn.Module,
+        config: gossip,
+        pause_schedule: PauseSchedule,
+        *,
+        seed: int,
+        deadline_s: float,
+    ) -> None:
+        super().__init__(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)
+        self._codec, self._rho = CODECS[config.compress], config.rho
+        self._neighbors = neighbors_of(comm.rank, comm.size, ring=config.peers == "ring")
+        self._schedule = OfferSchedule(self._neighbors)
+        self._weights: FlatWeights | None = None
+        self._anchors: dict[int, Tensor] = {}
+        self._offers: dict[int, Tensor] = {}
+        """What this rank has sent to the neighbors whose message it does not have yet."""
+        self._unanswered: dict[int, Tensor] = {}
+        """The neighbors' offers to which this rank has not replied yet, the oldest first."""
+        self._credit = comm.rank / comm.size  # so that rare offers are spread over the steps
+        """The messages that this rank may send: it gains ``rho`` with each step."""
+        self._step = 0
+        self._inboxes: list[Message] = []
+        self._transport: GossipTransport | None = None
+
+    def resume(self, epoch: int, step: int) -> None:
+        """Start training, or resume after a pause. Collective."""
+        if self._weights is None and self.comm.size > 1:
+            self._weights = FlatWeights(self.model)
+            common = self._weights.common(self.comm, torch.bfloat16)
+            self._anchors = {
+                each: common if each == self._neighbors[-1] else common.clone() for each in self._neighbors
+            }
+            self._resize_messages()
+        super().resume(epoch, step)
+
+    def _open_transport(self, options: TransportOptions) -> GossipTransport:
+        like = [[self._empty_rows().view(-1)]]
+        outbox, *self._inboxes = [Message(like, "uint8") for _ in range(1 + len(self._neighbors))]
+        transport = _SwapTransport(options, outbox, self._inboxes)
+        transport.idle_duty = self._rho * DUTY_EXPECTING
+        return transport
+
+    def _empty_rows(self) -> Tensor:
+        assert self._weights is not None
+        shape = (self._weights.blocks, self._codec.block_bytes)
+        return torch.zeros(shape, dtype=torch.uint8, device=self._weights.device)
+
+    def _resize_messages(self) -> None:
+        like = [[self._empty_rows().view(-1)]]
+        for message in self._inboxes:
+            message.set_slices(like)
+
+    # --- one step --------------------------------------------------------------------------------------
+
+    def _communicate(self, step: int) -> None:
+        """Complete the swaps whose replies have arrived. Then send at most one message: a reply, or else an offer."""
+        transport = self._transport
+        assert transport is not None
+        self._step, self._credit = step, self._credit + self._rho
+        if self._inline:
+            transport.progress()  # what has arrived during this step
+        self._apply_received()
+        if transport.can_send():
+            if self._unanswered:
+                neighbor = next(iter(self._unanswered))
+                self._swap(neighbor, self._send(neighbor), self._unanswered.pop(neighbor))
+            elif self._credit >= 1 and (to := self._schedule.next_neighbor(step)) is not None:
+                self._offers[to] = self._send(to)
+                self._schedule.offered(to, step)
+        if self._credit >= _MAX_CREDIT:
+            self._credit -= 1
+            self.counters.skipped += 1
+
+    def _send(self, to: int) -> Tensor:
+        transport, weights, rows = self._transport, self._weights, self._empty_rows()
+        assert transport is not None
+        assert weights is not None
+        for bucket in weights.buckets:
+            rows[bucket.rows] = self._codec.encode(weights.difference(bucket, self._anchors[to]))
+        transport.outbox.set_slices([[rows.view(-1)]])
+        transport.outbox.pack(MessageHeader(0, self._step, 0, now_ns(), self.comm.rank, self.structure_version))
+        transport.push(to, size := transport.outbox.size(0))
+        self._credit -= 1
+        self.counters.sent += 1
+        self.counters.bytes_sent += size
+        return rows
+
+    def _apply_received(self) -> None:
+        transport = self._transport
+        assert transport is not None
+        while transport.arrived:
+            message = transport.arrived.popleft()
+            header = message.read_header()
+            header.check_structure(self.structure_version)
+            rows = message.received_views(0)[0].view(-1, self._codec.block_bytes)
+            if header.sender in self._offers:
+                self._swap(header.sender, self._offers.pop(header.sender), rows)
+            else:
+                self._unanswered[header.sender] = rows.clone()  # an inbox that waited for the outbox could deadlock
+            transport.release(message)
+            self.counters.received += 1
+
+    def _swap(self, neighbor: int, sent: Tensor, received: Tensor) -> None:
+        assert self._weights is not None
+        for bucket in self._weights.buckets:
+            own, other = (self._codec.decode(each[bucket.rows]) for each in (sent, received))
+            self._weights.add_(bucket, (other - own).mul_(MIXING / self._codec.overshoot))
+            self._anchors[neighbor][bucket.rows].add_(own.add_(other).mul_(0.5))
+        self._schedule.swapped(neighbor, self._step)
+        self._update_spectral_norms()
+
+    # --- pauses ----------------------------------------------------------------------------------------
+
+    def quiesce(self) -> None:
+        """Complete the swaps whose two messages were sent. An offer without a reply has moved nothing. Collective."""
+        super().quiesce()
+        self._offers.clear()
+        self._unanswered.clear()
+        self._schedule.withdraw_offers()
+
+    def restructure(self, carry: CutTransform) -> None:
+        """Prune the anchors like the weights."""
+        super().restructure(carry)
+        if (before := self._weights) is not None:
+            self._weights = FlatWeights(self.model)
+            for neighbor, anchor in self._anchors.items():
+                self._anchors[neighbor] = self._weights.carry(anchor, before, carry)
+            self._resize_messages()
+
+    def reset_to_model(self) -> None:
+        """Start the anchors from the new weights, at the next :meth:`resume`."""
+        self._weights, self._anchors = None, {}
+
+    def abandon_communication(self) -> None:
+        """Complete the swaps whose replies have arrived. Those in flight are lost."""
+        if self._transport is not None:
+            self._transport.abandon()
+            self._apply_received()
+
+    def state_after_rank_loss(
+        self, states: Sequence[dict[str, Any]], rank: int, ranks: int
+    ) -> tuple[dict[str, Any], float]:
+        """Give the survivors equal masses again."""
+        return {"counters": {**states[rank]["counters"], "mass": 1 / len(states)}}, 1 - len(states) / ranks

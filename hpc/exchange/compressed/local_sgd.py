@@ -1,0 +1,207 @@
+"""Local SGD that averages compressed changes of the weights while the next steps run (``persyn`` with ``compress``)."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.exchange.compressed.codecs import CODECS
+from structlearn.hpc.exchange.compressed.compressed_mean import CompressedMean, decode_mean
+from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.methods.exchange import local_sgd
+
+if TYPE_CHECKING:
+    from torch.utils.hooks import RemovableHandle
+
+POLLS_PER_BACKWARD: Final = 16
+"""How often a backward pass drives the transfer. MPI moves a message only while both sides call it."""
+
+
+@dataclass
+class _Round:
+    """An averaging that has started, and has not been applied to the weights."""
+
+    step: int
+    """The step after which it started."""
+    summands: Tensor
+    """See :attr:`CompressedMean.summands`."""
+    transfer: CompressedMean | None = None
+    """None once it is complete."""
+
+
+class CompressedLocalSgdStrategy(LocalSgdStrategy):
+    """Local SGD with compression, error feedback and overlap.
+
+    All ranks hold the same *anchor*. A round moves each rank's change, its weights minus the anchor, into its residual,
+    and starts a :class:`CompressedMean` of the residuals. The rank keeps training. After ``delay`` steps it replaces
+    its own change by the mean, in its weights, and adds the mean to the anchor. So the anchor plus the ranks' mean
+    residual is exactly what averaging without compression would give for the same changes.
+
+    A round is applied after a fixed step, not when it arrives, and a pause only completes its transfer. Results
+    therefore depend neither on timing nor on checkpoints. Only a cut applies a round early.
+
+    The arguments are those of :class:`LocalSgdStrategy`.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        model: nn.Module,
+        optimizer: Optimizer,
+        config: local_sgd,
+        pause_schedule: PauseSchedule,
+        *,
+        seed: int,
+    ) -> None:
+        super().__init__(comm, model, optimizer, config, pause_schedule, seed=seed)
+        self._codec, self._group = CODECS[config.compress], comm.open_all_to_all()
+        self._needs_anchor |= comm.size > 1
+        self._delay = 1 if config.delay is None and config.has_outer_step else config.delay
+        self._residual: Tensor | None = None
+        self._change = torch.empty(0)
+        """This rank's change in the latest round. It is rounded to bfloat16; the rest stays in the weights."""
+        self._round: _Round | None = None
+        self._hooks: list[RemovableHandle] = []
+
+    def resume(self, epoch: int, step: int) -> None:
+        """Start training, or resume after a pause. Collective."""
+        super().resume(epoch, step)
+        if self.comm.size == 1:
+            return
+        if self._residual is None:
+            self._residual, self._change = self._weights.zeros(), self._weights.zeros(torch.bfloat16)
+        self._remove_hooks()
+        trained = [each for each in self.model.parameters() if each.requires_grad]
+        polling = trained[::-1][:: max(1, len(trained) // POLLS_PER_BACKWARD)]
+        self._hooks = [each.register_post_accumulate_grad_hook(self._poll) for each in polling]
+
+    @property
+    def _weights(self) -> FlatWeights:
+        assert self._outer is not None, "resume() comes before the first step"
+        return self._outer.weights
+
+    def _poll(self, _parameter: Tensor | None = None) -> None:
+        if self._round is not None and self._round.transfer is not None and self._round.transfer.done():
+            self._round.transfer = None
+
+    def synchronize(self, step: int) -> None:
+        """Apply the last round and start the next, as far as that is due."""
+        if self.comm.size == 1:
+            super().synchronize(step)
+            return
+        if self._is_due(step):
+            self._apply_round()
+            self._start_round(step)
+        if self._round is not None and self._delay is not None and step >= self._round.step + self._delay:
+            self._apply_round()
+        self._poll()
+
+    def _start_round(self, step: int) -> None:
+        assert self._outer is not None
+        assert self._residual is not None
+        for bucket in self._weights.buckets:
+            change = self._weights.difference(bucket, self._outer.anchor)
+            self._residual[bucket.rows].add_(change.copy_(self._change[bucket.rows].copy_(change)))
+        transfer = CompressedMean(self._group, self.comm.rank, self.comm.size, self._codec, self._residual)
+        self._round = _Round(step, transfer.summands, transfer)
+        self.counters.count_all_reduce(transfer.nbytes)
+
+    def _apply_round(self) -> None:
+        if self._round is None:
+            return
+        assert self._outer is not None
+        self._complete_transfer()
+        for bucket in self._weights.buckets:
+            mean = decode_mean(self._codec, self._round.summands[:, bucket.rows], self.comm.size)
+            move = self._outer.step(bucket, mean.to(self._weights.dtype))
+            self._weights.add_(bucket, move.sub_(self._change[bucket.rows]))
+        self._round = None
+        self._update_spectral_norms()
+
+    def _complete_transfer(self) -> None:
+        if self._round is not None and self._round.transfer is not None:
+            with self._count_blocked_time():
+                self._round.transfer.wait()
+            self._round.transfer = None
+
+    def quiesce(self) -> None:
+        """Complete the transfer in flight. Collective."""
+        self._complete_transfer()
+        super().quiesce()
+
+    def restructure(self, carry: CutTransform) -> None:
+        """Prune the residual, and apply the pending round: its bytes do not fit the pruned model."""
+        if self._outer is None or self._residual is None:
+            super().restructure(carry)
+            return
+        before, move = self._weights, None
+        if self._round is not None:
+            move = before.zeros()
+            for bucket in before.buckets:
+                mean = decode_mean(self._codec, self._round.summands[:, bucket.rows], self.comm.size)
+                move[bucket.rows] = self._outer.step(bucket, mean.to(before.dtype)).sub_(self._change[bucket.rows])
+        super().restructure(carry)
+        weights = self._weights
+        if move is not None:
+            move = weights.carry(move, before, carry, is_change=True)
+            for bucket in weights.buckets:
+                weights.add_(bucket, move[bucket.rows])
+        self._residual = weights.carry(self._residual, before, carry, is_change=True)
+        self._change, self._round = weights.zeros(torch.bfloat16), None
+
+    def reset_to_model(self) -> None:
+        """Drop the residual and the pending round: they belong to weights that were discarded."""
+        super().reset_to_model()
+        self._residual = self._round = None
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, including the residual and the pending round. Call :meth:`quiesce` first."""
+        if self._residual is None:
+            return super().state_dict()
+        own: dict[str, Any] = {"codec": self._codec.name, "residual": self._residual}
+        if self._round is not None:
+            own |= {"step": self._round.step, "summands": self._round.summands, "change": self._change}
+        return {**super().state_dict(), "compressed": own}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state that :meth:`state_dict` returned."""
+        super().load_state_dict(state)
+        if (own := state.get("compressed")) is None:
+            return
+        self._residual, self._change = self._weights.zeros().copy_(own["residual"]), self._weights.zeros(torch.bfloat16)
+        if "step" in own:
+            self._round = _Round(own["step"], own["summands"].to(self._weights.device, copy=True))
+            self._change.copy_(own["change"])
+
+    def inherit_states(self, states: Iterator[dict[str, Any]], ranks: int) -> None:
+        """Add to the weights what the earlier ranks had not applied: their mean residual, and the pending round."""
+        weights = FlatWeights(self.model)
+        for rank, state in enumerate(states):
+            if rank == 0:
+                self._load_outer_state(state)
+            if (own := state.get("compressed")) is None:
+                return
+            for bucket in weights.buckets:
+                rest = own["residual"][bucket.rows]
+                if "step" in own:
+                    mean = decode_mean(CODECS[own["codec"]], own["summands"][:, bucket.rows], ranks)
+                    rest = rest + mean - own["change"][bucket.rows]
+                weights.add_(bucket, rest / ranks)
+
+    def close(self) -> None:
+        """Shut down, and remove the hooks from the model. Collective."""
+        self._complete_transfer()
+        super().close()
+        self._remove_hooks()
+
+    def _remove_hooks(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+        self._hooks = []

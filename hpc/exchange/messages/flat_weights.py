@@ -1,0 +1,130 @@
+"""A model's trained weights as rows of blocks, which the codecs encode."""
+
+from collections.abc import Mapping
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.flat_buffer import copy_all
+from structlearn.hpc.exchange.messages.exchanged_tensors import message_dtype, named_weights, same_on_all_ranks
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.method_defaults import CODEC_BLOCK
+
+BUCKET_NUMEL: Final = 2**22
+"""Tensors are worked on in buckets of this many numbers, or alone if they are larger. That bounds temporary memory."""
+
+
+class Bucket:
+    """Weights that follow each other in the blocks, in row-major order whatever their layout in memory.
+
+    Args:
+        weights: the weights, by name.
+        first: the index of their first block.
+    """
+
+    def __init__(self, weights: Mapping[str, Tensor], first: int) -> None:
+        self.names, self.weights = list(weights), list(weights.values())
+        self._sizes = [each.numel() for each in self.weights]
+        self.numel = sum(self._sizes)
+        self.rows = slice(first, first - self.numel // -CODEC_BLOCK)
+        """Its blocks. The last one is padded."""
+
+    def split(self, blocks: Tensor) -> list[Tensor]:
+        """Return views of this bucket's blocks in the shapes of its weights."""
+        parts = blocks.view(-1)[: self.numel].split(self._sizes)
+        return [part.view(each.shape) for part, each in zip(parts, self.weights, strict=True)]
+
+
+class FlatWeights:
+    """The trained weights of a model in its current shape, and tensors of the shape (blocks, CODEC_BLOCK) like them.
+
+    Buffers and frozen weights are left out, as under ``sync``: they are averaged for evaluation only.
+
+    Args:
+        model: the model.
+        multiple: the number of blocks is padded to a multiple of this.
+    """
+
+    def __init__(self, model: nn.Module, multiple: int = 1) -> None:
+        trained = {name for name, each in model.named_parameters() if each.requires_grad}
+        weights = {name: each for name, each in named_weights(model).items() if name in trained and each.numel()}
+        self.buckets: list[Bucket] = []
+        blocks = 0
+        for group in _group_by_size(weights):
+            self.buckets.append(Bucket(group, blocks))
+            blocks = self.buckets[-1].rows.stop
+        self.blocks = max(1, -(blocks // -multiple)) * multiple
+        self.device, self.dtype = next(model.parameters()).device, message_dtype(model, [])
+        self._scratch = self.zeros(blocks=max((each.rows.stop - each.rows.start for each in self.buckets), default=0))
+        self._views = {each: each.split(self._scratch) for each in self.buckets}
+
+    def zeros(self, dtype: torch.dtype | None = None, blocks: int | None = None) -> Tensor:
+        """Return zeros for all weights, in float32, or in float64 if the model is."""
+        shape = (self.blocks if blocks is None else blocks, CODEC_BLOCK)
+        return torch.zeros(shape, dtype=dtype or self.dtype, device=self.device)
+
+    def difference(self, bucket: Bucket, base: Tensor | None = None) -> Tensor:
+        """Return a bucket's blocks minus those in ``base``, with zeros as padding. Valid until the next call."""
+        blocks = self._scratch[: bucket.rows.stop - bucket.rows.start]
+        copy_all(self._views[bucket], bucket.weights)
+        if base is not None:
+            blocks.sub_(base[bucket.rows])
+        blocks.view(-1)[bucket.numel :].zero_()
+        return blocks
+
+    def add_(self, bucket: Bucket, blocks: Tensor) -> None:
+        """Add blocks to a bucket's weights."""
+        self._scratch[: len(blocks)] = blocks  # its views exist already
+        torch._foreach_add_(bucket.weights, self._views[bucket])
+
+    def assign_(self, bucket: Bucket, blocks: Tensor) -> None:
+        """Overwrite a bucket's weights with blocks."""
+        self._scratch[: len(blocks)] = blocks
+        copy_all(bucket.weights, self._views[bucket])
+
+    def common(self, comm: Communicator, dtype: torch.dtype | None = None) -> Tensor:
+        """Return the weights as blocks with the same bits on all ranks: where they differ, their mean. Collective."""
+        result = self.zeros(dtype)
+        for bucket in self.buckets:
+            blocks = self.difference(bucket)
+            if not same_on_all_ranks([blocks], comm):
+                blocks = blocks.cpu()
+                comm.all_reduce_(blocks.div_(comm.size), "average the weights that compression starts from")
+            result[bucket.rows] = blocks
+        return result
+
+    def carry(self, blocks: Tensor, before: "FlatWeights", cut: CutTransform, *, is_change: bool = False) -> Tensor:
+        """Return blocks of the model ``before`` a cut, pruned to this one.
+
+        Args:
+            blocks: weights, or with ``is_change`` a difference of weights, which a cut does not shift.
+            before: their layout.
+            cut: the cut.
+            is_change: see ``blocks``.
+        """
+        result, old = self.zeros(blocks.dtype), before.by_name(blocks)
+        for name, view in self.by_name(result).items():
+            view.copy_(cut.carry(name, old[name].to(self.dtype), shifted=not is_change))
+        return result
+
+    def by_name(self, blocks: Tensor) -> dict[str, Tensor]:
+        """Return views of all blocks, by the names of the weights."""
+        return {
+            name: view
+            for each in self.buckets
+            for name, view in zip(each.names, each.split(blocks[each.rows]), strict=True)
+        }
+
+
+def _group_by_size(weights: Mapping[str, Tensor]) -> list[dict[str, Tensor]]:
+    groups: list[dict[str, Tensor]] = []
+    room = 0
+    for name, each in weights.items():
+        if not groups or each.numel() > room:
+            groups.append({})
+            room = BUCKET_NUMEL
+        groups[-1][name] = each
+        room -= each.numel()
+    return groups

@@ -1,0 +1,140 @@
+"""Compressed gossip among simulated ranks: one thread steps them in a seeded order, and none can wait."""
+
+import random
+import runpy
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.exchange import PauseSchedule, build_exchange
+from structlearn.hpc.exchange.compressed.neighbors import OfferSchedule, neighbors_of
+
+channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[4] / "support" / "channel.py")))
+NUMEL = 500
+
+
+class Ranks:
+    def __init__(self, size, spread=0.0, **options):
+        self.generator, self.draw, self.steps = torch.Generator().manual_seed(0), random.Random(0), [0] * size
+        self.models = [nn.ParameterList([spread * self.noise()]) for _ in range(size)]
+        section = {"name": "gossip", "rho": 1, "compress": "sign", "progress": "inline", "consensus_every": None}
+        config = validate_config({"exchange": section | options})
+        self.world = channel.World(size)
+
+        def start(comm):
+            exchange = build_exchange(config, comm, self.models[comm.rank], None, PauseSchedule(10**6, None, size))
+            exchange.resume(0, 0)
+            return exchange
+
+        self.exchanges = channel.together(self.world, start)
+
+    def noise(self):
+        return torch.randn(NUMEL, generator=self.generator, dtype=torch.float64)
+
+    @property
+    def weights(self):
+        return torch.stack([each[0].detach() for each in self.models])
+
+    @property
+    def spread(self):
+        return float(self.weights.var(0, correction=0).mean().sqrt())
+
+    def run(self, ticks, speeds=None, noise=0.0):
+        """Return the sum of the ranks' own steps."""
+        made = torch.zeros(NUMEL, dtype=torch.float64)
+        for _ in range(ticks):
+            for rank in self.draw.sample(range(len(self.models)), len(self.models)):
+                if self.draw.random() < (speeds or {}).get(rank, 1):
+                    made += (change := noise * self.noise())
+                    self.models[rank][0].detach().add_(change)
+                    self.steps[rank] += 1
+                    self.exchanges[rank].after_step(self.steps[rank])
+                else:
+                    self.exchanges[rank]._transport.progress()  # as its thread would
+        return made
+
+    def quiesce(self):
+        def drain(comm):
+            exchange = self.exchanges[comm.rank]
+            while exchange.check_pause(self.steps[comm.rank], requested=True) is None:
+                exchange._transport.progress()
+            exchange.quiesce()
+
+        channel.together(self.world, drain)
+
+
+@pytest.mark.parametrize(
+    ("size", "options"), [(2, {}), (3, {"compress": "bf16"}), (7, {"compress": "int8", "rho": 0.4})]
+)
+def test_the_sum_of_the_weights_is_exact_and_every_message_arrives(size, options):
+    ranks = Ranks(size, spread=1.0, **options)
+    expected = ranks.weights.sum(0) + ranks.run(30, {0: 0.25}, noise=0.1)
+    ranks.quiesce()
+    torch.testing.assert_close(ranks.weights.sum(0), expected, rtol=0, atol=1e-12)
+    counters = [each.counters for each in ranks.exchanges]
+    assert sum(each.sent for each in counters) == sum(each.received for each in counters) > 5 * size
+    assert [each.mass for each in counters] == [1 / size] * size
+
+
+@pytest.mark.parametrize(("size", "peers"), [(2, "uniform"), (5, "ring"), (16, "uniform")])
+def test_ranks_with_different_weights_come_to_agree(size, peers):
+    ranks = Ranks(size, spread=1.0, peers=peers)
+    ranks.run(100)
+    assert ranks.spread < 0.02
+
+
+@pytest.mark.parametrize("size", [16, pytest.param(64, marks=pytest.mark.slow)])
+def test_noisy_ranks_of_unequal_speeds_stay_within_a_few_steps_of_each_other(size):
+    ranks, speeds = Ranks(size), {rank: 0.25 + 0.75 * (rank % 4 > 0) for rank in range(size)}
+    ranks.run(40, speeds, noise=1.0)
+    early = ranks.spread
+    ranks.run(40, speeds, noise=1.0)
+    assert ranks.spread < min(1.15 * early, 3)  # without gossip it would be 8, and grow by 41 %
+
+
+def test_the_others_keep_mixing_while_a_rank_stalls():
+    ranks = Ranks(3, spread=1.0)
+    ranks.run(100, {0: 0})
+    assert (ranks.weights[1] - ranks.weights[2]).std() < 0.02
+    ranks.run(80)
+    assert ranks.spread < 0.02
+
+
+@pytest.mark.parametrize("rho", [0.1, 0.5, 1])
+def test_ranks_send_rho_messages_a_step(rho):
+    ranks = Ranks(6, rho=rho)
+    ranks.run(100, noise=1.0)
+    sent = sum(each.counters.sent for each in ranks.exchanges)
+    assert sent == pytest.approx(600 * rho, rel=0.1)
+    assert sum(each.counters.bytes_sent for each in ranks.exchanges) == sent * (128 + 2 * 33)
+
+
+@pytest.mark.parametrize(
+    ("size", "gap"), [(2, 1), (3, 1), (4, 1), (5, 1), (9, 0.6), (16, 0.45), (64, 0.13), (99, 0.08)]
+)
+def test_the_graph_is_symmetric_has_at_most_four_neighbors_and_mixes(size, gap):
+    graph = np.zeros((size, size))
+    for rank in range(size):
+        graph[rank, neighbors_of(rank, size, ring=False)] = 1
+        assert set(neighbors_of(rank, size, ring=True)) == {(rank - 1) % size, (rank + 1) % size}
+    assert (graph == graph.T).all()
+    assert not graph.diagonal().any()
+    assert (graph.sum(0) == min(4, size - 1)).all()
+    assert 1 - np.linalg.eigvalsh(graph / graph.sum(0))[-2] >= gap
+
+
+def test_on_a_link_with_a_long_delay_one_offer_is_open_at_a_time():
+    schedule, open_until, most = OfferSchedule([1, 2, 3, 4]), {}, []
+    for step in range(300):
+        for neighbor in [each for each, until in open_until.items() if until == step]:
+            schedule.swapped(neighbor, open_until.pop(neighbor))
+        if (neighbor := schedule.next_neighbor(step)) is not None:
+            schedule.offered(neighbor, step)
+            open_until[neighbor] = step + 20
+        most.append(len(open_until))
+    assert max(most[100:]) == 1
