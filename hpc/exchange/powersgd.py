@@ -29,8 +29,8 @@ from structlearn.hpc.exchange.strategy import Exchange
 from structlearn.seeding import make_generator
 from structlearn.torch_utils.averaging_rules import real_view
 
-MIN_BUCKET_NUMEL: Final = 6000
-"""Entries of P that are worth a message of their own: 24 kB, which take 2 ms at 100 Mbit/s."""
+MIN_BUCKET_NUMEL: Final = 5000
+"""Entries of P that are worth a message of their own: 20 kB, which take 1.6 ms at 100 Mbit/s."""
 MAX_BUCKETS: Final = 4
 """More buckets would hide little more of the transfer, and only matrices of one bucket are batched."""
 
@@ -103,6 +103,7 @@ class PowerSgdStrategy(Exchange):
         for name, q in self._directions.items():
             drawn = make_generator(self._seed, "exchange", zlib.crc32(name.encode())).standard_normal(q.shape)
             q.copy_(torch.from_numpy(drawn / q[0].numel() ** 0.5))
+        self._bind_gradients(batches)
         self._ready: set[str] = set()
         self._num_sent = 0
         self._hooks = [
@@ -126,6 +127,24 @@ class PowerSgdStrategy(Exchange):
             MeanBuffer(self.comm, [*(each.p_shape for each in batches), *exact], like, f"{label}, first factor)"),
             MeanBuffer(self.comm, [each.q_shape for each in batches], like, f"{label}, second factor)"),
         )
+
+    def _bind_gradients(self, batches: Sequence[MatrixBatch]) -> None:
+        """Make the tensor that each parameter gets as its gradient in every step.
+
+        It is a view of the mean, or a copy if the parameter has another dtype or memory format.
+        """
+        means = {name: each for batch in batches for name, each in batch.means.items()}
+        for last in self._buckets[-1:]:
+            means |= dict(zip(self._exact, last.p.views[len(last.batches) :], strict=True))
+        self._gradients: list[tuple[Tensor, Tensor]] = []
+        self._copies: tuple[list[Tensor], list[Tensor]] = ([], [])
+        for name, mean in means.items():
+            parameter, gradient = self._trained[name], mean
+            like = real_view(parameter)
+            if name not in self._residuals or (mean.dtype, mean.stride()) != (like.dtype, like.stride()):
+                self._copies[0].append(gradient := torch.empty_like(like))
+                self._copies[1].append(mean)
+            self._gradients.append((parameter, _as_gradient(gradient, parameter)))
 
     def _remove_hooks(self) -> None:
         for hook in self._hooks:
@@ -182,15 +201,12 @@ class PowerSgdStrategy(Exchange):
             for batch, q in zip(bucket.batches, of_bucket, strict=True):
                 batch.subtract(q)
                 self._means.progress()
-        last = self._buckets[-1]
-        means = [torch.empty_like(real_view(self._trained[name])) for name in self._exact]
-        copy_all(means, last.p.views[len(last.batches) :])
-        for name, mean in zip(self._exact, means, strict=True):
-            _set_gradient(self._trained[name], mean)
         for bucket in self._buckets:
             for batch, q in zip(bucket.batches, self._receive(bucket.q) if bucket.batches else (), strict=True):
-                for name, matrix in zip(batch.names, batch.decompress(q), strict=True):
-                    _set_gradient(self._trained[name], matrix.view(bucket.residuals[name].shape))
+                batch.decompress(q)
+        copy_all(*self._copies)
+        for parameter, gradient in self._gradients:
+            parameter.grad = gradient
         for values in self._extra_sums():
             with self._through_host([values]) as flat:
                 self.comm.all_reduce_(flat, "sum the likelihoods of Alrao's heads")
@@ -212,8 +228,10 @@ class PowerSgdStrategy(Exchange):
     def _add_leftovers(self) -> None:
         while self._leftovers:
             name, residual = self._leftovers.popitem()
-            gradient = _take_gradient(self._trained[name])
-            _set_gradient(self._trained[name], residual if gradient is None else residual.add_(gradient))
+            parameter = self._trained[name]
+            if (gradient := _take_gradient(parameter)) is not None:
+                residual.add_(gradient)
+            parameter.grad = _as_gradient(torch.empty_like(real_view(parameter)).copy_(residual), parameter)
 
     def after_step(self, step: int) -> None:
         """Do nothing: the models are already identical."""
@@ -293,13 +311,13 @@ def _split_into_buckets(matrices: Mapping[str, Tensor], rank: int) -> list[dict[
 
 def _take_gradient(parameter: Tensor) -> Tensor | None:
     """Detach a parameter's gradient, as a dense real tensor."""
-    gradient, parameter.grad = parameter.grad, None
-    return None if gradient is None else real_view(gradient.to_dense().resolve_conj())
+    if (gradient := parameter.grad) is None:
+        return None
+    parameter.grad = None
+    gradient = gradient if gradient.layout == torch.strided else gradient.to_dense()
+    return real_view(gradient.resolve_conj()) if gradient.is_complex() else gradient
 
 
-def _set_gradient(parameter: Tensor, values: Tensor) -> None:
-    """Make real values a parameter's gradient, in its dtype and memory format, as fused optimizers need it."""
-    like = real_view(parameter)
-    if (values.dtype, values.stride()) != (like.dtype, like.stride()):
-        values = torch.empty_like(like).copy_(values)
-    parameter.grad = torch.view_as_complex(values) if parameter.is_complex() else values
+def _as_gradient(values: Tensor, parameter: Tensor) -> Tensor:
+    """Return real values as a view that is complex if the parameter is."""
+    return torch.view_as_complex(values) if parameter.is_complex() else values

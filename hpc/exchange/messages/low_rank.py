@@ -47,23 +47,26 @@ class MatrixBatch:
     """
 
     def __init__(self, parameters: Mapping[str, Tensor], rank: int) -> None:
-        self.names = list(parameters)
-        first = parameters[self.names[0]]
+        first = next(iter(parameters.values()))
         count, (rows, columns) = len(parameters), matrix_shape(first)
         self._is_wide = rows < columns
         self._residual = real_view(first).new_zeros((count, rows, columns), dtype=accumulation_dtype(real_view(first)))
+        self._mean = torch.empty_like(self._residual)
         self._tall = self._residual.mT if self._is_wide else self._residual
         self.p_shape = torch.Size((count, rank, max(rows, columns)))
         self.q_shape = torch.Size((count, rank, min(rows, columns)))
         self._p, self._q = self._residual.new_zeros(self.p_shape), self._residual.new_zeros(self.q_shape)
         self.residuals: dict[str, Tensor] = {}
         """Views of each parameter's residual, in the shape of its real view."""
+        self.means: dict[str, Tensor] = {}
+        """Views of what :meth:`decompress` writes, in the same shapes."""
         self.directions: dict[str, Tensor] = {}
         """Views of each parameter's Q. Each of its ``rank`` vectors broadcasts to the residual."""
-        for (name, parameter), residual, q in zip(parameters.items(), self._residual, self._q, strict=True):
+        for index, (name, parameter) in enumerate(parameters.items()):
             shape, split = real_view(parameter).shape, row_axes(parameter)
             along = [length if (axis < split) == self._is_wide else 1 for axis, length in enumerate(shape)]
-            self.residuals[name], self.directions[name] = residual.view(shape), q.view(rank, *along)
+            self.residuals[name], self.means[name] = self._residual[index].view(shape), self._mean[index].view(shape)
+            self.directions[name] = self._q[index].view(rank, *along)
 
     def project(self) -> Tensor:
         """Return this rank's P."""
@@ -81,8 +84,8 @@ class MatrixBatch:
         """Remove what this rank has sent from its residual. After an overflow the residual restarts from zero."""
         self._residual.baddbmm_(*self._factors(sent_q.to(self._q.dtype)), alpha=-1).nan_to_num_(0.0, 0.0, 0.0)
 
-    def decompress(self, mean_q: Tensor) -> Tensor:
-        """Return the matrices P Q', and keep Q as the start of the next power iteration.
+    def decompress(self, mean_q: Tensor) -> None:
+        """Compute the matrices P Q', and keep Q as the start of the next power iteration.
 
         Its vectors are kept at length 1, so that P has the size of the gradient and not of its square. One that is zero
         or not finite would stay so forever, and is not kept.
@@ -90,7 +93,7 @@ class MatrixBatch:
         mean_q = mean_q.to(self._q.dtype)
         lengths = torch.linalg.vector_norm(mean_q, dim=2, keepdim=True)
         torch.where((lengths > 0) & (lengths < math.inf), mean_q / lengths, self._q, out=self._q)
-        return torch.bmm(*self._factors(mean_q))
+        torch.bmm(*self._factors(mean_q), out=self._mean)
 
     def _factors(self, q: Tensor) -> tuple[Tensor, Tensor]:
         """Return the two factors whose product has the shape of the residual."""
