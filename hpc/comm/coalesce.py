@@ -1,7 +1,8 @@
 """Coalescing of tensors for an all-reduce: small tensors are packed together, large ones are sent in place."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Final
 
 import torch
@@ -13,13 +14,17 @@ MIN_DIRECT_BYTES_PER_RANK: Final = 2**19
 messages to one more rank (0.1 ms; MPICH 5.0 on shared memory).
 """
 
+MAX_PACKED_NUMEL: Final = 2**26
+"""Elements that are packed at a time: 256 MiB of float32, on the device and in pinned memory."""
+
 
 class CoalescedTensors:
     """A few flat tensors that together hold a list of tensors, in memory that MPI can read.
 
     A large CPU tensor is sent from its own storage, in memory order, which is the same on all ranks. The rest share one
     :class:`FlatBuffer`: small tensors, tensors of another dtype, tensors that share storage (and might be averaged
-    twice), and all CUDA tensors. The mean has the same bits either way.
+    twice), and all CUDA tensors. The mean has the same bits either way. If they exceed
+    :data:`MAX_PACKED_NUMEL`, no buffer is kept, and :meth:`flats` packs one part after the other.
 
     Making all weights views of one buffer would save the same copies, but every pruning step would have to rebuild it.
 
@@ -52,19 +57,31 @@ class CoalescedTensors:
             and users[storage_address(tensor)] == 1
             for tensor in like
         ]
-        self._buffer = FlatBuffer(
-            self._select(like, in_place=False), direct=direct, dtype=dtype, stream_ordered=stream_ordered
-        )
+        self._new_buffer = partial(FlatBuffer, direct=direct, dtype=dtype, stream_ordered=stream_ordered)
+        packed = self._select(like, in_place=False)
+        fits = sum(tensor.numel() for tensor in packed) <= MAX_PACKED_NUMEL
+        self._buffer = self._new_buffer(packed) if fits else None
         self._sent: list[torch.Tensor] = []
 
+    def flats(self, tensors: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
+        """Yield flat tensors that hold all values. What the caller leaves in each is copied back into ``tensors``."""
+        yield from self.pack(tensors)
+        self.unpack(tensors)
+        for part in split_for_packing(self._select(tensors, in_place=False)) if self._buffer is None else ():
+            buffer = self._new_buffer(part)
+            yield buffer.pack(part)
+            buffer.unpack(part)
+
     def pack(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Return the flat tensors, ready to be sent. Some of them may alias ``tensors``."""
+        """Return the flat tensors, except those packed in parts. Some of them may alias ``tensors``."""
         self._sent = [_in_memory_order(tensor).contiguous() for tensor in self._select(tensors, in_place=True)]
-        return [*(sent.view(-1) for sent in self._sent), self._buffer.pack(self._select(tensors, in_place=False))]
+        packed = [] if self._buffer is None else [self._buffer.pack(self._select(tensors, in_place=False))]
+        return [*(sent.view(-1) for sent in self._sent), *packed]
 
     def unpack(self, tensors: Sequence[torch.Tensor]) -> None:
         """Copy the current values of the flat tensors back into ``tensors``."""
-        self._buffer.unpack(self._select(tensors, in_place=False))
+        if self._buffer is not None:
+            self._buffer.unpack(self._select(tensors, in_place=False))
         for tensor, sent in zip(self._select(tensors, in_place=True), self._sent, strict=True):
             if sent.data_ptr() != tensor.data_ptr():  # it is not dense, so a copy was sent
                 _in_memory_order(tensor).copy_(sent)
@@ -72,6 +89,27 @@ class CoalescedTensors:
 
     def _select(self, tensors: Sequence[torch.Tensor], *, in_place: bool) -> list[torch.Tensor]:
         return [tensor for tensor, flag in zip(tensors, self._sent_in_place, strict=True) if flag == in_place]
+
+
+def split_for_packing(tensors: Sequence[torch.Tensor]) -> list[list[torch.Tensor]]:
+    """Split tensors, in order, into lists of views with at most :data:`MAX_PACKED_NUMEL` elements each."""
+    parts: list[list[torch.Tensor]] = [[]]
+    filled = 0
+    for view in (view for tensor in tensors for view in _split_rows(tensor)):
+        if filled + view.numel() > MAX_PACKED_NUMEL:
+            parts.append([])
+            filled = 0
+        parts[-1].append(view)
+        filled += view.numel()
+    return parts
+
+
+def _split_rows(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
+    if tensor.numel() <= MAX_PACKED_NUMEL:
+        return [tensor]
+    if rows := MAX_PACKED_NUMEL // tensor[0].numel():
+        return tensor.split(rows)
+    return [view for row in tensor for view in _split_rows(row)]
 
 
 def _in_memory_order(tensor: torch.Tensor) -> torch.Tensor:

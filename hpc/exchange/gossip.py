@@ -3,8 +3,9 @@
 The method is GoSGD (Blot 2018, algorithms 3 and 4). ``messages/gossip_transport.py`` gives the order of its messages.
 """
 
+import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import nn
@@ -28,14 +29,27 @@ from structlearn.hpc.exchange.messages.exchanged_tensors import (
 )
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform, FlatLayout, keys_by_slice, tensors_by_key
 from structlearn.hpc.exchange.messages.gossip_transport import GossipTransport
-from structlearn.hpc.exchange.messages.message_format import Message, MessageHeader, Payload, SliceLayout, now_ns
+from structlearn.hpc.exchange.messages.message_format import (
+    Message,
+    MessageHeader,
+    Payload,
+    SliceLayout,
+    Workspace,
+    now_ns,
+)
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.messages.progress_thread import TransportOptions
-from structlearn.hpc.exchange.messages.slices import slice_views, tensor_aligned_ends
+from structlearn.hpc.exchange.messages.slices import slice_views, split_slices, tensor_aligned_ends
 from structlearn.hpc.exchange.study.replay import EventKind
+from structlearn.schedule_free import ScheduleFreeAdamW
 
 NUM_INBOXES = 2
-"""Number of received messages that can wait to be mixed. Further senders skip their pushes, which bounds memory."""
+"""Number of received messages that can wait to be mixed, per outbox. Further senders skip their pushes."""
+
+MAX_MESSAGE_BYTES: Final = 255 * 2**20
+"""Larger slices are split. It leaves room for the header, as torch rounds pinned memory up to a power of two."""
+
+_BYTES_PER_VALUE: Final = {"float64": 8, "float32": 4, "bfloat16": 2, "int8": 5}  # int8 is unpacked to float32
 
 
 class GossipStrategy(AsynchronousExchange):
@@ -45,6 +59,10 @@ class GossipStrategy(AsynchronousExchange):
     receiver averages both sets of parameters in proportion to their push-sum weights, and adds the weights. The total
     push-sum weight of all ranks and messages is constant. Without gradients, so is the weighted sum of the parameters.
     With ``slices``, each slice of the model has its own push-sum weight.
+
+    A slice above :data:`MAX_MESSAGE_BYTES` is split into k, and k times as many pushes are made, so ``rho`` is still
+    the fraction of a given slice that is sent per step. There is an outbox for each push of a step. Only the first and
+    its inboxes have pinned and device memory of their own; the others share one buffer on the device.
 
     Pruning keeps the push-sum weights, because every remaining element stays in its slice. The engine quiesces before
     pruning, so in its runs a message never meets a model of another structure. Other callers may prune with messages in
@@ -76,18 +94,25 @@ class GossipStrategy(AsynchronousExchange):
         shrinks: bool = False,
     ) -> None:
         super().__init__(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)
-        self._slice_ends = tensor_aligned_ends(weights_and_buffers(model), config.slices) if shrinks else config.slices
         self._quiescent = True
         self._old_structures: dict[int, tuple[list[FlatLayout], CutTransform, list[SliceLayout]]] = {}
         """The message layouts and the transform to the next version, by structure version."""
         self._flat_layouts: list[FlatLayout] = []
+        self._outboxes: list[Message] = []
         self._inboxes: list[Message] = []
+        self._workspace = Workspace()
         self._deferred: list[Message] = []
         """Messages from a newer structure version than this rank's."""
         self._optimizer, self._config, self._leads_only = optimizer, config, config.momentum != "mix"
         double = config.payload == "float32" and message_dtype(model, []) == torch.float64
         self._payload: Payload = "float64" if double else config.payload
-        self.push_sum_weights = [push_sum.INITIAL_WEIGHT] * config.slices
+        # A weight, and its lead or two running averages. The optimizer has no state yet that could be counted.
+        copies = 1 + isinstance(optimizer, ScheduleFreeAdamW) if self._leads_only else 3
+        self._max_numel = MAX_MESSAGE_BYTES // (copies * _BYTES_PER_VALUE[self._payload])
+        values = weights_and_buffers(model)
+        given = tensor_aligned_ends(values, config.slices) if shrinks else config.slices
+        self._slice_ends, self._origins = split_slices(values, given, self._max_numel)
+        self.push_sum_weights = [push_sum.INITIAL_WEIGHT] * len(self._origins)
         self._draws = GossipDraws(seed, comm.rank)
         self._peers = build_peer_selector(config, comm.rank, comm.size) if comm.size > 1 else None
         self._matrix_checksum = matrix_checksum(config, comm.size) if comm.size > 1 else 0
@@ -120,12 +145,17 @@ class GossipStrategy(AsynchronousExchange):
         if transport.arrived:
             self._apply_received()
         push_draw, peer_draw = self._draws.at(step)
-        if push_draw < self._config.rho:
-            rounds = self.counters.sent // self._config.slices  # Exponential: one distance for all slices
+        certain, chance = divmod(self._pushes_per_step, 1)
+        for _ in range(int(certain) + (push_draw < chance)):
+            rounds = self.counters.sent // len(self.push_sum_weights)  # Exponential: one distance for all slices
             self._push(transport, step, self._peers.choose(peer_draw, rounds))
 
+    @property
+    def _pushes_per_step(self) -> float:
+        return self._config.rho * (len(self.push_sum_weights) / self._config.slices)
+
     def _push(self, transport: GossipTransport, step: int, to: int) -> None:
-        part = self.counters.sent % self._config.slices
+        part = self.counters.sent % len(self.push_sum_weights)
         if self._inline and not transport.can_send():
             transport.progress()  # the last send may have completed during this step
         if not transport.can_send() or self.push_sum_weights[part] < push_sum.MIN_SPLIT_WEIGHT:
@@ -133,6 +163,7 @@ class GossipStrategy(AsynchronousExchange):
             return
         self.push_sum_weights[part], given = push_sum.split_weight(self.push_sum_weights[part])
         self._bindings.restore()
+        transport.outbox = self._outboxes[self.counters.sent % len(self._outboxes)]
         transport.outbox.pack(MessageHeader(given, step, part, now_ns(), self.comm.rank, self.structure_version))
         size = transport.outbox.size(part)
         transport.push(to, size)
@@ -160,7 +191,8 @@ class GossipStrategy(AsynchronousExchange):
             self._update_spectral_norms()
             self._log_event(EventKind.RECEIVE, header.sender, self.push_sum_weights[part], header.push_sum_weight)
             self.push_sum_weights[part] += header.push_sum_weight
-            if self._config.momentum == "reset":
+            given = self._config.slices  # reset once for each of these, however they were split
+            if self._config.momentum == "reset" and part * given % len(self.push_sum_weights) < given:
                 zero_optimizer_state(self._optimizer)
             if self.deliveries is not None:
                 self.deliveries.append((header.sent_ns, message.arrived_ns, now_ns()))
@@ -210,9 +242,19 @@ class GossipStrategy(AsynchronousExchange):
             init_optimizer_state(self._optimizer)
         self._bindings.restore()
         self._flat_layouts = self._slice_layouts()
+        count = math.ceil(self._pushes_per_step)
+        self._outboxes, self._inboxes = self._allocate(1, count), self._allocate(NUM_INBOXES, NUM_INBOXES * count)
+        return GossipTransport(options, self._outboxes[0], self._inboxes, count)
+
+    def _allocate(self, pinned: int, count: int) -> list[Message]:
+        """Return messages for the current model, of which at most ``pinned`` have device memory of their own."""
         slices, untrained = self._slice_views(), self._untrained_tensors()
-        outbox, *self._inboxes = [Message(slices, self._payload, untrained) for _ in range(1 + NUM_INBOXES)]
-        return GossipTransport(options, outbox, self._inboxes)
+        if max(sum(map(len, part)) for part in self.slices(weights_and_buffers(self.model))) > self._max_numel:
+            pinned = 0  # a large tensor of a model that is pruned, or the slices of an older checkpoint
+        return [
+            Message(slices, self._payload, untrained, None if index < pinned else self._workspace)
+            for index in range(count)
+        ]
 
     def _slice_layouts(self) -> list[FlatLayout]:
         """Return the layout of each slice of the current model; empty if the model is never pruned."""
@@ -236,7 +278,8 @@ class GossipStrategy(AsynchronousExchange):
         if transport is None:
             return
         self._flat_layouts, slices, untrained = self._slice_layouts(), self._slice_views(), self._untrained_tensors()
-        transport.outbox = Message(slices, self._payload, untrained)  # the old one may be in flight
+        self._outboxes = self._allocate(1, len(self._outboxes))  # the old ones may be in flight
+        transport.outbox = self._outboxes[0]
         for message in self._inboxes:
             message.set_slices(slices, untrained)
         transport.arrived.extendleft(reversed(self._deferred))
@@ -254,12 +297,15 @@ class GossipStrategy(AsynchronousExchange):
         for part, weight in zip(self.slices(values), self.push_sum_weights, strict=True):
             if part:
                 torch._foreach_mul_(part, weight / total)
-        with self._through_host(values) as flat:
+        for flat in self._host_parts(values):
             self.comm.all_reduce_(flat, "evaluate the weighted mean of all ranks")
 
     def consensus_weights(self, state: dict[str, Any], rank: int, ranks: int) -> list[float]:
         """Return the rank's push-sum weights as fractions of the total."""
-        return [units / (push_sum.INITIAL_WEIGHT * ranks) for units in state["masses"]]
+        masses = state["masses"]
+        if len(masses) < len(self.push_sum_weights):  # an older checkpoint, whose slices were not split
+            masses = [masses[origin] for origin in self._origins]
+        return [units / (push_sum.INITIAL_WEIGHT * ranks) for units in masses]
 
     def abandon_communication(self) -> None:
         """Mix the messages that have arrived. Those in flight are lost."""

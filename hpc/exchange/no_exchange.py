@@ -20,7 +20,7 @@ class NoExchangeStrategy(SynchronousExchange):
         """Leave each rank its own weights."""
 
     def _to_consensus(self, values: list[torch.Tensor]) -> None:
-        with self._through_host(values) as flat:
+        for flat in self._host_parts(values):
             self.comm.broadcast_(flat, "broadcast rank 0's model")
 
     def _merge_spectral_vectors(self, same: set[int]) -> None:

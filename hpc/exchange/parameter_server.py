@@ -203,7 +203,7 @@ class ParameterServerExchange(AsynchronousExchange):
     def _to_consensus(self, values: list[torch.Tensor]) -> None:
         """Replace values by the center."""
         self.copy_center_into(self.state_dict(), values)
-        with self._through_host(values) as flat:
+        for flat in self._host_parts(values):
             self.comm.broadcast_(flat, "broadcast the center", SERVER_RANK)
 
     def _merge_averages(self, values: list[torch.Tensor]) -> None:

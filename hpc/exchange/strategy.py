@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Final
 import torch
 from torch import nn
 
-from structlearn.hpc.comm.coalesce import CoalescedTensors
+from structlearn.hpc.comm.coalesce import CoalescedTensors, split_for_packing
 from structlearn.hpc.comm.communicator import Communicator, PendingMax
 from structlearn.hpc.comm.flat_buffer import FlatBuffer, copy_all
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
@@ -319,6 +319,12 @@ class Exchange(ABC):
             yield flat
         buffer.unpack(values)
 
+    def _host_parts(self, values: list[torch.Tensor]) -> Iterator[torch.Tensor]:
+        """Yield a whole model as :meth:`_through_host` does, in parts of limited size."""
+        for part in split_for_packing(values):
+            with self._through_host(part) as flat:
+                yield flat
+
     def _update_spectral_norms(self) -> None:
         """Run spectral norm's power iteration on weights that were just mixed."""
         for norm in self._spectral_norms:
@@ -327,10 +333,9 @@ class Exchange(ABC):
     def _average(self, coalesced: CoalescedTensors, values: list[torch.Tensor], label: str) -> None:
         """Average values over the ranks, in place."""
         with torch.no_grad():
-            for flat in coalesced.pack(values):
+            for flat in coalesced.flats(values):
                 with self._count_blocked_time():
                     self.comm.start_mean(flat, label).wait()  # takes half as long as a sum and a division
-            coalesced.unpack(values)
 
     @contextmanager
     def _count_blocked_time(self) -> Iterator[None]:

@@ -2,8 +2,8 @@
 
 Message order for one push:
 
-1. The sender's trainer halves its push-sum weight, packs the outbox, and calls ``push``. If the previous message is
-   still in flight, it skips the push instead.
+1. The sender's trainer halves its push-sum weight, packs the outbox, and calls ``push``. If no outbox is free, because
+   its messages are still in flight, it skips the push instead.
 2. The sender's progress thread sends the outbox once it is in host memory, and frees it when the send completes.
 3. The receiver's progress thread receives it into a free inbox, and appends that to ``arrived``. Messages from one
    sender keep their order. Without a free inbox, the message waits at the sender.
@@ -11,7 +11,7 @@ Message order for one push:
 
 To drain before a pause, every rank stops pushing, and keeps receiving and mixing while it
 
-5. completes its last send,
+5. completes its last sends,
 6. learns how many messages were sent to it, by a reduce-scatter of the send counts,
 7. receives that many, and waits for a pending sum of sketches,
 8. passes a non-blocking barrier.
@@ -44,30 +44,35 @@ class GossipTransport(Transport):
         options: the channel, deadline and progress mode.
         outbox: the message to send from; it may be replaced at any time.
         inboxes: the messages to receive into.
+        max_sending: the number of messages that may be in flight, each from another outbox. They are freed in order.
     """
 
-    def __init__(self, options: TransportOptions, outbox: Message, inboxes: Sequence[Message]) -> None:
+    def __init__(
+        self, options: TransportOptions, outbox: Message, inboxes: Sequence[Message], max_sending: int = 1
+    ) -> None:
         super().__init__(options)
         self.outbox = outbox
         self.arrived: deque[Message] = deque()
         self._empty: deque[Message] = deque(inboxes)
         self._consumed: deque[Message] = deque()
         self._posted: list[tuple[ReceiveRequest, Message]] = []
-        self._sending: Request | None = None
-        self._pending_send: tuple[int, int, Message] | None = None
-        self._since_send = 0.0
+        self._max_sending = max_sending
+        self._pushed: deque[tuple[int, int, Message]] = deque()
+        """(receiver, bytes, outbox) of the messages whose sends are not complete."""
+        self._sending: deque[tuple[Request, float]] = deque()
+        """(request, start time) of the first of them."""
         self._sent = np.zeros(options.world_size, np.int64)
         self._received = 0
 
     # --- the trainer's side ----------------------------------------------------------------------------
 
     def can_send(self) -> bool:
-        """Return whether the outbox can be packed, that is, its last message is no longer in flight."""
-        return self._pending_send is None
+        """Return whether an outbox can be packed, that is, its last message is no longer in flight."""
+        return len(self._pushed) < self._max_sending
 
     def push(self, to: int, size: int) -> None:
         """Send the first ``size`` bytes of the outbox to a rank, as soon as they are in host memory."""
-        self._pending_send = (to, size, self.outbox)
+        self._pushed.append((to, size, self.outbox))
         self._sent[to] += 1
         self._wake_thread()
 
@@ -83,7 +88,7 @@ class GossipTransport(Transport):
         is therefore enough to detect termination, without acknowledgements or Safra's algorithm.
         """
         self._stop_thread()
-        self._poll_until(self.can_send, apply_received, "send the last gossip message")
+        self._poll_until(lambda: not self._pushed, apply_received, "send the last gossip message")
         expected = np.zeros(1, np.int64)
         request = self._channel.count_incoming(self._sent, expected)
         self._poll_until(request.done, apply_received, "count gossip messages")
@@ -122,15 +127,14 @@ class GossipTransport(Transport):
         return duty_cycle
 
     def _progress_send(self) -> float:
-        if self._pending_send is None:
-            return DUTY_IDLE
-        if self._sending is None:
-            to, size, message = self._pending_send
+        while len(self._sending) < len(self._pushed):
+            to, size, message = self._pushed[len(self._sending)]
             if not message.ready():
-                return DUTY_EXPECTING
-            self._sending, self._since_send = self._channel.send(message.bytes[:size], to), time.monotonic()
-        if self._sending.done():
-            self._sending = self._pending_send = None
-            return DUTY_IDLE
-        self._check_deadline(self._since_send, f"receive a gossip message (rank {self._pending_send[0]})")
-        return DUTY_EXPECTING
+                break
+            self._sending.append((self._channel.send(message.bytes[:size], to), time.monotonic()))
+        while self._sending and self._sending[0][0].done():
+            self._sending.popleft()
+            self._pushed.popleft()
+        if self._sending:
+            self._check_deadline(self._sending[0][1], f"receive a gossip message (rank {self._pushed[0][0]})")
+        return DUTY_EXPECTING if self._pushed else DUTY_IDLE

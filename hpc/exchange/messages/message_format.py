@@ -127,6 +127,19 @@ def message_size(payload: int) -> int:
     return _HEADER_BYTES + payload
 
 
+class Workspace:
+    """Device memory that several messages use in turn, on the trainer's stream."""
+
+    def __init__(self) -> None:
+        self._tensors: dict[torch.dtype, torch.Tensor] = {}
+
+    def get(self, numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        """Return a flat tensor. Those of one dtype share their memory, unless a later one is larger."""
+        if dtype not in self._tensors or len(self._tensors[dtype]) < numel:
+            self._tensors[dtype] = torch.empty(numel, dtype=dtype, device=device)
+        return self._tensors[dtype][:numel]
+
+
 class Message:
     """A buffer for one message, on the sender or on the receiver.
 
@@ -137,6 +150,8 @@ class Message:
         payload: the dtype in which the values are sent.
         untrained: the views that may be constants, which :meth:`mix` preserves. In an int8 message they are appended as
             float32: a mask would distort its neighbors' scale, and a quantized table would not be recognized.
+        workspace: if given, the message has no pinned memory and no device memory of its own. The trainer then waits
+            for its copies to and from a CUDA device.
     """
 
     def __init__(
@@ -144,9 +159,11 @@ class Message:
         slices: Sequence[Sequence[torch.Tensor]],
         payload: Payload,
         untrained: Container[torch.Tensor] = frozenset(),
+        workspace: Workspace | None = None,
     ) -> None:
         self._device = next(view.device for part in slices for view in part)  # a slice may be empty
-        cuda = self._device.type == "cuda"
+        self._workspace = workspace
+        overlaps = self._device.type == "cuda" and workspace is None
         self._quantized, self._dtype = payload == "int8", getattr(torch, payload)
         layouts = _slice_layouts(slices, untrained)
         if self._quantized:
@@ -155,16 +172,19 @@ class Message:
             )
         else:
             size = max(sum(view.numel() for view in part) for part in slices) * self._dtype.itemsize
-        self.host_buffer = HostBuffer(size, pinned=cuda)
+        self.host_buffer = HostBuffer(size, pinned=overlaps)
         self._host = self.host_buffer.payload
-        self._staging = torch.empty_like(self._host, device=self._device) if cuda else self._host
-        self._stream = torch.cuda.Stream(self._device) if cuda else None
-        self._event = torch.cuda.Event() if cuda else None
+        self._staging = self._device_memory(size, torch.uint8) if _needs_staging(self._device) else self._host
+        self._stream = torch.cuda.Stream(self._device) if overlaps else None
+        self._event = torch.cuda.Event() if overlaps else None
         self._pending_header: MessageHeader | None = None
         self._device_copy_started = False
         self.arrived_ns = 0
         """Time at which a received message was complete, on this rank's clock."""
         self.set_slices(slices, untrained)
+
+    def _device_memory(self, numel: int, dtype: torch.dtype) -> torch.Tensor:
+        return (self._workspace or Workspace()).get(numel, dtype, self._device)
 
     def set_slices(
         self, slices: Sequence[Sequence[torch.Tensor]], untrained: Container[torch.Tensor] = frozenset()
@@ -179,7 +199,7 @@ class Message:
         if self._quantized:  # packed and unpacked as float32, in a separate buffer
             self._numels = [_count_elements(each, untrained=False) for each in self.layouts]
             blocks = _max_blocks(self.layouts)
-            self._flat = torch.zeros(blocks * _INT8_BLOCK, device=self._device)
+            self._flat = self._device_memory(blocks * _INT8_BLOCK, torch.float32)
             self._scales, self._int8 = self._int8_views(blocks)
             self._views = [_interleave_views(self._flat, self._float32_tail(blocks), each) for each in self.layouts]
         else:
@@ -221,6 +241,9 @@ class Message:
             with torch.cuda.stream(self._stream):
                 self._host.copy_(self._staging, non_blocking=True)
                 self._event.record(self._stream)
+        elif self._staging is not self._host:
+            length = self.size(header.slice) - _HEADER_BYTES
+            self._host[:length].copy_(self._staging[:length])
 
     def ready(self) -> bool:
         """Return whether the message is in host memory. If so, its header is complete and it can be sent."""
@@ -306,6 +329,9 @@ class Message:
             self.start_device_copy()
         if self._event is not None:
             self._event.wait()
+        elif self._staging is not self._host:
+            length = self.host_buffer.size - _HEADER_BYTES
+            self._staging[:length].copy_(self._host[:length])
         self._device_copy_started = False
 
     def _int8_views(self, blocks: int) -> tuple[torch.Tensor, torch.Tensor]:
@@ -316,6 +342,10 @@ class Message:
     def _float32_tail(self, blocks: int) -> torch.Tensor:
         """Return the float32 values that follow that many blocks."""
         return self._staging[(4 + _INT8_BLOCK) * blocks :].view(torch.float32)
+
+
+def _needs_staging(device: torch.device) -> bool:
+    return device.type != "cpu"
 
 
 def _count_elements(layout: SliceLayout, *, untrained: bool) -> int:

@@ -54,5 +54,35 @@ def tensor_aligned_ends(values: Sequence[torch.Tensor], slices: int) -> list[int
     return [bisect_left(middles, ends[-1] * (part + 1) / slices) for part in range(slices)]
 
 
+def split_slices(
+    values: Sequence[torch.Tensor], slices: int | Sequence[int], limit: int
+) -> tuple[int | list[int], list[int]]:
+    """Split slices further, until each has at most ``limit`` elements. Aligned slices still split no tensor.
+
+    Args:
+        values: the tensors.
+        slices: their slices, as for :func:`slice_views`.
+        limit: the number of elements.
+
+    Returns:
+        The new slices in the same form, and for each the index of the given slice that it is a part of.
+    """
+    if isinstance(slices, int):
+        parts = max(1, -(-sum(value.numel() for value in values) // (slices * limit)))
+        return slices * parts, [index // parts for index in range(slices * parts)]
+    ends, origins = [], []
+    for origin, (first, last) in enumerate(pairwise([0, *slices])):
+        filled = 0
+        for index in range(first, last):
+            if filled and filled + values[index].numel() > limit:
+                ends.append(index)
+                origins.append(origin)
+                filled = 0
+            filled += values[index].numel()
+        ends.append(last)
+        origins.append(origin)
+    return ends, origins
+
+
 def _flat_view(value: torch.Tensor) -> torch.Tensor:
     return torch.as_strided(value, (value.numel(),), (1,))
