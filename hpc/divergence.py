@@ -109,6 +109,8 @@ class DivergenceRecovery:
         state.losses.undo(auto.steps - auto.health.good_step, earlier[-1] if len(earlier) else None)
         state.recurrent_state.reset()
         state.scaler.reset()
+        if self._components.exchange.replicated:  # others restart together, at a pause
+            self._components.exchange.reset_to_model()
 
     def _check_any_loss_was_finite(self) -> None:
         """Let the run end as diverged if its whole first epoch had no finite loss: no rate causes that. Collective."""
