@@ -86,6 +86,7 @@ class Exchange(ABC):
         self.consensus_errors: list[tuple[int, float]] = []
         """(step, estimate of sum_m ||w_m - mean(w)||^2) since the engine last read them; the same on every rank."""
         self._stop_vote: PendingMax | None = None
+        self._stop_deferred = False
         self._spectral_norms = spectral_norms(model)
         self._bindings = BufferBindings(model)
 
@@ -119,7 +120,11 @@ class Exchange(ABC):
             step: this rank's step count.
             requested: whether this rank has been asked to stop.
         """
-        return self.pause_schedule.due_pause(step * self.comm.size, stop=self._vote_on_stop(step, requested=requested))
+        stop = self._stop_deferred or self._vote_on_stop(step, requested=requested)
+        pause = self.pause_schedule.due_pause(step * self.comm.size, stop=stop)
+        # With epochs of 2, 4 or 8 steps, every further vote would also be read at the end of one.
+        self._stop_deferred = stop and pause is Pause.EPOCH and self.comm.size > 1
+        return pause
 
     def global_step(self, step: int) -> int:
         """Return the run's step count, given this rank's."""

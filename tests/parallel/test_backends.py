@@ -24,6 +24,7 @@ RUN = (
     *("--data.name", "digits", "--data.train_size", "512", "--model.name", "troubled:build", "--epochs", "3"),
     *("--progress", "plain"),
 )
+"""Epochs of 8 steps: the ranks read each vote on a stop at the end of one."""
 TRAIN = ("-m", "structlearn.jobs", "train", *RUN)
 
 
