@@ -12,7 +12,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from structlearn.hpc.auto_exchange.device_timing import measure_codecs
+from structlearn.hpc.auto_exchange.device_timing import low_rank_size, measure_codecs
 from structlearn.hpc.auto_exchange.link_timing import measure_link
 from structlearn.hpc.auto_exchange.step_timing import measure_workload
 from structlearn.hpc.comm.communicator import Communicator
@@ -79,13 +79,18 @@ def apply_choice(config: Config, choice: Choice, ranks: int) -> Config:
 def measure(
     config: Config, built: RunModel, loader: BatchLoader, comm: Communicator, candidates: list[Candidate]
 ) -> tuple[Workload, Link]:
-    """Measure the step, the codecs and the link. Collective."""
+    """Measure the step, the link and, unless the most exact exchange is cheap, the codecs. Collective."""
     work = measure_workload(config, built.model, built.task, loader.first_batch(), comm)
+    link, first = measure_link(comm, built.task.device), candidates[0]
+    alone = recommend_exchange(work, link, comm.size, [first], built.pruning.final_fraction)
+    if first.compress == "none" and alone.first_fit is not None:
+        return work, link
     trained = [each for each in built.model.parameters() if each.requires_grad]
-    names = dict.fromkeys(each.compress for each in candidates if each.compress != "none")
-    everyone = comm.all_gather(measure_codecs(trained, names), "measure the codecs (exchange.name: auto)")
-    work = replace(work, codec_s={name: min(each[name] for each in everyone) for name in names})
-    return work, measure_link(comm, built.task.device)
+    everyone = comm.all_gather(
+        measure_codecs(config, trained, candidates, comm), "measure the codecs (exchange.name: auto)"
+    )
+    codec_s = {key: min(each[key] for each in everyone) for key in everyone[0]}
+    return replace(work, codec_s=codec_s, low_rank_size=low_rank_size(trained)), link
 
 
 def describe_choice(

@@ -17,7 +17,7 @@ _FIRST_BYTES: Final = 2**14
 _GENTLE_BYTES: Final = 2**20
 """Messages grow slowly up to this size, so that the one that exhausts a token bucket overshoots it by little."""
 _LARGEST_BYTES: Final = {"cpu": 2**23, "cuda": 2**27}
-_LONG_S: Final = 0.02
+_LONG_S: Final = 0.01
 """A message that takes this long, beyond the latency, shows the bandwidth."""
 _REPEATS: Final = 3
 
@@ -55,6 +55,6 @@ def measure_link(comm: Communicator, device: torch.device) -> Link:
             size *= 1.5 * long_s / sending_s
         else:
             rates.clear()
-            size *= 1.5 if size < _GENTLE_BYTES and empty_s < _LONG_S / 10 else 4
+            size *= 1.5 if size < _GENTLE_BYTES and empty_s < _LONG_S / 5 else 4
         size = min(size, largest)
     return Link(empty_s / 2, median(rates), allreduce_s=empty_s)

@@ -19,8 +19,11 @@ MAX_COST: Final = 0.1
 """The time that an exchange may add to a step, as a fraction of the step."""
 MAX_TAU: Final = 128
 """The most steps between two exchanges."""
-TAU_EXPONENT: Final = 0.2
-"""With tau steps between two exchanges, a run needs tau to this power times as many steps as with one."""
+HALF_GAIN_TAU: Final = 15
+"""The tau at which an exchange keeps half of the gain that it has with a tau of 1."""
+RANKS_EXPONENT: Final = 0.75
+MAX_USEFUL_RANKS: Final = 8
+"""To reach a loss, one rank needs `ranks ** RANKS_EXPONENT` times the steps of sync, up to this many ranks."""
 
 
 @dataclass(frozen=True)
@@ -30,15 +33,15 @@ class Candidate:
     Attributes:
         name: the strategy.
         compress: its compression.
-        steps: an estimate of the steps that it needs to reach a loss with a tau of 1, relative to those of sync.
-        max_tau: it is tried with each tau up to this one.
+        gain: the share that it keeps, with a tau of 1, of what sync gains over one rank in the same steps.
+        taus: the values of `tau` with which it is tried.
         tau: steps between two exchanges; gossip's rho is 1 / tau.
     """
 
     name: str
     compress: str = "none"
-    steps: float = 1.0
-    max_tau: int = 1
+    gain: float = 1.0
+    taus: range = range(1, 2)
     tau: int = 1
 
     @property
@@ -46,7 +49,7 @@ class Candidate:
         """The keys of the section ``exchange`` that differ from their defaults, without the name."""
         by_name: dict[str, dict[str, Any]] = {"persyn": {"tau": self.tau}, "gossip": {"rho": round(1 / self.tau, 4)}}
         options = by_name.get(self.name, {}) | ({} if self.compress == "none" else {"compress": self.compress})
-        return options | ({"rank": POWERSGD_RANK} if self.compress == "powersgd" else {})
+        return options | ({"rank": POWERSGD_RANK, "payload": "bfloat16"} if self.compress == "powersgd" else {})
 
     @property
     def label(self) -> str:
@@ -58,6 +61,11 @@ class Candidate:
         """Return the section ``exchange`` that names it."""
         return build_section({"name": self.name, **self.options})
 
+    def relative_steps(self, ranks: int) -> float:
+        """Return an estimate of the steps that it needs to reach a loss, relative to those of sync."""
+        gain = self.gain / (1 + (self.tau - 1) / (HALF_GAIN_TAU - 1))
+        return float(min(ranks, MAX_USEFUL_RANKS) ** (RANKS_EXPONENT * (1 - gain)))
+
     def step_time(self, work: Workload, link: Link, ranks: int) -> float:
         """Return the expected time of a step with it."""
         return STEP_TIMES[self.name](replace(work, tau=self.tau, compress=self.compress), link, ranks)
@@ -65,8 +73,14 @@ class Candidate:
 
 CANDIDATES: Final = (
     Candidate("sync"),
-    Candidate("persyn", steps=1.08, max_tau=MAX_TAU),
-    Candidate("gossip", steps=1.25, max_tau=MAX_TAU),
+    Candidate("sync", "bf16", gain=0.99),
+    Candidate("persyn", "int8", gain=0.92),
+    Candidate("persyn", "sign", gain=0.9, taus=range(1, 9)),
+    Candidate("sync", "powersgd", gain=0.57),
+    Candidate("persyn", "sign", gain=0.9, taus=range(9, MAX_TAU + 1)),
+    Candidate("persyn", "int8", gain=0.92, taus=range(2, MAX_TAU + 1)),  # for runs that forbid sign
+    Candidate("gossip", "int8", gain=0.75),
+    Candidate("gossip", "sign", gain=0.73, taus=range(1, MAX_TAU + 1)),
 )
 """The candidates, the most exact first. Gossip is tried only if ranks differ in speed, or nothing else is allowed."""
 
@@ -84,11 +98,6 @@ class Estimate:
 
     candidate: Candidate
     cost: float
-
-    @property
-    def time_to_loss(self) -> float:
-        """The expected time to reach a loss, relative to that of sync if it cost nothing."""
-        return float((1 + self.cost) * self.candidate.steps * self.candidate.tau**TAU_EXPONENT)
 
 
 @dataclass(frozen=True)
@@ -150,7 +159,8 @@ def recommend_exchange(
         if cost < MAX_COST:
             break
     first_fit = tried[-1] if tried[-1].cost < MAX_COST else None
-    return Recommendation(min(tried, key=lambda each: each.time_to_loss), tried[0], first_fit)
+    soonest = min(tried, key=lambda each: (1 + each.cost) * each.candidate.relative_steps(ranks))
+    return Recommendation(soonest, tried[0], first_fit)
 
 
 def waiting_cost(work: Workload, ranks: int) -> float:
@@ -165,8 +175,8 @@ def _with_each_tau(candidates: Sequence[Candidate], work: Workload, link: Link) 
     if more than half of its pushes would be skipped, unless it is the last candidate's lowest.
     """
     for candidate in candidates:
-        for tau in range(1, candidate.max_tau + 1):
-            is_last = candidate is candidates[-1] and tau == candidate.max_tau
+        for tau in candidate.taus:
+            is_last = candidate is candidates[-1] and tau == candidate.taus[-1]
             sent = tau * push_rate(replace(work, tau=tau, compress=candidate.compress), link)
             if candidate.name != "gossip" or sent >= 0.5 or is_last:
                 yield replace(candidate, tau=tau)

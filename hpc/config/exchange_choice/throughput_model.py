@@ -18,7 +18,7 @@ from itertools import pairwise
 from statistics import NormalDist
 from typing import Final
 
-CODEC_BITS: Final = {"bf16": 16.0, "int8": 8.125, "sign": 1.25}
+from structlearn.method_defaults import CODEC_BLOCK, CODEC_BLOCK_BYTES
 
 # Copies of constants whose modules need torch. A test keeps them equal.
 OWN_MESSAGE_BYTES: Final = 2**18
@@ -43,16 +43,16 @@ GOSSIP_NOTICE_S: Final = 0.01
 """Seconds until the receiver's progress thread notices a gossip message; it sleeps for 5 to 35 ms at a time."""
 BACKWARD_FRACTION: Final = 0.6
 """Fraction of a GPU step that the backward pass takes."""
-CODEC_S: Final = {"bf16": 0.4e-9, "int8": 1.5e-9, "sign": 2.5e-9, "powersgd": 2e-9}
-"""Seconds that a CPU core takes to encode and decode one number, where that is not measured."""
+CODEC_S: Final = {
+    "sync bf16": 1e-9, "sync powersgd": 5e-9, "persyn bf16": 8e-9, "persyn int8": 9e-9, "persyn sign": 11e-9,
+}  # fmt: skip
+"""Seconds for each parameter that a CPU core computes in a compressed exchange, where that is not measured."""
 GPU_CODEC_SPEEDUP: Final = 100
-"""How many times as fast a GPU does that: the ratio of the memory bandwidths. An estimate, not a measurement."""
-PERSYN_CODEC_PASSES: Final = 2.5
-"""The work of one round of compressed persyn, in encodings and decodings of the model."""
-GOSSIP_CODEC_PASSES: Final = 2.0
-"""The same for one push of gossip, at the sender and at the receiver."""
+"""How many times as fast a GPU is at that: the ratio of the memory bandwidths. An estimate, not a measurement."""
+POWERSGD_OVERLAP: Final = 0.6
+"""The fraction of PowerSGD's transfer that can overlap with the backward pass."""
 POWERSGD_RANK: Final = 4
-"""The rank of PowerSGD's factors."""
+"""The rank of PowerSGD's factors, which are sent as bfloat16."""
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ class Workload:
         bucket_mb: sync's largest message, in MiB.
         compress: the strategy's compression; none: it sends float32.
         accumulate: the number of backward passes in a step.
-        codec_s: measured seconds to encode and decode the model once, by compression.
+        codec_s: measured seconds of encoding, decoding and error feedback in one exchange, by :func:`codec_key`.
         low_rank_size: the numbers that PowerSGD sends in a step; None: as for square layers of equal size.
     """
 
@@ -111,16 +111,15 @@ class Workload:
     def size(self) -> float:
         """The model's size in bytes, as it is sent."""
         if self.compress == "powersgd":
-            return 4 * (self.low_rank_size or 2 * POWERSGD_RANK * math.sqrt(self.parameters * self.layers))
-        return self.parameters * (32 if self.compress == "none" else CODEC_BITS[self.compress]) / 8
+            return 2 * (self.low_rank_size or 2 * POWERSGD_RANK * math.sqrt(self.parameters * self.layers))
+        return self.parameters * (4 if self.compress == "none" else CODEC_BLOCK_BYTES[self.compress] / CODEC_BLOCK)
 
-    @property
-    def coding_s(self) -> float:
-        """The seconds that it takes to encode and decode the model once."""
+    def coding_time(self, strategy: str) -> float:
+        """Return the seconds that a strategy computes for one exchange because of the compression."""
         if self.compress == "none":
             return 0.0
-        usual = self.parameters * CODEC_S[self.compress] / (GPU_CODEC_SPEEDUP if self.gpu else 1)
-        return self.codec_s.get(self.compress, usual)
+        key = codec_key(strategy, self.compress)
+        return self.codec_s.get(key, self.parameters * CODEC_S[key] / (GPU_CODEC_SPEEDUP if self.gpu else 1))
 
     @property
     def allreduces_per_step(self) -> int:
@@ -130,13 +129,23 @@ class Workload:
         return max(math.ceil(self.size / (self.bucket_mb * 2**20)), self.layers) + (self.size >= OWN_MESSAGE_BYTES)
 
 
+def codec_key(strategy: str, compress: str) -> str:
+    """Return the name of a compressed exchange's arithmetic. Gossip has that of persyn."""
+    return f"{'sync' if strategy == 'sync' else 'persyn'} {compress}"
+
+
 def sync_step_time(work: Workload, link: Link, ranks: int) -> float:
     """Return the step time: the slowest rank's, plus one all-reduce per bucket. A GPU overlaps some with backward."""
-    training = slowest_rank_time(work, 1, ranks) + work.coding_s
+    training = slowest_rank_time(work, 1, ranks) + work.coding_time("sync")
     count, backward_s = work.allreduces_per_step, BACKWARD_FRACTION * work.step_s / work.accumulate
     one = allreduce_time(work.size / count, link, ranks)
-    overlaps = work.gpu and work.compress != "powersgd"
-    return training + count * one - overlaps * (count - 1) * min(one, backward_s / count)
+    if work.compress == "powersgd":
+        return (
+            training
+            + count * one
+            - min(POWERSGD_OVERLAP * allreduce_bytes(work.size, ranks) / link.bandwidth, backward_s)
+        )
+    return training + count * one - work.gpu * (count - 1) * min(one, backward_s / count)
 
 
 def persyn_step_time(work: Workload, link: Link, ranks: int) -> float:
@@ -157,14 +166,14 @@ def persyn_step_time(work: Workload, link: Link, ranks: int) -> float:
     if work.compress == "none":
         return training + agreeing + (transfer + 2 * work.size / MEMORY_BANDWIDTH) / work.tau
     carrying = 0.0 if work.gpu else 2 * _carrying_time(work, link)
-    overhead = MEAN_S + (ranks - 1) * PEER_S + PERSYN_CODEC_PASSES * work.coding_s
+    overhead = MEAN_S + (ranks - 1) * PEER_S + work.coding_time("persyn")
     return max(training + agreeing + carrying / work.tau, transfer / work.tau) + overhead / work.tau
 
 
 def gossip_step_time(work: Workload, link: Link, ranks: int) -> float:
     """Return the mean step time. No rank waits; each one packs, mixes and polls."""
     carrying, polling = (0.0, 0.0) if work.gpu else (_carrying_time(work, link), POLLING_FRACTION)
-    mixing = 2 * work.size / MEMORY_BANDWIDTH + GOSSIP_CODEC_PASSES * work.coding_s
+    mixing = 2 * work.size / MEMORY_BANDWIDTH + work.coding_time("gossip")
     extra = push_rate(work, link) * (mixing + carrying)
     steps = (ranks - 1) / (work.step_s + extra) + 1 / (work.slowest * work.step_s + extra)
     return ranks / (steps * (1 - polling))

@@ -93,7 +93,7 @@ def test_skipped_pushes_are_told(ask: Ask) -> None:
 def test_compression_is_recommended_on_a_slow_link_only(ask: Ask) -> None:
     assert "Take sync on 2 ranks." in ask(f"{WHOLE} --ranks 2")
     slow = f"{WHOLE} --ranks 2 --bandwidth-gb 0.001"
-    assert "Take persyn (tau" in ask(slow)
+    assert "compress sign) on 2 ranks." in ask(slow)
     (row,) = json.loads(ask(f"{slow} --json"))["rows"]
     assert row["auto_speedup"] > 1.5
     assert row["speedup"]["sync"] < 0.2

@@ -6,19 +6,19 @@ import pytest
 
 from structlearn.hpc.config.checks.all_checks import allowed_candidates, check_config
 from structlearn.hpc.config.exchange_choice.candidates import MAX_COST, MAX_TAU, Candidate, recommend_exchange
-from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload
+from structlearn.hpc.config.exchange_choice.throughput_model import CODEC_S, Link, Workload
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import ConfigError
 
-FREE = dict.fromkeys(("bf16", "int8", "sign", "powersgd"), 0.0)
+FREE = dict.fromkeys(CODEC_S, 0.0)
 WORK = Workload(parameters=10**6, step_s=1.0, codec_s=FREE, gpu=True, bucket_mb=100)
 """4 MB a step. On two ranks, sync costs that over the bandwidth, less what a GPU hides of one of its two messages."""
 TABLE = (
     Candidate("sync"),
     Candidate("sync", "bf16"),
-    Candidate("persyn", "int8", steps=1.1),
-    Candidate("persyn", "sign", steps=1.15, max_tau=MAX_TAU),
-    Candidate("gossip", "sign", steps=1.25, max_tau=MAX_TAU),
+    Candidate("persyn", "int8", gain=0.9),
+    Candidate("persyn", "sign", gain=0.87, taus=range(1, MAX_TAU + 1)),
+    Candidate("gossip", "sign", gain=0.7, taus=range(1, MAX_TAU + 1)),
 )
 
 
@@ -55,12 +55,12 @@ def test_the_cost_of_sync_is_its_transfer_over_the_step():
 
 
 def test_a_slow_codec_is_passed_over():
-    assert taken(replace(WORK, codec_s=FREE | {"int8": 0.2}), link(2e6)).compress == "sign"
+    assert taken(replace(WORK, codec_s=FREE | {"persyn int8": 0.2}), link(2e6)).compress == "sign"
 
 
 def test_a_small_saving_is_not_worth_rare_exchanges():
     found = recommend_exchange(replace(WORK, codec_s=dict.fromkeys(FREE, 0.3)), link(14e6), 2, TABLE)
-    assert found.first_fit.candidate.tau > 4
+    assert found.first_fit.candidate.label == "persyn (tau 4, compress sign)"  # 0.3 / 4 is under a tenth
     assert found.taken.candidate.label == "sync"
     assert "should learn more slowly" in found.reason
 
