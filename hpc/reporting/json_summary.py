@@ -56,7 +56,7 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         **({"rank_accuracies": [_finite_or_none(accuracy) for accuracy in single]} if single else {}),
         "seconds": round(progress.seconds, 3),
         "world_size": len(rows["rank"]),
-        "exchange": {key: sum(rows[key]) for key in ("sent", "received", "skipped", "mass")},
+        "exchange": {key: sum(rows[key]) for key in ("sent", "received", "skipped", "bytes_sent", "mass")},
     }
     if choice := state.record.exchange_choice:
         summary["exchange"] |= {"chosen": choice["exchange"], **{key: choice[key] for key in _CHOICE_KEYS}}
