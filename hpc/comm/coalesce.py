@@ -108,7 +108,7 @@ def _split_rows(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
     if tensor.numel() <= MAX_PACKED_NUMEL:
         return [tensor]
     if rows := MAX_PACKED_NUMEL // tensor[0].numel():
-        return tensor.split(rows)
+        return list(tensor.split(rows))
     return [view for row in tensor for view in _split_rows(row)]
 
 

@@ -107,7 +107,7 @@ def test_runs_learn_resume_bit_for_bit_recover_and_keep_their_residuals_with_few
         assert resumed == whole, name
         assert whole[-1] < whole[0], name
     loss, residual = found["exploded"]
-    assert loss < 3
+    assert loss < 1.5 * found["resumed"]["budget"][1][0]  # it has started again, and this is a first epoch
     assert residual < 1e3
     before, after = found["resized"]
     assert before != 0
