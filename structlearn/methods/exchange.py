@@ -77,7 +77,7 @@ class gossip(ExchangeMethod):
     """
     slices: Count = 1
     """Number of slices of the weights, which are sent one at a time, in turn; 1: all weights are sent. (If the model is
-    pruned, no tensor is split between slices, so their sizes differ.)
+    pruned, no tensor is split between slices, so their sizes differ.) A slice above 255 MiB is sent in parts.
     """
     progress: Literal["thread", "inline"] = "thread"
     """What transfers messages. thread: a background thread; inline: the training loop, between its steps."""
