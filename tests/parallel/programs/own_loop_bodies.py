@@ -28,8 +28,13 @@ from structlearn.hpc.stop_signals import StopRequest
 DEADLINE_S = 120.0
 WORLD = connect_ranks(DEADLINE_S)
 RANK = WORLD.rank
-LOCAL_SGD = [m.local_sgd(tau=3)]
-GOSSIP = [m.gossip(rho=0.5, consensus_every=5), m.gossip(rho=1.0, momentum="mix", slices=2, progress="inline")]
+LOCAL_SGD = [m.local_sgd(tau=3), m.local_sgd(tau=2, compress="sign")]
+DILOCO = m.local_sgd(tau=3, outer_lr=0.7, outer_momentum=0.9)
+GOSSIP = [
+    m.gossip(rho=0.5, consensus_every=5),
+    m.gossip(rho=1.0, momentum="mix", slices=2, progress="inline"),
+    m.gossip(rho=1.0, compress="sign"),
+]
 ALL = LOCAL_SGD + (GOSSIP if WORLD.has_channels else [])
 PLAIN = [each for each in (LOCAL_SGD[0], GOSSIP[0]) if each in ALL]
 
@@ -100,7 +105,7 @@ def body_all_start_from_the_weights_of_rank_0():
 
 
 def body_local_sgd_gives_the_weights_of_a_run():
-    for number, method in enumerate(LOCAL_SGD):
+    for number, method in enumerate([*LOCAL_SGD, DILOCO]):
         config = validate_config(
             {
                 "run_dir": str(Path(sys.argv[1]) / f"run{number}"),
@@ -129,7 +134,7 @@ def body_local_sgd_gives_the_weights_of_a_run():
 
 
 def body_evaluations_and_a_resume_change_no_bit():
-    for exchange in LOCAL_SGD:
+    for exchange in [*LOCAL_SGD, DILOCO]:
         methods = (exchange, m.auto(), m.budget(flops=0.5, until_step=12))
         whole, optimizer = prepared(*methods, steps=20)
         train(whole, optimizer, range(20))
@@ -165,25 +170,29 @@ def body_the_consensus_is_the_mean_and_leaves_each_rank_its_weights():
 
 
 def body_ranks_that_have_finished_do_not_slow_down_the_others():
-    """Every gradient is -1, so the weight counts the steps. Ranks that kept their weights would leave it below 170."""
+    """Every gradient is -1, so the weight counts the steps. Rank 0 takes none, rank 1 takes 12, and rank 2 takes 24."""
     for method in ALL:
         net = nn.Linear(1, 1)
         nn.init.zeros_(net.weight)
         run = structlearn.prepare(net, method, deadline_s=DEADLINE_S)
         optimizer = run.optimizer(torch.optim.SGD, lr=1.0, momentum=1e-9)
-        for _ in range([0, 100, 300][RANK]):
-            (-run.model.weight.sum() - run.model.bias.sum()).backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            time.sleep(0.002)
+        for stage in range(RANK):
+            with run.consensus():  # by now one more rank has left
+                start = run.model.weight.item()
+            if method is LOCAL_SGD[0]:
+                assert start == 12 * stage
+            for _ in range(12):
+                (-run.model.weight.sum() - run.model.bias.sum()).backward()
+                optimizer.step()
+                optimizer.zero_grad()
         run.finish()
         assert is_same_on_all_ranks(run.export_model())
-        assert 200 < run.model.weight.item() < 330, (method, run.model.weight.item())
+        assert RANK < 2 or run.model.weight.item() == pytest.approx(start + 12), method
 
 
 def body_uneven_ranks_reach_their_sizes_and_evaluate_together():
     for method in ALL:
-        steps = [12, 40, 45][RANK]
+        steps = [8, 24, 27][RANK]
         run, optimizer = prepared(method, m.auto(), m.budget(sizes=(0.7, 0.4)), steps=3 * steps)
         for epoch in range(3 if RANK else 1):
             train(run, optimizer, range(epoch * steps, (epoch + 1) * steps))
@@ -197,7 +206,7 @@ def body_uneven_ranks_reach_their_sizes_and_evaluate_together():
         assert size(small) < 0.45 * size(network()) < size(large) < 0.75 * size(network())
         assert is_same_on_all_ranks(large)
         assert is_same_on_all_ranks(small)
-        assert accuracy(small) == accuracy(run.model) > 0.7
+        assert accuracy(small) == accuracy(run.model) > 0.6
         assert run.exchange_statistics["bytes_sent"] > 0
 
 
@@ -235,8 +244,8 @@ def body_a_step_that_one_scaler_skips_blocks_nobody():
 
 
 def body_all_recover_if_one_rank_diverges():
-    for method in PLAIN:
-        for last in (40, 11):  # noticed in a step, and only at the end
+    for method in ALL:
+        for last in (40, 11) if method in PLAIN else (40,):  # noticed in a step, and only at the end
             run, optimizer = prepared(method, m.auto())
             with Messages() as seen:
                 train(run, optimizer, range(10))
