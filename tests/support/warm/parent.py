@@ -50,8 +50,11 @@ FIRST_RUNS = (
 """Folders and options of the runs that this process trains before it forks."""
 _READ = ("HDF5_", "KMP_", "MKL_", "MPI4PY_LIBMPI", "OMP_", "OPENBLAS_", "PYTHON", "TORCH", "UCX_")
 """How variables begin that Python and its libraries read when they are loaded."""
-_NOT_SETTINGS = ("PYTHONPATH", "KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK", "TORCHINDUCTOR_CACHE_DIR")
-"""Where to look, and what scikit-learn and torch set in the environment of any process that uses them."""
+_NOT_SETTINGS = (
+    *("PYTHONPATH", "KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK", "TORCHINDUCTOR_CACHE_DIR"),
+    *("TORCHELASTIC_RUN_ID", "TORCHELASTIC_USE_AGENT_STORE"),
+)
+"""Where to look, what scikit-learn and torch set in any process that uses them, and what is read only later."""
 _ASKED_BY = "PYTEST_WARM_ASKED_BY"
 
 
