@@ -80,10 +80,10 @@ def figure(found: pd.DataFrame, mbit: int) -> Figure:
             accuracies.text(mean, height - 0.22, f"{mean:.1f} %", ha="center", weight="bold")
         times.set(xlabel=f"Total seconds, on two ranks over a link of {mbit} Mbit/s", ylim=(1.5, -0.6))
         times.set_yticks(range(len(LABELS)), LABELS.values())
-        accuracies.set_xlabel("Test accuracy at a tenth of the FLOPs, %")
+        accuracies.set_xlabel("Test accuracy at equal FLOPs, %")
         for axes in (times, accuracies):
             axes.grid(visible=False)
-            axes.margins(x=0.15)
+            axes.margins(x=0.2)
             axes.tick_params(axis="y", length=0)
     return made
 
@@ -91,7 +91,7 @@ def figure(found: pd.DataFrame, mbit: int) -> Figure:
 def main() -> None:
     """Write the tables and the figure."""
     results, out = parse_figure_folders(__doc__, Path(__file__).parent)
-    runs = pd.read_csv(results / "runs.csv").fillna({"setting": ""})
+    runs = pd.read_csv(results / "runs.csv", dtype={"setting": str}).fillna({"setting": ""})
     (mbit,) = set(runs.mbit) - {0}
     found = totals(runs)
     publish_results({"table": table(found), "table-rates": rates_table(runs)}, {"figure": figure(found, mbit)}, out)
