@@ -114,7 +114,8 @@ def _declared_names(dataset: Any, numbers: Array, rows: Array) -> ClassNames:
     mapping, classes = getattr(dataset, "class_to_idx", None), getattr(dataset, "classes", None)
     if isinstance(mapping, Mapping) and len(set(mapping.values())) == len(mapping):
         tables.append({number: str(label) for label, number in mapping.items()})
-    if isinstance(classes, Sequence | np.ndarray) or hasattr(classes, "tolist"):
+    holds_samples = isinstance(dataset, tuple) and "classes" in getattr(dataset, "_fields", ())
+    if not holds_samples and (isinstance(classes, Sequence | np.ndarray) or hasattr(classes, "tolist")):
         tables.append(dict(enumerate(map(str, classes))))  # type: ignore[arg-type]
     stored = stored_targets(dataset) if tables else None
     stored = np.asarray(stored)[rows] if stored is not None and np.shape(stored) == (len(dataset),) else numbers

@@ -1,7 +1,7 @@
 """Parts of custom data are matched by the names of their classes and columns, and errors name the right sample."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -83,6 +83,17 @@ def test_every_sample_keeps_the_name_of_its_class(case: str, load_custom: Loaded
     made = load_custom(PARTS[case])
     pairs = samples(made)
     assert [made.labels[target] for _, target in pairs] == [chr(int(value)) for (value,), _ in pairs]
+
+
+def test_a_field_called_classes_holds_targets_and_not_names(load_custom: Loaded) -> None:
+    class Pair(NamedTuple):
+        images: torch.Tensor
+        classes: torch.Tensor
+
+    parts = {"train": tensors("abc").tensors, "test": tensors("abc")[1:]}
+    plain, named = load_custom(parts), load_custom({part: Pair(*each) for part, each in parts.items()})
+    assert named.labels == plain.labels == ("0", "1", "2")
+    assert samples(named) == samples(plain)
 
 
 def test_a_class_that_only_the_test_has_is_refused_by_name(load_custom: Loaded) -> None:
