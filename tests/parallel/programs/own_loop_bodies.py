@@ -280,8 +280,8 @@ def body_a_state_holds_the_consensus_and_serves_other_ranks():
 
 
 def body_finished_ranks_wait_longer_than_the_deadline_for_one_that_trains():
-    run = structlearn.prepare(network(), PLAIN[-1], deadline_s=4)
-    optimizer, until = run.optimizer(), time.monotonic() + 5
+    run = structlearn.prepare(network(), PLAIN[-1], deadline_s=10)
+    optimizer, until = run.optimizer(), time.monotonic() + 11
     while RANK == 1 and time.monotonic() < until:
         train(run, optimizer, [0])
         time.sleep(0.02)

@@ -6,10 +6,14 @@ import time
 import torch
 from torch import nn
 
-import structlearn
+import structlearn.hpc.own_loop
 from structlearn import methods as m
+from structlearn.hpc.comm.connect import connect_ranks
 
 method, mistake = {"gossip": m.gossip(rho=0.5), "local_sgd": m.local_sgd(tau=2)}[sys.argv[1]], sys.argv[2]
+if mistake == "hangs":  # the short deadline must not expire while the other rank still imports modules
+    torch.optim.AdamW(nn.Linear(2, 2).parameters())
+    connect_ranks(300).barrier("start")
 run = structlearn.prepare(nn.Linear(2, 2), method, deadline_s=5 if mistake == "hangs" else 300)
 optimizer = run.optimizer()
 for step in range(200):
