@@ -38,7 +38,7 @@ class DivergenceRecovery:
             exchange = components.exchange
             comm = components.comm if exchange.replicated else SingleProcess()
             self._auto.replicas = RankProcesses(comm, "agree on the initial loss")
-            self._auto.recovers_alone = exchange.replicated or components.comm.size == 1
+            self._auto.recovers_alone = not exchange.has_other_weights
             self._auto.report = lambda _level, text: show(text)
 
     def before_step(self, loss: Tensor) -> None:

@@ -30,6 +30,7 @@ from structlearn.hpc.exchange.messages.exchanged_tensors import (
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform, FlatLayout, keys_by_slice, tensors_by_key
 from structlearn.hpc.exchange.messages.gossip_transport import GossipTransport
 from structlearn.hpc.exchange.messages.message_format import (
+    MAX_MESSAGE_BYTES,
     Message,
     MessageHeader,
     Payload,
@@ -45,9 +46,6 @@ from structlearn.schedule_free import ScheduleFreeAdamW
 
 NUM_INBOXES = 2
 """Number of received messages that can wait to be mixed, per outbox. Further senders skip their pushes."""
-
-MAX_MESSAGE_BYTES: Final = 255 * 2**20
-"""Larger slices are split. It leaves room for the header, as torch rounds pinned memory up to a power of two."""
 
 _BYTES_PER_VALUE: Final = {"float64": 8, "float32": 4, "bfloat16": 2, "int8": 5}  # int8 is unpacked to float32
 

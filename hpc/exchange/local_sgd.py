@@ -20,6 +20,7 @@ from structlearn.hpc.exchange.messages.exchanged_tensors import (
     zero_optimizer_state,
 )
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, frozen_names
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.outer_optimizer import OuterOptimizer
 from structlearn.hpc.exchange.synchronous_base import SynchronousExchange
@@ -67,19 +68,29 @@ class LocalSgdStrategy(SynchronousExchange):
         self._buffer: CoalescedTensors | None = None
         self._options, self._needs_anchor = config, config.has_outer_step
         self._outer: OuterOptimizer | None = None
+        self._frozen = frozen_names(model)
+
+    @property
+    def has_other_weights(self) -> bool:
+        """Whether there are other ranks, or an outer optimizer."""
+        return super().has_other_weights or self._needs_anchor
 
     def resume(self, epoch: int, step: int) -> None:
         """Start training, or resume after a pause. Collective."""
         super().resume(epoch, step)
         if self._needs_anchor and self._outer is None:
-            self._outer = OuterOptimizer.start(self.model, self.comm, self._options)
+            weights = self._flat_weights()
+            self._outer = OuterOptimizer(weights, weights.common(self.comm), self._options)
+
+    def _flat_weights(self) -> FlatWeights:
+        return FlatWeights(self.model, self.comm.size, self._frozen)
 
     def restructure(self, carry: CutTransform) -> None:
         """Prune the outer optimizer, and discard the buffer, which no longer fits the pruned model."""
         super().restructure(carry)
         self._buffer = None
         if self._outer is not None:
-            self._outer.restructure(self.model, self.comm.size, carry)
+            self._outer.restructure(carry)
 
     def reset_to_model(self) -> None:
         """Start the outer optimizer from the new weights, at the next :meth:`resume`."""
@@ -101,7 +112,7 @@ class LocalSgdStrategy(SynchronousExchange):
 
     def _load_outer_state(self, state: dict[str, Any]) -> None:
         if self._needs_anchor and "outer" in state:
-            self._outer = OuterOptimizer.load(self.model, self.comm.size, self._options, state["outer"])
+            self._outer = OuterOptimizer.load(self._flat_weights(), self._options, state["outer"])
 
     def _is_due(self, step: int) -> bool:
         return int(step * self._rate) > int((step - 1) * self._rate)

@@ -2,9 +2,8 @@
 
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor
 
-from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.flat_weights import Bucket, FlatWeights
 from structlearn.methods.exchange import local_sgd
@@ -26,15 +25,8 @@ class OuterOptimizer:
         self._velocity = weights.zeros() if options.outer_momentum else None
 
     @classmethod
-    def start(cls, model: nn.Module, comm: Communicator, options: local_sgd) -> "OuterOptimizer":
-        """Start from the model's weights. Collective."""
-        weights = FlatWeights(model, comm.size)
-        return cls(weights, weights.common(comm), options)
-
-    @classmethod
-    def load(cls, model: nn.Module, ranks: int, options: local_sgd, state: dict[str, Any]) -> "OuterOptimizer":
+    def load(cls, weights: FlatWeights, options: local_sgd, state: dict[str, Any]) -> "OuterOptimizer":
         """Resume from the :meth:`state_dict` of any number of ranks."""
-        weights = FlatWeights(model, ranks)
         outer = cls(weights, weights.zeros(), options)
         for rows in (bucket.rows for bucket in weights.buckets):  # the padding after them depends on the ranks
             outer.anchor[rows] = state["anchor"][rows]
@@ -52,13 +44,14 @@ class OuterOptimizer:
 
     def step_from_mean(self) -> None:
         """Step, given that the model holds the ranks' mean weights, and give it the new anchor."""
+        self.weights.check_frozen()
         for bucket in self.weights.buckets:
             self.step(bucket, self.weights.difference(bucket, self.anchor))
             self.weights.assign_(bucket, self.anchor[bucket.rows])
 
-    def restructure(self, model: nn.Module, ranks: int, cut: CutTransform) -> None:
+    def restructure(self, cut: CutTransform) -> None:
         """Prune the anchor and the momentum, after the model."""
-        before, self.weights = self.weights, FlatWeights(model, ranks)
+        before, self.weights = self.weights, self.weights.after_cut()
         self.anchor = self.weights.carry(self.anchor, before, cut)
         if self._velocity is not None:
             self._velocity = self.weights.carry(self._velocity, before, cut, is_change=True)

@@ -90,6 +90,11 @@ class Exchange(ABC):
         self._spectral_norms = spectral_norms(model)
         self._bindings = BufferBindings(model)
 
+    @property
+    def has_other_weights(self) -> bool:
+        """Whether training depends on weights that differ from this rank's, so that it can restart only at a pause."""
+        return not self.replicated and self.comm.size > 1
+
     def before_backward(self, *, last: bool) -> None:
         """Prepare for a backward pass. ``last``: it is the last one of a gradient accumulation step."""
 

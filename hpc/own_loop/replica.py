@@ -83,10 +83,12 @@ class Replica:
             config = replace(config, exchange=replace(config.exchange, peers="uniform", matrix=None))
         if self._selected is None or self._selected[0] is not comm:
             self._selected = comm, select_backend(config, comm, next(model.parameters()).device)
-        if (auto := self._auto) is not None:  # as in a run, each rank chooses its rate from its own gradients
-            auto.replicas, auto.recovers_alone = RankProcesses(SingleProcess(), ""), self._world.size == 1
         self._modes = {norm: self._modes.get(norm, True) for norm in tracking_batch_norms(model).values()}
-        return build_exchange(config, self._selected[1], model, optimizer, schedule)
+        exchange = build_exchange(config, self._selected[1], model, optimizer, schedule)
+        if (auto := self._auto) is not None:  # as in a run, each rank chooses its rate from its own gradients
+            auto.replicas = RankProcesses(SingleProcess(), "")
+            auto.recovers_alone = self._world.size == 1 and not exchange.has_other_weights
+        return exchange
 
     def before_step(self) -> None:
         """Note the modes of the BatchNorms."""

@@ -11,9 +11,15 @@ from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.exchange.compressed.neighbors import OfferSchedule, neighbors_of
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
-from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, frozen_names
 from structlearn.hpc.exchange.messages.gossip_transport import GossipTransport
-from structlearn.hpc.exchange.messages.message_format import Message, MessageHeader, now_ns
+from structlearn.hpc.exchange.messages.message_format import (
+    MAX_MESSAGE_BYTES,
+    Message,
+    MessageHeader,
+    Workspace,
+    now_ns,
+)
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.messages.progress_thread import DUTY_EXPECTING, TransportOptions
 from structlearn.methods.exchange import gossip
@@ -79,6 +85,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
         self._codec, self._rho = CODECS[config.compress], config.rho
         self._neighbors = neighbors_of(comm.rank, comm.size, ring=config.peers == "ring")
         self._schedule = OfferSchedule(self._neighbors)
+        self._frozen = frozen_names(model)
         self._weights: FlatWeights | None = None
         self._anchors: dict[int, Tensor] = {}
         self._offers: dict[int, Tensor] = {}
@@ -94,7 +101,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
     def resume(self, epoch: int, step: int) -> None:
         """Start training, or resume after a pause. Collective."""
         if self._weights is None and self.comm.size > 1:
-            self._weights = FlatWeights(self.model)
+            self._weights = FlatWeights(self.model, frozen=self._frozen)
             common = self._weights.common(self.comm, torch.bfloat16)
             self._anchors = {
                 each: common if each == self._neighbors[-1] else common.clone() for each in self._neighbors
@@ -103,21 +110,26 @@ class CompressedGossipStrategy(AsynchronousExchange):
         super().resume(epoch, step)
 
     def _open_transport(self, options: TransportOptions) -> GossipTransport:
-        like = [[self._empty_rows().view(-1)]]
-        outbox, *self._inboxes = [Message(like, "uint8") for _ in range(1 + len(self._neighbors))]
+        assert self._weights is not None
+        largest = self._placeholder(self._weights.blocks + len(self._weights.buckets))  # a cut may add padding
+        workspace = Workspace() if len(largest) > MAX_MESSAGE_BYTES else None
+        outbox, *self._inboxes = [
+            Message([[largest]], "uint8", workspace=workspace) for _ in range(1 + len(self._neighbors))
+        ]
+        self._resize_messages()
         transport = _SwapTransport(options, outbox, self._inboxes)
         transport.idle_duty = self._rho * DUTY_EXPECTING
         return transport
 
-    def _empty_rows(self) -> Tensor:
+    def _placeholder(self, blocks: int) -> Tensor:
+        """Return a tensor with the length and the device of encoded blocks, but without their memory."""
         assert self._weights is not None
-        shape = (self._weights.blocks, self._codec.block_bytes)
-        return torch.zeros(shape, dtype=torch.uint8, device=self._weights.device)
+        return torch.empty(1, dtype=torch.uint8, device=self._weights.device).expand(blocks * self._codec.block_bytes)
 
     def _resize_messages(self) -> None:
-        like = [[self._empty_rows().view(-1)]]
+        assert self._weights is not None
         for message in self._inboxes:
-            message.set_slices(like)
+            message.set_slices([[self._placeholder(self._weights.blocks)]])
 
     # --- one step --------------------------------------------------------------------------------------
 
@@ -141,9 +153,11 @@ class CompressedGossipStrategy(AsynchronousExchange):
             self.counters.skipped += 1
 
     def _send(self, to: int) -> Tensor:
-        transport, weights, rows = self._transport, self._weights, self._empty_rows()
+        transport, weights = self._transport, self._weights
         assert transport is not None
         assert weights is not None
+        weights.check_frozen()
+        rows = torch.zeros((weights.blocks, self._codec.block_bytes), dtype=torch.uint8, device=weights.device)
         for bucket in weights.buckets:
             rows[bucket.rows] = self._codec.encode(weights.difference(bucket, self._anchors[to]))
         transport.outbox.set_slices([[rows.view(-1)]])
@@ -191,7 +205,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
         """Prune the anchors like the weights."""
         super().restructure(carry)
         if (before := self._weights) is not None:
-            self._weights = FlatWeights(self.model)
+            self._weights = before.after_cut()
             for neighbor, anchor in self._anchors.items():
                 self._anchors[neighbor] = self._weights.carry(anchor, before, carry)
             self._resize_messages()

@@ -106,6 +106,7 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
     def _start_round(self, step: int) -> None:
         assert self._outer is not None
         assert self._residual is not None
+        self._weights.check_frozen()
         for bucket in self._weights.buckets:
             change = self._weights.difference(bucket, self._outer.anchor)
             self._residual[bucket.rows].add_(change.copy_(self._change[bucket.rows].copy_(change)))
@@ -182,7 +183,7 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
 
     def inherit_states(self, states: Iterator[dict[str, Any]], ranks: int) -> None:
         """Add to the weights what the earlier ranks had not applied: their mean residual, and the pending round."""
-        weights = FlatWeights(self.model)
+        weights = self._flat_weights()
         for rank, state in enumerate(states):
             if rank == 0:
                 self._load_outer_state(state)

@@ -1,6 +1,6 @@
 """A model's trained weights as rows of blocks, which the codecs encode."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 import torch
@@ -8,9 +8,11 @@ from torch import Tensor, nn
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all
+from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange.messages.exchanged_tensors import message_dtype, named_weights, same_on_all_ranks
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.method_defaults import CODEC_BLOCK
+from structlearn.torch_utils.averaging_rules import real_view
 
 BUCKET_NUMEL: Final = 2**22
 """Tensors are worked on in buckets of this many numbers, or alone if they are larger. That bounds temporary memory."""
@@ -20,21 +22,32 @@ class Bucket:
     """Weights that follow each other in the blocks, in row-major order whatever their layout in memory.
 
     Args:
-        weights: the weights, by name.
+        parameters: the weights, by name.
         first: the index of their first block.
     """
 
-    def __init__(self, weights: Mapping[str, Tensor], first: int) -> None:
-        self.names, self.weights = list(weights), list(weights.values())
+    def __init__(self, parameters: Mapping[str, Tensor], first: int) -> None:
+        self.names, self._parameters = list(parameters), list(parameters.values())
+        self._shapes = [each.shape for each in self.weights]
         self._sizes = [each.numel() for each in self.weights]
         self.numel = sum(self._sizes)
         self.rows = slice(first, first - self.numel // -CODEC_BLOCK)
         """Its blocks. The last one is padded."""
 
+    @property
+    def weights(self) -> list[Tensor]:
+        """Real views of the weights. They are not kept, because a user's code may assign to a parameter's ``data``."""
+        return [real_view(each) for each in self._parameters]
+
     def split(self, blocks: Tensor) -> list[Tensor]:
         """Return views of this bucket's blocks in the shapes of its weights."""
         parts = blocks.view(-1)[: self.numel].split(self._sizes)
-        return [part.view(each.shape) for part, each in zip(parts, self.weights, strict=True)]
+        return [part.view(shape) for part, shape in zip(parts, self._shapes, strict=True)]
+
+
+def frozen_names(model: nn.Module) -> frozenset[str]:
+    """Return the names of the parameters that are not trained."""
+    return frozenset(name for name, each in model.named_parameters() if not each.requires_grad)
 
 
 class FlatWeights:
@@ -45,11 +58,20 @@ class FlatWeights:
     Args:
         model: the model.
         multiple: the number of blocks is padded to a multiple of this.
+        frozen: the :func:`frozen_names` from when the exchange was built; None: those of now. A weight that a callback
+            freezes later keeps its place, or a checkpoint would not fit the model that is built to resume it.
     """
 
-    def __init__(self, model: nn.Module, multiple: int = 1) -> None:
-        trained = {name for name, each in model.named_parameters() if each.requires_grad}
-        weights = {name: each for name, each in named_weights(model).items() if name in trained and each.numel()}
+    def __init__(self, model: nn.Module, multiple: int = 1, frozen: Collection[str] | None = None) -> None:
+        self._model, self._multiple = model, multiple
+        frozen = frozen_names(model) if frozen is None else frozen
+        sent = named_weights(model)
+        self._frozen = {name: each for name, each in model.named_parameters() if name in frozen}
+        weights = {
+            name: each
+            for name, each in model.named_parameters()
+            if name in sent and name not in frozen and each.numel()
+        }
         self.buckets: list[Bucket] = []
         blocks = 0
         for group in _group_by_size(weights):
@@ -59,6 +81,19 @@ class FlatWeights:
         self.device, self.dtype = next(model.parameters()).device, message_dtype(model, [])
         self._scratch = self.zeros(blocks=max((each.rows.stop - each.rows.start for each in self.buckets), default=0))
         self._views = {each: each.split(self._scratch) for each in self.buckets}
+
+    def after_cut(self) -> "FlatWeights":
+        """Return the same weights in the shapes that the model has now."""
+        return FlatWeights(self._model, self._multiple, self._frozen.keys())
+
+    def check_frozen(self) -> None:
+        """Raise RunError if a weight that is left out has begun to train: the ranks would drift apart unnoticed."""
+        for name, each in self._frozen.items():
+            if each.requires_grad:
+                raise RunError(
+                    f"{name} was unfrozen during training, but compression and the outer step only cover the weights "
+                    f"that were trained from the start; leave it unfrozen, with a learning rate of 0 at first"
+                )
 
     def zeros(self, dtype: torch.dtype | None = None, blocks: int | None = None) -> Tensor:
         """Return zeros for all weights, in float32, or in float64 if the model is."""

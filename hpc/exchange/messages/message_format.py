@@ -22,9 +22,12 @@ from structlearn.torch_utils.averaging_rules import keeping_constants
 from structlearn.torch_utils.reductions import accumulation_dtype, upcast
 
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
-Payload = Literal["float32", "bfloat16", "int8", "float64"]
+Payload = Literal["float32", "bfloat16", "int8", "float64", "uint8"]
 SliceLayout = Sequence[tuple[int, bool]]
 """For each view of a slice: its length, and whether it is untrained."""
+
+MAX_MESSAGE_BYTES: Final = 255 * 2**20
+"""The largest payload in pinned memory, which torch rounds up to a power of two. It leaves room for the header."""
 
 _MAGIC: Final = 0x5354_5255_4354_0002  # "STRUCT", version 2
 _NUM_FIELDS: Final = 10
