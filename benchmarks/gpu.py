@@ -43,12 +43,14 @@ from structlearn.hpc.data import BatchLoader, build_loader, load_dataset
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange import PauseSchedule
+from structlearn.hpc.exchange.compressed.codecs import CODECS, Codec
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.methods import build_optimizer
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
+from structlearn.method_defaults import CODEC_BLOCK
 from structlearn.methods.method import Method
 
 Row = tuple[str, str]
@@ -181,6 +183,24 @@ def of_optimisers(device: torch.device) -> Iterator[Row]:
         )
 
 
+def of_codecs(device: torch.device) -> Iterator[Row]:
+    """Check that each codec waits for nothing, and that the device decodes its bytes as the CPU does."""
+    blocks = torch.randn(64, CODEC_BLOCK, generator=torch.Generator().manual_seed(0))
+    for name, codec in CODECS.items():
+
+        def look(codec: Codec = codec) -> str:
+            given = blocks.to(device)
+            codec.decode(codec.encode(given))  # the first call makes tables
+            with no_waits(device):
+                decoded = codec.decode(rows := codec.encode(given))
+            if not torch.equal(decoded.cpu(), codec.decode(rows.cpu())):
+                return "DIFFERS from the CPU in what it decodes"
+            errors = [float((each - blocks).norm()) for each in (decoded.cpu(), codec.decode(codec.encode(blocks)))]
+            return apart(errors[:1], errors[1:])
+
+        yield attempt(f"codec {name}", look)
+
+
 # --- whole runs ----------------------------------------------------------------------------------------
 
 
@@ -268,7 +288,10 @@ EXCHANGES: dict[str, dict[str, Any]] = {
     "sync, bfloat16": {"name": "sync", "payload": "bfloat16"},
     "sync, powersgd": {"name": "sync", "compress": "powersgd", "rank": 2},
     "persyn": {"name": "persyn", "tau": 5},
+    "persyn, sign": {"name": "persyn", "tau": 2, "compress": "sign"},
+    "persyn, int8, DiLoCo": {"name": "persyn", "tau": 5, "compress": "int8", "outer_lr": 0.7, "outer_momentum": 0.5},
     "gossip": {"name": "gossip", "rho": 0.2},
+    "gossip, sign": {"name": "gossip", "rho": 1, "compress": "sign"},
     "gossip, int8": {"name": "gossip", "rho": 0.2, "payload": "int8"},
     "easgd": {"name": "easgd", "tau": 5},
     "easgd in step": {"name": "easgd", "tau": 5, "mode": "sync"},
@@ -334,9 +357,16 @@ def of_backends(folder: Path, comm: Communicator) -> Iterator[Row]:
         theirs = trained(folder / "never", comm, compute={"backend": "mpi", "device_pointers": "never"})  # it is done
         return f"stopped, resumed, and {apart(ours, theirs).replace('on the CPU', 'with MPI')}"
 
+    def compressed() -> str:
+        exchange = EXCHANGES["persyn, sign"]
+        ours = trained(folder / "backend, sign", comm, compute=compute, exchange=exchange)
+        theirs = trained(folder / "mpi, sign", comm, compute={"backend": "mpi"}, exchange=exchange)
+        return f"ends at {ours[-1]:.4f}, and with MPI at {theirs[-1]:.4f}"
+
     yield attempt("two ranks, backend auto", lambda: select_backend(Config(), comm, device).transport)
     yield attempt(f"{name}, steps without a wait for the device", steps)
     yield attempt(f"{name}, a run", run)
+    yield attempt(f"{name}, persyn with sign", compressed)
 
 
 def of_losses(folder: Path) -> Iterator[Row]:
@@ -510,7 +540,7 @@ def main() -> None:
     device = torch.device("cpu" if given.stand_in else "cuda")
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        rows = [*of_methods(device), *of_optimisers(device), *of_runs(folder), *of_moves(folder)]
+        rows = [*of_methods(device), *of_optimisers(device), *of_codecs(device), *of_runs(folder), *of_moves(folder)]
         rows += [tuple(row) for row in run_on_ranks(2, [__file__, "--folder", name, *sys.argv[1:]], limit_s=300)]
         rows += [*of_losses(folder), *of_images(folder, device), *of_speed(device)]
     failed = [what for what, found in rows if "FAILED" in found or "DIFFERS" in found]

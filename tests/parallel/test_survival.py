@@ -218,3 +218,19 @@ def test_the_others_keep_the_budget_in_steps_and_their_callbacks(ranks, tmp_path
     for rank in range(2):
         seen = json.loads((run_dir / f"seen-{rank}.json").read_text())
         assert (seen["world_size"], seen["calls"]["epoch_start"], seen["calls"]["epoch_end"]) == (2, 6, 6)
+
+
+@pytest.mark.parallel
+@pytest.mark.slow
+@needs_ulfm
+def test_compressed_gossip_continues_and_meets_a_budget(ranks, tmp_path):
+    """A rank dies between two cuts, with swaps in flight."""
+    config, run_dir = tmp_path / "small.yaml", tmp_path / "run"
+    more = "pruning: {name: budget, parameters: 1000, until_step: 30}\n"
+    config.write_text(CONFIG.replace("rho: 0.5, slices: 2", "rho: 1, compress: sign") + more)
+    done = ranks(3, str(MORTAL), str(config), str(run_dir), "1@Reporter.show_step:12", tolerant=True)
+    summary, tables = told(done, run_dir)
+    assert tables["lost"]["rank"] == [1]
+    assert tables["lost"]["mass"] == [pytest.approx(1 / 3)]
+    assert summary["parameters"] <= 1000
+    assert summary["test_accuracy"] > 0.5

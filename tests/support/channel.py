@@ -59,11 +59,14 @@ class Network:
         ranks = range(world.size)
         self.flying: dict[tuple[int, int], deque[Send]] = {(a, b): deque() for a in ranks for b in ranks}
         self.posted: list[deque[Receive]] = [deque() for _ in ranks]
+        self.senders: list[set[int]] = [set() for _ in ranks]
         self.gatherings: list[Gathering] = []
 
     def deliver(self, to: int) -> None:
         """Bring what has had its time to the receives of a rank."""
-        sources = [source for source in range(self.world.size) if (source, to) not in self.world.held]
+        sources = [
+            source for source in self.senders[to] if self.flying[source, to] and (source, to) not in self.world.held
+        ]
         self.world.chance.shuffle(sources)
         for source in sources:
             queue = self.flying[source, to]
@@ -120,6 +123,7 @@ class Gathering:
     def __init__(self, kind: str) -> None:
         self.kind = kind
         self.given: dict[int, np.ndarray] = {}
+        self.total: Any = None
 
 
 class Part:
@@ -135,7 +139,9 @@ class Part:
             given = self.gathering.given
             if not self.over and len(given) == self.world.size and self.at <= time.monotonic():
                 self.over = True
-                total = sum(given[rank] for rank in sorted(given))
+                if self.gathering.total is None:
+                    self.gathering.total = sum(given[rank] for rank in sorted(given))
+                total = self.gathering.total
                 if self.into is not None:
                     self.into[:] = total if self.gathering.kind == "sum" else total[self.rank]
             return self.over
@@ -161,6 +167,7 @@ class Channel:
             assert to != self.rank, "a message to itself"
             flight = Send(self.network, message, self.rank, to)
             self.network.flying[self.rank, to].append(flight)
+            self.network.senders[to].add(self.rank)
             return flight
 
         return self._alone(call)

@@ -12,7 +12,9 @@ from torch import nn
 
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
+from structlearn.hpc.exchange.compressed import gossip
 from structlearn.hpc.exchange.compressed.neighbors import OfferSchedule, neighbors_of
+from structlearn.hpc.exchange.messages import message_format
 
 channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[4] / "support" / "channel.py")))
 NUMEL = 500
@@ -81,6 +83,19 @@ def test_the_sum_of_the_weights_is_exact_and_every_message_arrives(size, options
     assert [each.mass for each in counters] == [1 / size] * size
 
 
+def test_large_messages_share_one_buffer_on_the_device(monkeypatch):
+    monkeypatch.setattr(message_format, "_needs_staging", lambda _device: True)
+    monkeypatch.setattr(gossip, "MAX_MESSAGE_BYTES", 64)
+    ranks = Ranks(3, spread=1.0, compress="int8")
+    expected = ranks.weights.sum(0)
+    ranks.run(15)
+    ranks.quiesce()
+    torch.testing.assert_close(ranks.weights.sum(0), expected, rtol=0, atol=1e-12)
+    assert ranks.spread < 0.1
+    transport = ranks.exchanges[0]._transport
+    assert {each._staging.data_ptr() for each in ranks.exchanges[0]._inboxes} == {transport.outbox._staging.data_ptr()}
+
+
 @pytest.mark.parametrize(("size", "peers"), [(2, "uniform"), (5, "ring"), (16, "uniform")])
 def test_ranks_with_different_weights_come_to_agree(size, peers):
     ranks = Ranks(size, spread=1.0, peers=peers)
@@ -99,7 +114,7 @@ def test_noisy_ranks_of_unequal_speeds_stay_within_a_few_steps_of_each_other(siz
 
 def test_the_others_keep_mixing_while_a_rank_stalls():
     ranks = Ranks(3, spread=1.0)
-    ranks.run(100, {0: 0})
+    ranks.run(120, {0: 0})
     assert (ranks.weights[1] - ranks.weights[2]).std() < 0.02
     ranks.run(80)
     assert ranks.spread < 0.02

@@ -12,6 +12,7 @@ from torch.nn.utils import parameters_to_vector
 
 from structlearn.hpc.config.checks.distributed_checks import compression_problems
 from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
 from structlearn.hpc.exchange.compressed import compressed_mean
 from structlearn.hpc.exchange.compressed.codecs import CODECS
@@ -214,6 +215,42 @@ def test_frozen_weights_and_buffers_are_not_sent_and_any_layout_and_dtype_is():
         assert torch.equal(model["frozen"], torch.full((9000,), 0.3))
         assert model.mask.tolist() == [0.0, -torch.inf]
         assert exchange.counters.bytes_sent == 2 * 512
+
+    together(2, body)
+
+
+def test_weights_whose_data_is_replaced_are_still_exchanged():
+    def body(comm):
+        expected, rank = (Rank(comm, tau=1, compress="sign").train(2) for _ in range(2))
+        for each in rank.model.parameters():
+            each.data = each.data.clone()
+        assert torch.equal(vector(rank.train(3).model), vector(expected.train(3).model))
+
+    together(2, body)
+
+
+def test_a_checkpoint_fits_a_new_model_if_a_weight_was_frozen_after_the_exchange_was_built():
+    def body(comm):
+        whole, resumed = (Rank(comm, tau=1, compress="sign") for _ in range(2))
+        whole.model[0].requires_grad_(False)
+        model, state = whole.train(2).saved()
+        resumed.model.load_state_dict(model.state_dict())
+        resumed.exchange.load_state_dict(state)
+        resumed.step = 2
+        assert torch.equal(vector(resumed.train(2).model), vector(whole.train(2).model))
+
+    together(2, body)
+
+
+@pytest.mark.parametrize("options", [{"compress": "sign"}, {"outer_lr": 0.7}])
+def test_unfreezing_a_weight_is_an_error(options):
+    def body(comm):
+        model = net()
+        model[0].requires_grad_(False)
+        rank = Rank(comm, model, tau=1, **options).train(1)
+        model.requires_grad_(True)
+        with pytest.raises(RunError, match=r"0\.weight was unfrozen"):
+            rank.train(1)
 
     together(2, body)
 
