@@ -107,15 +107,18 @@ class Engine:
                 state.progress.epoch, state.local_steps, state.length.total_steps, components.comm, components.device
             )
         set_train_mode(self.components.model, self._keep_eval)
+        stops = False
         while not state.progress.ended_by:
             at_rung = self.components.at_rung(state.progress.epoch)
-            if at_rung or self._train_epoch() is Pause.STOP:
+            if at_rung or stops or self._train_epoch() is Pause.STOP:
                 self._save_checkpoint()
                 self.components.exchange.close()
                 for text in components.pruning.pause_messages() if at_rung else ():
                     self.reporter.show_message(text)
                 return self._write_final_record("stopped", ENDED_BY_RUNG if at_rung else "signal")
             self._end_epoch()
+            if state.length.steps_per_epoch == 1:  # every step ends an epoch, which takes precedence over a stop
+                stops = any(self.components.comm.all_gather(self.components.wants_to_stop, "agree on whether to stop"))
         if not state.done_at_other_world_size:
             self._save_checkpoint()  # needed if the run has ended because `epochs` was lowered
         self.components.exchange.close()

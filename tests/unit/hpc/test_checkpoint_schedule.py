@@ -167,6 +167,16 @@ def test_a_stop_writes_a_checkpoint(tmp_path, monkeypatch) -> None:
     assert train(tmp_path, stop, code=75) == [1, 3]
 
 
+def test_a_run_with_epochs_of_one_step_can_be_stopped(tmp_path) -> None:
+    data, stop = {"name": "digits", "train_size": 64, "batch_size": 64}, StopRequest()
+    stop.requested = True
+    assert train(tmp_path / "stopped", stop, code=75, data=data) == [1]
+    train(tmp_path / "stopped", data=data)
+    train(tmp_path / "whole", data=data)
+    stopped, whole = (predict(tmp_path / name, probabilities=True)["probabilities"] for name in ("stopped", "whole"))
+    assert (stopped == whole).all()
+
+
 def test_a_write_that_hangs_makes_a_checkpoint_due_at_the_deadline() -> None:
     """Saving waits for the previous write, and so reports it."""
     rank = FakeRank(Checkpoint())
