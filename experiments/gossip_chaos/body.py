@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 import traceback
+import zlib
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
@@ -78,6 +79,8 @@ def drawn(plan: dict[str, Any], seed: int) -> dict[str, Any]:
     world["stop_rank"] = int(draw.integers(ranks))
     world["speeds"] = [float(speed) for speed in draw.uniform(0.1, 1.0, ranks)]  # of a step's mean length
     world["stall_s"] = plan["stall_s"]
+    if "compress" in plan:
+        world["compress"] = one("compress")
     return world
 
 
@@ -129,7 +132,7 @@ class Life:
         for parameter in self.model.parameters():
             parameter.grad = torch.randn(parameter.shape, generator=chance)
         keys = ("rho", "peers", "momentum", "payload", "slices", "progress", "consensus_every")
-        section = {key: world[key] for key in keys}
+        section = {key: world[key] for key in (*keys, "compress") if key in world}
         if world["peers"] == "matrix":
             section["matrix"] = matrix(world, folder)
         gossip, compute = Gossip(**section), Compute(deadline_s=deadline_s)
@@ -206,9 +209,13 @@ class Life:
 
     # --- what must hold ------------------------------------------------------------------------------------
 
+    def masses(self) -> list[int]:
+        """This rank's mass in each slice."""
+        return list(self.exchange.push_sum_weights)
+
     def look(self, drain_s: float, *, ended: bool) -> None:
         """Count masses and messages; compare the weighted mean with the one of the start."""
-        counters, masses = self.exchange.counters, self.exchange.push_sum_weights
+        counters, masses = self.exchange.counters, self.masses()
         own = [masses, counters.sent, counters.received, self.longest, drain_s]
         everyone = self.comm.all_gather(own, "count masses and messages")
         whole = push_sum.INITIAL_WEIGHT * self.comm.size
@@ -241,7 +248,7 @@ class Life:
     def parts(self) -> Iterator[tuple[torch.Tensor, float]]:
         """Copies of the weights in float64, slice by slice, alike on all ranks, and each slice's share of mass."""
         values = [value.double() for value in weights_and_buffers(self.model)]
-        for part, units in zip(slice_views(values, self.world["slices"]), self.exchange.push_sum_weights, strict=True):
+        for part, units in zip(slice_views(values, self.world["slices"]), self.masses(), strict=True):
             yield (
                 torch.cat([torch.zeros(0, dtype=torch.float64), *part]),
                 units / (push_sum.INITIAL_WEIGHT * self.comm.size),
@@ -294,7 +301,9 @@ class Life:
             key: sum(theirs[key] for theirs, _ in everyone) for key in ("sent", "received", "skipped", "bytes_sent")
         }
         logged = sum(map(len, pushed.values()))
-        assert logged == totals["sent"], f"{logged} messages in the log, {totals['sent']} counted"
+        assert "compress" in self.world or logged == totals["sent"], (
+            f"{logged} messages in the log, {totals['sent']} counted"
+        )
         steps = [taken for _, taken in everyone]
         planned = self.world["steps"] * self.world["epochs"] * self.comm.size
         assert sum(steps) >= planned, f"{sum(steps)} steps of {planned}"
@@ -302,7 +311,7 @@ class Life:
             *("seed", "ranks", "rho", "numbers", "slices", "payload", "peers", "momentum", "progress"),
             *("consensus_every", "steps", "epochs", "every", "pace_s", "stall"),
         )
-        row = {key: self.world[key] for key in keys}
+        row = {key: self.world[key] for key in (*keys, "compress") if key in self.world}
         for reason in ("save", "epoch", "stop", "restart"):
             row[f"pauses_{reason}" if reason != "restart" else "restarts"] = self.seen[reason]
         row.update(sent=totals["sent"], received=totals["received"], skipped=totals["skipped"])
@@ -313,6 +322,23 @@ class Life:
         row["measured"] = self.measured
         row["allowed"] = self.allowed()
         return {**row, **self.worst, "load": os.getloadavg()[0], "seconds": seconds}
+
+
+class CompressedLife(Life):
+    """A rank of compressed gossip, whose mass never changes. It logs no events."""
+
+    def masses(self) -> list[int]:
+        """The mass that the counters state, in the units of push-sum."""
+        return [round(self.exchange.counters.mass * self.comm.size * push_sum.INITIAL_WEIGHT)]
+
+    def look(self, drain_s: float, *, ended: bool) -> None:
+        """Also compare the anchors: two neighbors must hold the same bits."""
+        super().look(drain_s, ended=ended)
+        anchors = self.exchange._anchors  # noqa: SLF001 - no checkpoint holds them
+        own = {str(peer): zlib.crc32(each.view(torch.uint8).numpy()) for peer, each in anchors.items()}
+        everyone = self.comm.all_gather(own, "compare the anchors")
+        for peer, checksum in own.items():
+            assert everyone[int(peer)][str(self.comm.rank)] == checksum, f"rank {peer} holds another anchor"
 
 
 def grouped(plan: dict[str, Any], seeds: range, size: int) -> Iterator[list[dict[str, Any]]]:
@@ -345,7 +371,8 @@ def live(worlds: list[dict[str, Any]], plan: dict[str, Any], folder: str) -> dic
     if place is not None:
         comm = MpiCommunicator(MPI, part, plan["deadline_s"])
         try:
-            found = Life(worlds[place], comm, folder, plan["deadline_s"]).live()
+            kind = CompressedLife if "compress" in plan else Life
+            found = kind(worlds[place], comm, folder, plan["deadline_s"]).live()
         except BaseException as error:  # noqa: BLE001 - one rank must end all
             violation = {"seed": worlds[place]["seed"], "rank": comm.rank, "world": worlds[place]}
             violation["violation"] = f"{type(error).__name__}: {error}"

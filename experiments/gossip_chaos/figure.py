@@ -17,9 +17,9 @@ LIBRARIES = {"mpich": "MPICH 5.0.2", "openmpi": "Open MPI 5.0.11"}
 TRANSPORTS = {"shm": "shared memory", "tcp": "TCP"}
 
 
-def read() -> pd.DataFrame:
-    """All worlds."""
-    names = [f"{library}-{transport}.csv" for library in LIBRARIES for transport in TRANSPORTS]
+def read(prefix: str = "") -> pd.DataFrame:
+    """All worlds of push-sum gossip, or those whose files have a prefix."""
+    names = [f"{prefix}{library}-{transport}.csv" for library in LIBRARIES for transport in TRANSPORTS]
     frames = [pd.read_csv(RESULTS / name) for name in names if (RESULTS / name).exists()]
     rows = pd.concat(frames, ignore_index=True)
     rows["kind"] = rows["library"].map(LIBRARIES) + ", " + rows["transport"].map(TRANSPORTS)
@@ -96,7 +96,8 @@ def figure(rows: pd.DataFrame) -> Figure:
 
 def main() -> None:
     rows = read()
-    publish_results({"summary": summary(rows), "payloads": payloads(rows)}, {"figure": figure(rows)}, RESULTS)
+    tables = {"summary": summary(rows), "payloads": payloads(rows), "compressed": summary(read("compressed-"))}
+    publish_results(tables, {"figure": figure(rows)}, RESULTS)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
     python experiments/gossip_chaos/run.py --transport shm
     python experiments/gossip_chaos/run.py --transport tcp
     python experiments/gossip_chaos/run.py --transport shm --first 137 --runs 1      # one world again
+    python experiments/gossip_chaos/run.py experiments/gossip_chaos/compressed.yaml --transport shm
 
 Writes one row a world to results/LIBRARY-TRANSPORT.csv; worlds that are there already are left out. The first violation
 ends it, with the seed that makes the world again: a mass, a count or a mean that is not what it must be, or a world
@@ -96,7 +97,8 @@ def main() -> None:
     library, ratio = probe(arguments.transport)
     print(f"{library} over {arguments.transport}: {ratio:.2f} bytes over loopback for each byte sent", flush=True)
     assert arguments.transport != "tcp" or ratio > 0.9, "the messages do not go over TCP"
-    kept = ResumableCsv(arguments.results / f"{library}-{arguments.transport}.csv", COLUMNS, key=["seed"])
+    prefix, columns = ("compressed-", (*COLUMNS, "compress")) if "compress" in plan else ("", COLUMNS)
+    kept = ResumableCsv(arguments.results / f"{prefix}{library}-{arguments.transport}.csv", columns, key=["seed"])
     late = 0
     at, end = arguments.first, arguments.first + (arguments.runs or plan["runs"])
     while at < end:
