@@ -30,7 +30,7 @@ FIRST_RATES: Final = {
         "sync": 0.01, "local SGD, sign": 0.02, "gossip, sign": 0.02, SLOW_GOSSIP: 0.02, "local SGD, sign, tau 2": 0.02,
         "local SGD, tau 30": 0.014, "gossip, rho 1/30": 0.01,
     },
-    (16, SHORT): {"sync": 0.014, "local SGD, sign": 0.04, "gossip, sign": 0.04, SLOW_GOSSIP: 0.04},
+    (16, SHORT): {"sync": 0.014, "local SGD, sign": 0.04, "gossip, sign": 0.02, SLOW_GOSSIP: 0.02},
     (1, LONG): {"one rank": 0.005},
     (4, LONG): {"sync": 0.01, "local SGD, tau 25": 0.014, "DiLoCo, tau 25": 0.005},
 }  # fmt: skip

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 
 CONTEXT, BATCH = 32, 8
 WARMUP: Final = 0.2
-SLOWDOWN: Final = 4
+SLOW_PASSES: Final = 5
+"""The forward and backward passes in a step of the slow rank, which make it about four times as long."""
 
 
 class Text:
@@ -57,7 +58,7 @@ def train(run: Run, text: Text, comm: Communicator) -> dict[str, float]:
     while pause is None:
         optimizer.param_groups[0]["lr"] = run.lr * rate_factor((exchange.global_step(step) + 0.5) / run.steps)
         chosen = torch.cat([torch.randint(len(text.train), (BATCH,), generator=each) for each in generators])
-        for _ in range(SLOWDOWN if run.side == SLOW_GOSSIP and comm.rank == 0 else 1):
+        for _ in range(SLOW_PASSES if run.side == SLOW_GOSSIP and comm.rank == 0 else 1):
             optimizer.zero_grad()
             loss_of(model, text.train[chosen]).backward()
         optimizer.step()
