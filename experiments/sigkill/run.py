@@ -1,6 +1,6 @@
 """Kill a two-rank run with SIGKILL at random moments, resume it each time, and compare the end with an undisturbed run.
 
-    python experiments/sigkill/run.py [small.yaml] [--kills 100] [--exchange persyn|sync|none]
+    python experiments/sigkill/run.py [small.yaml] [--kills 100] [--exchange persyn|sync|none] [--in-training]
 
 Each kill hits one victim drawn at random: a rank, both ranks, mpiexec's helper, mpiexec, the command the user
 started, or all of them at once; at a moment drawn uniformly from the time such a process usually lives, start-up and
@@ -9,6 +9,8 @@ or environment names the run folder is counted (/proc, by psutil), for five seco
 neither ends nor makes progress for two minutes counts as a hang. When the run is done before all kills are spent, its
 end is compared bit for bit with the undisturbed one (checkpoint: weights, optimiser, buffers, random state; record:
 every column but the times), and another run begins in a new folder.
+
+With ``--in-training`` no kill hits the start-up: each comes within a tenth of that time after a new checkpoint.
 """
 
 import argparse
@@ -85,9 +87,13 @@ def choose(run_dir: Path, victim: str) -> list[psutil.Process]:
     }[victim]
 
 
-def kill(file: Path, run_dir: Path, exchange: str, moment: float, victim: str) -> dict[str, Any]:
+def kill(file: Path, run_dir: Path, exchange: str, moment: float, victim: str, *, in_training: bool) -> dict[str, Any]:
     """One start and one kill; what came of it."""
+    pattern = "checkpoints/step-*/manifest.json"
+    before = set(run_dir.glob(pattern))
     process = start(file, run_dir, exchange)
+    while in_training and process.poll() is None and not set(run_dir.glob(pattern)) - before:
+        time.sleep(0.1)  # the ranks' deadlines end a start that hangs
     begun = time.monotonic()
     while time.monotonic() - begun < moment and process.poll() is None:
         time.sleep(0.002)
@@ -112,6 +118,7 @@ def main() -> None:
     parser.add_argument("file", type=Path, nargs="?", default=HERE / "small.yaml")
     parser.add_argument("--kills", type=int, default=100)
     parser.add_argument("--exchange", default="persyn", choices=("persyn", "sync", "none"))
+    parser.add_argument("--in-training", action="store_true")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--work", type=Path, default=ROOT / "runs" / "sigkill")
     arguments = parser.parse_args()
@@ -128,8 +135,9 @@ def main() -> None:
     compared, different, number, kills = 0, 0, 0, 0
     while kills < arguments.kills:
         run_dir = arguments.work / f"run-{number}"
+        moment = draw.uniform(0.2, (0.1 if arguments.in_training else 0.75) * lifetime)
         row = kill(
-            arguments.file, run_dir, arguments.exchange, draw.uniform(0.2, 0.75 * lifetime), draw.choice(VICTIMS)
+            arguments.file, run_dir, arguments.exchange, moment, draw.choice(VICTIMS), in_training=arguments.in_training
         )
         rows.append({"run": number, **row})
         kills += row["hit"] > 0
