@@ -17,6 +17,7 @@ EXCHANGES: Final[dict[str, dict[str, Any] | None]] = {
     "sync": None,  # one process with the batches of all ranks, which computes the same
     "local SGD, sign": {"name": "persyn", "tau": 1, "compress": "sign"},
     "local SGD, sign, tau 2": {"name": "persyn", "tau": 2, "compress": "sign"},
+    "local SGD, sign, no overlap": {"name": "persyn", "tau": 1, "compress": "sign", "delay": 0},
     "gossip, sign": GOSSIP | {"rho": 1, "compress": "sign"},
     SLOW_GOSSIP: GOSSIP | {"rho": 1, "compress": "sign"},
     "local SGD, tau 30": {"name": "persyn", "tau": 30},
@@ -30,7 +31,10 @@ FIRST_RATES: Final = {
         "sync": 0.01, "local SGD, sign": 0.02, "gossip, sign": 0.02, SLOW_GOSSIP: 0.02, "local SGD, sign, tau 2": 0.02,
         "local SGD, tau 30": 0.014, "gossip, rho 1/30": 0.01,
     },
-    (16, SHORT): {"sync": 0.014, "local SGD, sign": 0.04, "gossip, sign": 0.02, SLOW_GOSSIP: 0.02},
+    (16, SHORT): {
+        "sync": 0.014, "gossip, sign": 0.014, "local SGD, sign, no overlap": 0.028, "local SGD, sign": 0.04,
+        SLOW_GOSSIP: 0.014,
+    },
     (1, LONG): {"one rank": 0.005},
     (4, LONG): {"sync": 0.01, "local SGD, tau 25": 0.014, "DiLoCo, tau 25": 0.005},
 }  # fmt: skip

@@ -50,7 +50,7 @@ def earlier_choice(config: Config, comm: Communicator) -> Choice:
         choice = {}
     if comm.rank == 0 and not choice:
         Path(config.run_dir, EXCHANGE_FILE).unlink(missing_ok=True)
-    return comm.all_gather(choice, "look for the chosen exchange")[0] if is_auto else {}
+    return dict(comm.all_gather(choice, "look for the chosen exchange")[0]) if is_auto else {}
 
 
 def choose_exchange(config: Config, built: RunModel, loader: BatchLoader, comm: Communicator) -> Choice:
@@ -61,7 +61,7 @@ def choose_exchange(config: Config, built: RunModel, loader: BatchLoader, comm: 
     work, link = measure(config, built, loader, comm, candidates)
     choice = describe_choice(work, link, comm.size, candidates, built.pruning.final_fraction)
     choice["measured"]["seconds"] = round(perf_counter() - began, 3)
-    choice = comm.all_gather(choice, "hear which exchange is chosen")[0]
+    choice = dict(comm.all_gather(choice, "hear which exchange is chosen")[0])
     if comm.rank == 0:
         stored = {"run_id": compute_run_id(config), "choice": choice}
         write_atomically(Path(config.run_dir, EXCHANGE_FILE), json.dumps(stored, indent=1) + "\n")

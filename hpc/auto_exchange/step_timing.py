@@ -84,7 +84,7 @@ def find_straggler(times: Sequence[Sequence[float]]) -> tuple[float, float]:
     Args:
         times: each rank's (fastest, median) step time.
     """
-    *others, (fastest, _) = sorted(times)
+    *others, (fastest, _) = sorted(map(tuple, times))
     step_s = harmonic_mean([usual for _, usual in others])
     return step_s, max(1.0, fastest / step_s)
 
