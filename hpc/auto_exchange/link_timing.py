@@ -17,7 +17,7 @@ _FIRST_BYTES: Final = 2**14
 _GENTLE_BYTES: Final = 2**20
 """Messages grow slowly up to this size, so that the one that exhausts a token bucket overshoots it by little."""
 _LARGEST_BYTES: Final = {"cpu": 2**23, "cuda": 2**27}
-_LONG_S: Final = 0.01
+_LONG_S: Final = 0.005
 """A message that takes this long, beyond the latency, shows the bandwidth."""
 _REPEATS: Final = 3
 

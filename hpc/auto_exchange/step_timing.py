@@ -24,7 +24,7 @@ from structlearn.torch_utils.restore_state import preserve_values, trial_pass
 LABEL: Final = "measure a step (exchange.name: auto)"
 _MIN_PASSES: Final = 2
 _MAX_PASSES: Final = 8
-_ENOUGH_MS: Final = 30
+_ENOUGH_MS: Final = 20
 
 
 def measure_workload(config: Config, model: nn.Module, task: Task, batch: Batch, comm: Communicator) -> Workload:

@@ -36,6 +36,7 @@ class Candidate:
         gain: the share that it keeps, with a tau of 1, of what sync gains over one rank in the same steps.
         taus: the values of `tau` with which it is tried.
         tau: steps between two exchanges; gossip's rho is 1 / tau.
+        replaces: it is tried only in runs that forbid this compression.
     """
 
     name: str
@@ -43,6 +44,7 @@ class Candidate:
     gain: float = 1.0
     taus: range = range(1, 2)
     tau: int = 1
+    replaces: str = ""
 
     @property
     def options(self) -> dict[str, Any]:
@@ -78,7 +80,7 @@ CANDIDATES: Final = (
     Candidate("persyn", "sign", gain=0.9, taus=range(1, 9)),
     Candidate("sync", "powersgd", gain=0.57),
     Candidate("persyn", "sign", gain=0.9, taus=range(9, MAX_TAU + 1)),
-    Candidate("persyn", "int8", gain=0.92, taus=range(2, MAX_TAU + 1)),  # for runs that forbid sign
+    Candidate("persyn", "int8", gain=0.92, taus=range(2, MAX_TAU + 1), replaces="sign"),
     Candidate("gossip", "int8", gain=0.75),
     Candidate("gossip", "sign", gain=0.73, taus=range(1, MAX_TAU + 1)),
 )
@@ -152,6 +154,7 @@ def recommend_exchange(
     stages = [work] if final_fraction >= 1 else [work, _shrink(work, final_fraction)]
     if waiting_cost(work, ranks) <= MAX_COST:
         candidates = [each for each in candidates if each.name != "gossip"] or candidates
+    candidates = [each for each in candidates if all(each.replaces != other.compress for other in candidates)]
     tried: list[Estimate] = []
     for candidate in _with_each_tau(candidates, work, link):
         cost = max(candidate.step_time(each, link, ranks) / ideal_step_time(each, ranks) - 1 for each in stages)
