@@ -11,13 +11,15 @@ SHORT, LONG = 400, 2000
 SEEDS: Final = (0, 1, 2)
 RATES: Final = (0.0018, 0.0025, 0.0035, 0.005, 0.007, 0.01, 0.014, 0.02, 0.028, 0.04, 0.056, 0.08, 0.11)
 SLOW_GOSSIP: Final = "gossip, sign, one slow rank"
+NO_OVERLAP: Final = "local SGD, sign, no overlap"
+SAME_RATE_AS: Final = {SLOW_GOSSIP: "gossip, sign", NO_OVERLAP: "local SGD, sign"}
 GOSSIP: Final = {"name": "gossip", "progress": "inline"}
 EXCHANGES: Final[dict[str, dict[str, Any] | None]] = {
     "one rank": None,
     "sync": None,  # one process with the batches of all ranks, which computes the same
     "local SGD, sign": {"name": "persyn", "tau": 1, "compress": "sign"},
     "local SGD, sign, tau 2": {"name": "persyn", "tau": 2, "compress": "sign"},
-    "local SGD, sign, no overlap": {"name": "persyn", "tau": 1, "compress": "sign", "delay": 0},
+    NO_OVERLAP: {"name": "persyn", "tau": 1, "compress": "sign", "delay": 0},
     "gossip, sign": GOSSIP | {"rho": 1, "compress": "sign"},
     SLOW_GOSSIP: GOSSIP | {"rho": 1, "compress": "sign"},
     "local SGD, tau 30": {"name": "persyn", "tau": 30},
@@ -32,7 +34,7 @@ FIRST_RATES: Final = {
         "local SGD, tau 30": 0.014, "gossip, rho 1/30": 0.01,
     },
     (16, SHORT): {
-        "sync": 0.014, "gossip, sign": 0.014, "local SGD, sign, no overlap": 0.028, "local SGD, sign": 0.04,
+        "sync": 0.014, "gossip, sign": 0.014, NO_OVERLAP: 0.04, "local SGD, sign": 0.04,
         SLOW_GOSSIP: 0.014,
     },
     (1, LONG): {"one rank": 0.005},
@@ -62,8 +64,8 @@ COLUMNS: Final = (*Run._fields, "valid_loss", "test_loss", "bytes_fraction", "sl
 def missing_runs(rows: Iterable[Mapping[str, str]]) -> list[Run]:
     """Return the next run of each side that is not complete, given the rows of the finished ones.
 
-    With the first seed, a side tries rates until the best on the validation text lies between two worse ones. The side
-    with a slow rank takes the rate of the same exchange without one.
+    With the first seed, a side tries rates until the best on the validation text lies between two worse ones. Those in
+    SAME_RATE_AS are not tuned.
     """
     losses = {
         Run(int(row["ranks"]), int(row["steps"]), row["side"], float(row["lr"]), int(row["seed"])): row["valid_loss"]
@@ -72,7 +74,7 @@ def missing_runs(rows: Iterable[Mapping[str, str]]) -> list[Run]:
     missing = []
     for (ranks, steps), sides in FIRST_RATES.items():
         for side, first in sides.items():
-            tuned = Run(ranks, steps, "gossip, sign" if side == SLOW_GOSSIP else side, first, SEEDS[0])
+            tuned = Run(ranks, steps, SAME_RATE_AS.get(side, side), first, SEEDS[0])
             tried = {lr: float(losses[run]) for lr in RATES if (run := tuned._replace(lr=lr)) in losses}
             best = min(tried, key=tried.__getitem__, default=first)
             around = RATES[max(0, RATES.index(best) - 1) : RATES.index(best) + 2]

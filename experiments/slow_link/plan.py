@@ -46,7 +46,7 @@ SEEDS: Final = (1, 2, 3)
 TUNING_SEED: Final = 0
 RATES: Final = (0.00025, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032)
 AUTO: Final = "{name: auto}"
-COMPRESSED: Final = "{name: persyn, tau: 1, compress: sign}"
+COMPRESSED: Final = "{name: persyn, tau: 2, compress: sign, delay: 1}"
 SETTINGS: Final = {
     "single": [""],
     "powersgd": [
@@ -54,7 +54,7 @@ SETTINGS: Final = {
     ],
     "post_local": [
         f"{{period: {period}, warmup: {warmup}}}"
-        for period, warmup in ((8, 0), (2, 0), (4, 0), (16, 0), (32, 0), (8, 20))
+        for period, warmup in ((8, 0), (2, 0), (4, 0), (16, 0), (32, 0), (64, 0), (8, 20))
     ],
     "ours": [COMPRESSED],
 }

@@ -13,7 +13,6 @@ from torch import nn
 from structlearn.hpc.accelerator.narrow_convolutions import NarrowConvolutionGuard
 from structlearn.hpc.auto_exchange.device_timing import measure_optimizer, time_once
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.exchange_choice.candidates import MAX_COST, waiting_cost
 from structlearn.hpc.config.exchange_choice.throughput_model import OWN_MESSAGE_BYTES, Workload
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.batch_tree import Batch, map_tensors
@@ -25,6 +24,8 @@ LABEL: Final = "measure a step (exchange.name: auto)"
 _MIN_PASSES: Final = 2
 _MAX_PASSES: Final = 8
 _ENOUGH_MS: Final = 20
+MIN_SLOWDOWN: Final = 1.5
+"""A rank counts as slow from this factor on. Equal cores of a shared machine differ by less for seconds at a time."""
 
 
 def measure_workload(config: Config, model: nn.Module, task: Task, batch: Batch, comm: Communicator) -> Workload:
@@ -44,8 +45,8 @@ def measure_workload(config: Config, model: nn.Module, task: Task, batch: Batch,
     for _ in range(2):
         steps += time_steps(config, model, task, batch, comm)
         step_s, slowest = find_straggler(comm.all_gather([min(steps), median(steps)], LABEL))
-        work = replace(work, step_s=step_s, slowest=slowest)
-        if waiting_cost(work, comm.size) <= MAX_COST:
+        work = replace(work, step_s=step_s, slowest=slowest if slowest >= MIN_SLOWDOWN else 1.0)
+        if work.slowest == 1:
             break
     return work
 

@@ -1,5 +1,6 @@
 """The exchanges among which ``auto`` chooses, and the rule by which it does."""
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -9,6 +10,7 @@ from structlearn.hpc.config.exchange_choice.throughput_model import (
     STEP_TIMES,
     Link,
     Workload,
+    allreduce_time,
     ideal_step_time,
     push_rate,
     slowest_rank_time,
@@ -19,8 +21,10 @@ MAX_COST: Final = 0.1
 """The time that an exchange may add to a step, as a fraction of the step."""
 MAX_TAU: Final = 128
 """The most steps between two exchanges."""
-HALF_GAIN_TAU: Final = 15
+HALF_GAIN_TAU: Final = 10
 """The tau at which an exchange keeps half of the gain that it has with a tau of 1."""
+DELAY_MARGIN: Final = 2.0
+"""A compressed mean gets this many times its expected time to arrive: it moves only during backward passes."""
 RANKS_EXPONENT: Final = 0.75
 MAX_USEFUL_RANKS: Final = 8
 """To reach a loss, one rank needs `ranks ** RANKS_EXPONENT` times the steps of sync, up to this many ranks."""
@@ -36,6 +40,7 @@ class Candidate:
         gain: the share that it keeps, with a tau of 1, of what sync gains over one rank in the same steps.
         taus: the values of `tau` with which it is tried.
         tau: steps between two exchanges; gossip's rho is 1 / tau.
+        delay: steps until compressed persyn applies a mean; None: tau.
         replaces: it is tried only in runs that forbid this compression.
     """
 
@@ -44,6 +49,7 @@ class Candidate:
     gain: float = 1.0
     taus: range = range(1, 2)
     tau: int = 1
+    delay: int | None = None
     replaces: str = ""
 
     @property
@@ -51,6 +57,7 @@ class Candidate:
         """The keys of the section ``exchange`` that differ from their defaults, without the name."""
         by_name: dict[str, dict[str, Any]] = {"persyn": {"tau": self.tau}, "gossip": {"rho": round(1 / self.tau, 4)}}
         options = by_name.get(self.name, {}) | ({} if self.compress == "none" else {"compress": self.compress})
+        options |= {} if self.delay is None else {"delay": self.delay}
         return options | ({"rank": POWERSGD_RANK, "payload": "bfloat16"} if self.compress == "powersgd" else {})
 
     @property
@@ -156,7 +163,7 @@ def recommend_exchange(
         candidates = [each for each in candidates if each.name != "gossip"] or candidates
     candidates = [each for each in candidates if all(each.replaces != other.compress for other in candidates)]
     tried: list[Estimate] = []
-    for candidate in _with_each_tau(candidates, work, link):
+    for candidate in _with_each_tau(candidates, work, link, ranks):
         cost = max(candidate.step_time(each, link, ranks) / ideal_step_time(each, ranks) - 1 for each in stages)
         tried.append(Estimate(candidate, cost))
         if cost < MAX_COST:
@@ -171,7 +178,7 @@ def waiting_cost(work: Workload, ranks: int) -> float:
     return slowest_rank_time(work, 1, ranks) / ideal_step_time(work, ranks) - 1
 
 
-def _with_each_tau(candidates: Sequence[Candidate], work: Workload, link: Link) -> Iterator[Candidate]:
+def _with_each_tau(candidates: Sequence[Candidate], work: Workload, link: Link, ranks: int) -> Iterator[Candidate]:
     """Yield the candidates with each of their taus.
 
     Gossip skips pushes instead of waiting for a slow link, so it would always seem cheap. A rho is therefore left out
@@ -182,7 +189,16 @@ def _with_each_tau(candidates: Sequence[Candidate], work: Workload, link: Link) 
             is_last = candidate is candidates[-1] and tau == candidate.taus[-1]
             sent = tau * push_rate(replace(work, tau=tau, compress=candidate.compress), link)
             if candidate.name != "gossip" or sent >= 0.5 or is_last:
-                yield replace(candidate, tau=tau)
+                yield _with_shortest_delay(replace(candidate, tau=tau), work, link, ranks)
+
+
+def _with_shortest_delay(candidate: Candidate, work: Workload, link: Link, ranks: int) -> Candidate:
+    """Return a candidate that applies its compressed mean once that has arrived. A stale one teaches less."""
+    if candidate.name != "persyn" or candidate.compress == "none":
+        return candidate
+    transfer = allreduce_time(replace(work, compress=candidate.compress).size, link, ranks)
+    delay = max(1, math.ceil(DELAY_MARGIN * transfer / work.step_s))
+    return replace(candidate, delay=delay) if delay < candidate.tau else candidate
 
 
 def _shrink(work: Workload, fraction: float) -> Workload:
