@@ -71,8 +71,8 @@ def main() -> None:
     """Write the tables and the figure."""
     results, out = parse_figure_folders(__doc__, Path(__file__).parent)
     chosen = chosen_runs(pd.read_csv(results / "runs.csv"))
-    short, long = (chosen[chosen.steps == each] for each in (chosen.steps.min(), chosen.steps.max()))
-    publish_results({"table": table(short), "table-diloco": table(long)}, {"figure": figure(short)}, out)
+    tables = {f"table-{steps}-steps": table(runs) for steps, runs in chosen.groupby("steps")}
+    publish_results(tables, {"figure": figure(chosen[chosen.steps == chosen.steps.min()])}, out)
 
 
 if __name__ == "__main__":

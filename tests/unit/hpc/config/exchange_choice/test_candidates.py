@@ -54,13 +54,20 @@ def test_the_cost_of_sync_is_its_transfer_over_the_step():
     assert "sync 602 %; it is the most exact that stays under 10 %" in found.reason
 
 
+@pytest.mark.parametrize(("transfer_steps", "delay"), [(0.1, 1), (0.9, 2), (2.5, None)])
+def test_a_mean_is_applied_once_it_has_had_twice_its_time_to_arrive(transfer_steps, delay):
+    bandwidth = replace(WORK, compress="sign").size / transfer_steps
+    table = [Candidate("persyn", "sign", taus=range(4, 5))]
+    assert recommend_exchange(WORK, link(bandwidth), 2, table).taken.candidate.options.get("delay") == delay
+
+
 def test_a_slow_codec_is_passed_over():
     assert taken(replace(WORK, codec_s=FREE | {"persyn int8": 0.2}), link(2e6)).compress == "sign"
 
 
 def test_a_small_saving_is_not_worth_rare_exchanges():
     found = recommend_exchange(replace(WORK, codec_s=dict.fromkeys(FREE, 0.3)), link(14e6), 2, TABLE)
-    assert found.first_fit.candidate.label == "persyn (tau 4, compress sign)"  # 0.3 / 4 is under a tenth
+    assert found.first_fit.candidate.label == "persyn (tau 4, compress sign, delay 1)"  # 0.3 / 4 is under a tenth
     assert found.taken.candidate.label == "sync"
     assert "should learn more slowly" in found.reason
 
