@@ -19,12 +19,17 @@ SETTING: Final = ["steps", "ranks", "side"]
 
 def chosen_runs(runs: pd.DataFrame) -> pd.DataFrame:
     """Return the runs at each side's best rate, with the share of sync's gain over one rank that each keeps."""
-    best = runs[runs.seed == 0].sort_values("valid_loss").drop_duplicates(SETTING)
+    best = runs[runs.seed == 0].sort_values(["valid_loss", "lr"]).drop_duplicates(SETTING)
     chosen = runs.merge(best[[*SETTING, "lr"]])
     alone = chosen[chosen.side == "one rank"].set_index(["steps", "seed"]).test_loss.rename("alone")
     sync = chosen[chosen.side == "sync"].set_index(["steps", "ranks", "seed"]).test_loss.rename("sync")
     chosen = chosen.join(alone, on=["steps", "seed"]).join(sync, on=["steps", "ranks", "seed"])
     return chosen.assign(gain=100 * (chosen.alone - chosen.test_loss) / (chosen.alone - chosen.sync))
+
+
+def mean_and_deviation(values: pd.Series, digits: int) -> str:
+    """Return the mean, with the standard deviation if there are several values."""
+    return f"{values.mean():.{digits}f}" + f" ± {values.std():.{digits}f}" * (len(values) > 1)
 
 
 def table(runs: pd.DataFrame) -> pd.DataFrame:
@@ -38,8 +43,8 @@ def table(runs: pd.DataFrame) -> pd.DataFrame:
                 "side": side,
                 "learning rate": f"{found.lr.iloc[0]:g}",
                 "seeds": len(found),
-                "test loss": f"{found.test_loss.mean():.3f} ± {found.test_loss.std():.3f}",
-                "gain kept, %": f"{found.gain.mean():.0f} ± {found.gain.std():.0f}" if compared else "",
+                "test loss": mean_and_deviation(found.test_loss, 3),
+                "gain kept, %": mean_and_deviation(found.gain, 0) if compared else "",
                 "bytes, of sync's": f"1/{1 / found.bytes_fraction.mean():.0f}" if compared else "",
                 "order": found.test_loss.mean(),
             }
@@ -50,7 +55,7 @@ def table(runs: pd.DataFrame) -> pd.DataFrame:
 def figure(runs: pd.DataFrame) -> Figure:
     """Return the gain of each side as a bar, with a dot for each seed, and a panel for each number of ranks."""
     runs = runs[~runs.side.isin(["one rank", "sync"])]
-    sides = runs[runs.ranks == runs.ranks.min()].groupby("side").gain.mean().sort_values().index
+    sides = runs.groupby("side").gain.mean().sort_values().index
     with figure_style():
         made = Figure(figsize=(PAGE_WIDTH, 2.4), layout="constrained")
         panels = made.subplots(1, runs.ranks.nunique(), sharex=True, sharey=True, squeeze=False)[0]
