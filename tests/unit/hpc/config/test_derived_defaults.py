@@ -89,6 +89,7 @@ def test_a_run_goes_on_with_the_defaults_that_it_began_with(tmp_path: Path) -> N
     values = {"pruning": {"name": "scala"}, "run_dir": str(tmp_path)}
     # What an earlier version understood.
     understood = {"checkpoint": {"every_epochs": 1}, "pruning": {"name": "scala", "attention": False}}
+    understood |= {"compute": {"backend": "mpi"}}
     earlier = validate_config(values | {"defaults_version": LAST_UNNUMBERED} | understood)
     (tmp_path / CONFIG_FILE).write_text(yaml_without(earlier), encoding="utf-8")
     assert resolve_run_config(values).optimizer.lr == 1.0  # nothing has been trained in the folder
@@ -107,7 +108,9 @@ def test_a_folder_keeps_what_its_user_gave(tmp_path: Path) -> None:
 
 def test_a_run_that_began_without_a_bound_on_steps_goes_on_so(tmp_path: Path) -> None:
     values = {"optimizer": {"name": "alrao"}, "run_dir": str(tmp_path)}
-    (tmp_path / CONFIG_FILE).write_text(yaml_without(validate_config(values), "clip_units"), encoding="utf-8")
+    (tmp_path / CONFIG_FILE).write_text(
+        yaml_without(validate_config(values), "clip_units", "backend"), encoding="utf-8"
+    )
     (tmp_path / RECORD_FILE).touch()
     assert resolve_run_config(values).optimizer.clip_units is None
     assert resolve_run_config(values) == load_frozen_config(tmp_path)
@@ -120,7 +123,7 @@ LISTS = {"penalties": [{"name": "l1"}], "regularizers": [{"name": "dropconnect"}
 
 def test_sections_in_lists_keep_what_they_meant_when_a_run_began(tmp_path: Path) -> None:
     values = {**LISTS, "run_dir": str(tmp_path)}
-    written = yaml_without(validate_config(values), "share", "first_layer", "logits")
+    written = yaml_without(validate_config(values), "share", "first_layer", "logits", "backend")
     (tmp_path / CONFIG_FILE).write_text(written, encoding="utf-8")
     (tmp_path / RECORD_FILE).touch()
     begun = resolve_run_config(values)
