@@ -55,11 +55,12 @@ class Heartbeat:
         """Return whether the next heartbeat is due. In most steps, this check is the only cost."""
         return time.monotonic() >= self._next
 
-    def beat(self, state: str, doing: str, **progress: Any) -> None:
+    def beat(self, state: str, doing: str, scores: Callable[[], dict[str, Any]] = dict, **progress: Any) -> None:
         """Write a heartbeat with the run's ``state`` and what this rank is ``doing``.
 
         With very short epochs, status updates are throttled. The per-rank file is not throttled if there are other
-        ranks, because they use it to report where this rank failed.
+        ranks, because they use it to report where this rank failed. ``scores`` returns further entries of the
+        status, and is only called if the status is written.
         """
         clock = time.monotonic()
         throttled = self._budget_used_until - clock > (STATUS_BURST - 1) * STATUS_SPACING_S
@@ -75,7 +76,7 @@ class Heartbeat:
             with _WRITE_LOCK:
                 _write_heartbeat(self._run_dir, entry)
             if self._rank == 0 and not throttled:
-                self.write_status(state, **now)
+                self.write_status(state, **now, **scores())
 
     def write_status(self, state: str, **more: Any) -> None:
         """Replace the run's status."""

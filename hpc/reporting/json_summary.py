@@ -10,6 +10,7 @@ from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.config.sections.pruning import budget_sizes
 from structlearn.hpc.files.record import Record
+from structlearn.hpc.live_scores import live_scores
 from structlearn.hpc.reporting.final_table import build_final_table as build_final_table  # noqa: PLC0414 - offered here, too
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.run_state import RunState
@@ -70,6 +71,7 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
             epochs=state.length.total_epochs,
             step=progress.step,
             **about,
+            **summarize_learning(components, state.record),
         )
     return summary
 
@@ -102,6 +104,15 @@ def summarize_metrics(components: Components, row: Mapping[str, float]) -> dict[
     monitor = components.config.monitor
     keys += [*metric_scores(row), *([monitor.name] if monitor else [])]
     return ({"monitor": monitor.name} if monitor else {}) | {key: _finite_or_none(row.get(key)) for key in keys}
+
+
+def summarize_learning(components: Components, record: Record, step_loss: float = math.nan) -> dict[str, Any]:
+    """Return the latest scores and their curves, for the status. `step_loss` is from the unfinished epoch, if known."""
+    columns, monitor = record["epochs"].columns, components.config.monitor
+    series = {"train_loss": columns["train_loss"] + ([] if math.isnan(step_loss) else [step_loss])}
+    for name in [monitor.name] if monitor else ["valid_accuracy", "valid_loss"]:
+        series.setdefault(name, [value for value in columns.get(name, ()) if not math.isnan(value)])  # if evaluated
+    return live_scores(series, monitor.name if monitor else "")
 
 
 def _count_or_none(value: float) -> int | None:

@@ -5,7 +5,7 @@ import time
 from typing import Final
 
 from structlearn.hpc.components import Components
-from structlearn.hpc.reporting.json_summary import shows_top5, summarize_metrics
+from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_metrics
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, format_duration
 from structlearn.hpc.run_state import RunState
 from structlearn.hpc.task.score import Score
@@ -26,6 +26,8 @@ class Reporter:
         self.display: ProgressDisplay | None = None
         self._started = self._resumed_at = time.monotonic()
         self._resumed_step = 0
+        self._step_loss = math.nan
+        """The last loss of this epoch that the display has fetched. The status reuses it, so as not to synchronize."""
 
     def start(self, display: ProgressDisplay) -> None:
         """Start counting and showing the time and steps of this attempt."""
@@ -43,7 +45,8 @@ class Reporter:
         """Show the latest step, and write a heartbeat, if they are due."""
         progress = self.state.progress
         if self.display is not None and self.display.due():
-            self.display.step(progress.epoch + 1, progress.step, self.state.losses.last())
+            self._step_loss = self.state.losses.last()
+            self.display.step(progress.epoch + 1, progress.step, self._step_loss)
         if self.components.heartbeat.is_due():
             self.write_heartbeat("training")
 
@@ -55,6 +58,7 @@ class Reporter:
         self.components.heartbeat.beat(
             "running",
             activity,
+            lambda: summarize_learning(self.components, self.state.record, self._step_loss),
             epoch=progress.epoch,
             epochs=self.state.length.total_epochs,
             step=progress.step,
@@ -127,6 +131,7 @@ class Reporter:
     def record_losses(self) -> float:
         """Return the mean training loss since the last evaluation, and add the rows of /steps if configured."""
         every, state = self.components.config.record.every_steps, self.state
+        self._step_loss = math.nan
         mean, spans = state.losses.reduce_and_reset(self.components.comm, every)
         start, ends = state.length.epoch_start(state.progress.epoch), state.record["epochs"].columns["step"]
         if self.components.config.steps and ends:

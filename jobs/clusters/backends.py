@@ -200,6 +200,13 @@ def mpi_plugin_for(library: str) -> str:
 def query_run_states(folder: SweepFolder) -> list[RunStatus]:
     """Return the state of every run of a sweep, from its folder and from the clusters that hold its jobs."""
     halving = HalvingState.read(folder)  # read first, so that each assigned run's job is in the submission log
+    known, unreachable = query_schedulers(folder)
+    states = read_run_states(folder, known, unreachable=unreachable)
+    return halving.adjust_states(states, live=bool(known or unreachable)) if halving else states
+
+
+def query_schedulers(folder: SweepFolder) -> tuple[dict[str, SchedulerState], set[str]]:
+    """Return the states of a sweep's jobs that are pending or running, and the jobs whose cluster did not respond."""
     names: dict[tuple[str, str], list[str]] = {}
     jobs_by_run = newest_jobs(folder.submissions())
     sites = {split_job_name(job)[1] for _, job in jobs_by_run.values()}
@@ -215,8 +222,7 @@ def query_run_states(folder: SweepFolder) -> list[RunStatus]:
         reply = BACKENDS[cast("ClusterName", cluster)].job_states(list(dict.fromkeys(jobs)), folder.logs)
         known |= reply or {}
         unreachable.update(jobs if reply is None else ())
-    states = read_run_states(folder, known, unreachable=unreachable)
-    return halving.adjust_states(states, live=bool(known or unreachable)) if halving else states
+    return known, unreachable
 
 
 def query_pending_reasons(folder: SweepFolder, states: Sequence[RunStatus]) -> dict[str, str]:

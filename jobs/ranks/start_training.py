@@ -18,6 +18,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.console import message_stream, print_line
 from structlearn.hpc.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RANK_LOST_MESSAGE, ConfigError, RunError
 from structlearn.hpc.files.done_marker import has_valid_done_marker
+from structlearn.hpc.live_scores import LIVE_SCORE_KEYS
 from structlearn.hpc.machine.launcher import LaunchInfo, detect_launch
 from structlearn.hpc.run_folder import (
     RECORD_FILE,
@@ -141,7 +142,7 @@ def is_done_without_checkpoint(run_dir: Path) -> bool:
 def summary_from_status(run_dir: Path) -> dict[str, Any]:
     """Return the summary of a run from its status file, with the keys of ``structlearn train --json``."""
     status = read_status(run_dir)
-    elsewhere = {"state", "epoch", "epochs", "step", "run_id", "host", "pid", "started", "heartbeat"}
+    elsewhere = {"state", "epoch", "epochs", "step", "run_id", "host", "pid", "started", "heartbeat", *LIVE_SCORE_KEYS}
     about = {key: value for key, value in status.items() if key not in elsewhere}
     progress = {"epochs": status.get("epoch"), "steps": status.get("step")}
     return {"run_dir": str(run_dir), "state": status.get("state"), **progress, **about}

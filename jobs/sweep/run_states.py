@@ -54,6 +54,9 @@ class RunStatus:
         cancelled: whether it is unfinished, was cancelled, and has not been submitted since.
         monitor: the score that selects its model, such as `valid_f1`; empty for the default rule.
         metrics: the monitor, and `valid_NAME` and `test_NAME` of each metric, for the model that is selected so far.
+        latest: the last training loss and then the last value of the monitored metric, by name; None if not finite.
+        curves: the course of these two from the run's start, as at most 24 means of equal stretches.
+        last_lines: the end of the output of a script that has crashed, as the script wrote it.
     """
 
     id: str
@@ -74,6 +77,9 @@ class RunStatus:
     cancelled: bool = False
     monitor: str = ""
     metrics: Mapping[str, float | None] = field(default_factory=dict, hash=False)
+    latest: Mapping[str, float | None] = field(default_factory=dict, hash=False)
+    curves: Mapping[str, Sequence[float | None]] = field(default_factory=dict, hash=False)
+    last_lines: tuple[str, ...] = ()
 
 
 def count_states(states: Sequence[RunStatus]) -> dict[str, int]:
@@ -98,6 +104,7 @@ def read_run_states(
     now: float | None = None,
     *,
     unreachable: Collection[str] = (),
+    only: Collection[str] | None = None,
 ) -> list[RunStatus]:
     """Return the state of every run of a sweep, in the sweep's order.
 
@@ -106,8 +113,10 @@ def read_run_states(
         scheduled: the job states in the scheduler; None if it was not queried or did not respond.
         now: the current Unix time.
         unreachable: the jobs on clusters that did not respond.
+        only: the ids of the runs to read; None: all.
     """
-    runs, jobs = folder.runs(), newest_jobs(folder.submissions())
+    runs = {name: run for name, run in folder.runs().items() if only is None or name in only}
+    jobs = newest_jobs(folder.submissions())
     at = time.time() if now is None else now
 
     def one(run: PlannedRun, run_dir: Path, status: Mapping[str, Any]) -> RunStatus:
@@ -208,6 +217,8 @@ def derive_run_state(
         cancelled=kind != "done" and is_cancelled(attempts),
         monitor=(monitor := str(status.get("monitor", ""))),
         metrics=({monitor: status[monitor]} if monitor in status else {}) | metric_scores(status),
+        latest=status.get("latest", {}),
+        curves=status.get("curves", {}),
     )
 
 
