@@ -38,6 +38,10 @@ WIDTHS_FILE: Final = "widths.json"
 EXCHANGE_FILE: Final = "exchange.json"
 MASKS_DIR: Final = "masks"
 LOGS_DIR: Final = "logs"
+METRICS_LOG: Final = f"{LOGS_DIR}/metrics.jsonl"
+STOP_FILE: Final = f"{LOGS_DIR}/stop"
+MESSAGES_DIR: Final = f"{LOGS_DIR}/messages"
+"""These three are of a script run (`script/protocol.py`)."""
 LOCK_FILE: Final = ".lock"
 
 

@@ -8,11 +8,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.hpc.errors import RunError
-from structlearn.hpc.files.record import Record, RecordContents
+from structlearn.hpc.files.record import Record
 from structlearn.hpc.files.writer_thread import WriterThread
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
+
+    from structlearn.hpc.files.record_file import RecordContents
 
 MIN_WRITE_INTERVAL_S: Final = 2.0
 """Minimum seconds between two writes during training. One takes 10 ms, and checkpoints hold all rows anyway."""

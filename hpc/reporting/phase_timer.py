@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import torch
 
-from structlearn.hpc.files.record import COLUMNS
+from structlearn.hpc.files.record_file import COLUMNS
 
 # The phases of a step only queue work on a device; the others end with the host waiting for their results.
 _ASYNC_PHASES = frozenset({"data", "forward", "backward", "optimizer", "exchange"})

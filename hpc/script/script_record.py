@@ -1,0 +1,104 @@
+"""Turns a script's log into `record.h5`, and into entries of `status.json`. Imports neither torch nor MPI.
+
+The record has schema 1. Its fixed columns are nan, or 0 for integers, unless the script has logged them. Every other
+name is a further column of `/epochs` or `/steps`, and the attribute `logged` lists all that were logged.
+"""
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote
+
+import numpy as np
+
+from structlearn.hpc.config.sections.metrics import mode_by_name
+from structlearn.hpc.files.record_file import COLUMNS, OPTIONAL_COLUMNS, SCHEMA_VERSION, RecordContents
+from structlearn.hpc.files.software_versions import software_versions
+from structlearn.hpc.live_scores import live_scores
+from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE
+from structlearn.hpc.script.protocol import Row, ScriptLog
+
+_POSITION: Final = ("epoch", "step", "seconds")
+
+
+def dataset_name(name: str) -> str:
+    """Return the name of a logged value's dataset, percent-encoded as in a URL: `val/acc` is `val%2Facc`."""
+    return quote(name, safe="") if name.strip(".") else name.replace(".", "%2E")
+
+
+class ScriptRecord:
+    """What a script has logged so far.
+
+    Args:
+        log: the script's log, as far as it has been read.
+        monitor: the name by which runs are compared, which is the metric of halving; empty if there is none.
+        mode: `min` or `max`, for the monitor; empty: as its name implies.
+        last_epoch: leave out later epochs; 0: none. A script that only logs is paused one epoch after its rung.
+
+    Attributes:
+        epochs: a row for each epoch, with `epoch`, `seconds`, perhaps `step`, and the values by their names.
+        steps: a row for each step that was logged without an epoch.
+    """
+
+    def __init__(self, log: ScriptLog, monitor: str = "", mode: str = "", last_epoch: int = 0) -> None:
+        epochs, self.steps = log.tables()
+        self.epochs = [row for row in epochs if not last_epoch or row["epoch"] <= last_epoch]
+        self._monitor, self._mode = monitor, mode or mode_by_name(monitor.removeprefix("valid_")) or ""
+
+    def series(self) -> dict[str, list[float]]:
+        """Return the values of each name in order: those of the epochs, or else those of the steps."""
+        return {
+            name: [row[name] for row in rows if name in row]
+            for rows in (self.steps, self.epochs)
+            for name in _logged_names(rows)
+        }
+
+    def status_entries(self) -> dict[str, Any]:
+        """Return the progress and the scores for `status.json`. A script's result is the last value of each name."""
+        last, series = self.epochs[-1:] + self.steps[-1:], self.series()
+        scores = {name: values[-1] if math.isfinite(values[-1]) else None for name, values in series.items()}
+        return {
+            **{key: max(row.get(key, 0) for row in last) for key in _POSITION if any(key in row for row in last)},
+            **{name: score for name, score in scores.items() if name.startswith(("valid_", "test_"))},
+            **({"logged": scores} | live_scores(series, self._monitor) if scores else {}),
+        }
+
+    def write(self, run_dir: Path, *, run_id: str, world_size: int, state: str, ended_by: str = "") -> None:
+        """Replace the run's record, also if nothing was logged. Raises OSError; the old record then stays."""
+        scored = [row["epoch"] for row in self.epochs if self._monitor in row] or [row["epoch"] for row in self.epochs]
+        logged = {"epochs": _logged_names(self.epochs), "steps": _logged_names(self.steps)}
+        attributes = {
+            "schema_version": SCHEMA_VERSION,
+            "run_id": run_id,
+            "config": (run_dir / CONFIG_FILE).read_text(encoding="utf-8"),
+            "versions": json.dumps(software_versions(mpi="")),
+            "world_size": world_size,
+            "state": state,
+            "ended_by": ended_by,
+            "answer_epoch": max(scored, default=0),
+            "logged": json.dumps(logged),
+            "monitor": self._monitor,
+            "monitor_mode": self._mode,
+        }
+        groups = {name: _to_columns([], COLUMNS[name], []) for name in ("exchange", "profile")}
+        groups["epochs"] = _to_columns(self.epochs, COLUMNS["epochs"], logged["epochs"])
+        if self.steps:
+            groups["steps"] = _to_columns(self.steps, COLUMNS["steps"] | {"seconds": float}, logged["steps"])
+        RecordContents(attributes, groups).write(run_dir / RECORD_FILE)
+
+
+def _logged_names(rows: Sequence[Row]) -> list[str]:
+    return list({name: None for row in rows for name in row if name not in _POSITION})
+
+
+def _to_columns(rows: Sequence[Row], fixed: Mapping[str, type], logged: list[str]) -> "dict[str, np.ndarray[Any, Any]]":
+    """Return a table's fixed columns, and those of the logged names, by the names of their datasets."""
+    columns = {}
+    for name in dict.fromkeys([*(name for name in fixed if name not in OPTIONAL_COLUMNS), *logged]):
+        values = np.array([row.get(name, math.nan) for row in rows], np.float64)
+        if fixed.get(name) is int:
+            values = np.where(abs(values) < 2.0**63, values, 0).astype(np.int64)
+        columns[dataset_name(name)] = values
+    return columns
