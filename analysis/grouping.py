@@ -24,7 +24,7 @@ MODEL_AND_DATA_COLUMNS = ("config.model.name", "config.data.name")
 _STANDARDIZE_COLUMN = "config.data.standardize_targets"
 _PER_RUN_COLUMNS = {  # keys that may differ within a setting: the seed, and those without effect on training
     SEED_COLUMN,
-    *(f"config.{key}" for key in ("run_dir", "answer", "defaults_version")),
+    *(f"config.{key}" for key in ("run_dir", "answer", "defaults_version", "loggers")),
     *(f"config.data.{key}" for key in ("legacy_reader", "placement", "prefetch", "stage", "threads")),
     *(f"config.checkpoint.{key}" for key in ("every_epochs", "every_steps", "keep", "min_interval_s")),
     *(f"config.compute.{key}" for key in ("share_devices", "deadline_s", "backend", "device_pointers")),
@@ -34,6 +34,7 @@ _PER_RUN_COLUMNS = {  # keys that may differ within a setting: the seed, and tho
 def setting_columns(runs: pd.DataFrame) -> list[str]:
     """Return the columns of `runs` that define a setting: the config without per-run keys such as seed and folder."""
     config = [str(name) for name in runs.columns if str(name).startswith("config.") and name not in _PER_RUN_COLUMNS]
+    config = [name for name in config if not name.startswith("config.loggers.")]
     if "config.steps" in config and runs["config.steps"].notna().all():  # their epochs follow from the steps
         config = [name for name in config if name != "config.epochs"]
     return [*config, "world_size"]

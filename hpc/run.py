@@ -3,6 +3,7 @@
 import json
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -41,6 +42,7 @@ from structlearn.hpc.files.heartbeat import Heartbeat, remove_heartbeats_from
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.files.record_writer import RecordWriter
 from structlearn.hpc.files.software_versions import software_versions
+from structlearn.hpc.loggers import RunLoggers
 from structlearn.hpc.methods.pretrained import data_inheritance, load_weights
 from structlearn.hpc.methods.run_model import build_run_model
 from structlearn.hpc.recovery.abort import abort_all_ranks
@@ -49,7 +51,14 @@ from structlearn.hpc.recovery.resume import reason_not_resumable, restore_checkp
 from structlearn.hpc.reporting.final_table import print_final_report
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, open_display
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR, RECORD_FILE, SAMPLES_FILE, has_results, is_resumable
+from structlearn.hpc.run_folder import (
+    CHECKPOINTS_DIR,
+    RECORD_FILE,
+    SAMPLES_FILE,
+    has_results,
+    is_resumable,
+    last_saved_epoch,
+)
 from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.methods.sparsity import ticket
@@ -75,17 +84,20 @@ def train_run(
     """
     engine, display = _start_engine(config, comm, stop, progress, as_json)
     fault_tolerance = FaultTolerantRun(engine, _rebuild_for_survivors)
-    try:
-        while (summary := fault_tolerance.attempt(display)) is None:
-            display.close()
+    run_dir, timeout_s = Path(config.run_dir), config.compute.deadline_s / 2  # the other ranks wait meanwhile
+    saved_epoch = partial(last_saved_epoch, run_dir.absolute())
+    loggers = RunLoggers(config.loggers, run_dir, saved_epoch, lambda: stop.requested, timeout_s)
+    with closing(fault_tolerance), loggers:
+        while True:
+            if engine.components.comm.rank == 0:  # another process, if rank 0 was lost
+                loggers.start(engine.state.progress.epoch)
+            with closing(display):
+                if (summary := fault_tolerance.attempt(display)) is not None:
+                    break
             fault_tolerance.shrink()
             display = _open_display(engine, progress, as_json)
-    finally:
-        display.close()
-        fault_tolerance.close()
-    comm = engine.components.comm
-    if comm.rank == 0:
-        print_final_report(summary, config, progress=progress, as_json=as_json)
+        if engine.components.comm.rank == 0:
+            print_final_report(summary, config, progress=progress, as_json=as_json)
     return EXIT_DONE if summary["state"] == "done" or summary["ended_by"] == ENDED_BY_RUNG else EXIT_STOPPED
 
 

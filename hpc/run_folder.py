@@ -12,7 +12,8 @@ Only this module names the files of a run folder::
     checkpoints/    checkpoints to resume from, and the run's previous configurations (RUN_ID.yaml)
     masks/          the masks of a sparse run, one file for each level
     landscapes/     results of structlearn landscape, one folder each
-    logs/           one file for each rank: its last heartbeat, and its traceback if it failed
+    logs/           one file for each rank: its last heartbeat, and its traceback if it failed; one for each logger
+    tensorboard/    the files of that logger; likewise wandb/
 """
 
 import json
@@ -125,3 +126,9 @@ def is_resumable(run_dir: Path) -> bool:
 def complete_checkpoints(run_dir: Path) -> Iterator[Path]:
     """Return the folders of a run's complete checkpoints, which are named by their step."""
     return (path.parent for path in (run_dir / CHECKPOINTS_DIR).glob(f"step-*/{MANIFEST_FILE}"))
+
+
+def last_saved_epoch(run_dir: Path) -> int:
+    """Return the number of epochs in the newest complete checkpoint; 0 if there is none."""
+    newest = max(complete_checkpoints(run_dir), default=None)
+    return 0 if newest is None else int(newest.name.rpartition("-")[2])

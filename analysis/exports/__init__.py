@@ -31,7 +31,7 @@ _EXPORTERS: Final = {
     "tensorboard": _Exporter(
         tensorboard_files.export_files, "tensorboard.compat.proto.event_pb2", tensorboard_files.FILE_PATTERN
     ),
-    "wandb": _Exporter(wandb_files.export_files, "wandb.proto.wandb_internal_pb2", wandb_files.FILE_PATTERN),
+    "wandb": _Exporter(wandb_files.export_files, "wandb", wandb_files.FILE_PATTERN),
     "csv": _Exporter(csv_files.export_files, "pandas"),
 }
 KINDS: Final = tuple(_EXPORTERS)

@@ -78,6 +78,13 @@ def iter_histories(records: Records) -> Iterator[RunHistory]:
         )
 
 
+def points_until(run: RunHistory, epoch: int) -> list[HistoryPoint]:
+    """Return the points of a run's first epochs."""
+    ends = [values.get("epochs/step", 0) for _, axis, at, values in run.points if axis == "epoch" and at <= epoch]
+    last = {"epoch": epoch, "step": max(_monotonic_steps(np.array(ends)), default=0)}
+    return [point for point in run.points if point.at <= last[point.axis]]
+
+
 def _split_by_run(frame: pd.DataFrame) -> dict[Any, dict[str, np.ndarray]]:
     columns = {name: frame[name].to_numpy() for name in frame.columns.drop("run")}
     indices = frame.groupby("run").indices

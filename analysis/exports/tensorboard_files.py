@@ -1,45 +1,72 @@
-"""Event files of TensorBoard: a folder for each run, with its curves and hyperparameters."""
+"""Event files of TensorBoard: a folder for each run, with its curves and hyperparameters.
+
+They are written with the classes behind `torch.utils.tensorboard`, which need no torch. `tensorboard.summary.Writer`
+cannot write hyperparameters or mark a restart.
+"""
 
 from __future__ import annotations
 
-import io
+import tempfile
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.analysis.exports.history import iter_histories
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator, Mapping
 
-    from structlearn.analysis.exports.history import RunHistory
+    from structlearn.analysis.exports.history import HistoryPoint, RunHistory
     from structlearn.analysis.load import Records
 
 FILE_PATTERN: Final = "**/events.out.tfevents.*.structlearn"
 
 
+class EventFile:
+    """A run's event file in `folder`, which replaces those that this class has written there before."""
+
+    def __init__(self, folder: Path, name: str, settings: Mapping[str, object], start: float) -> None:
+        from tensorboard.plugins.hparams.summary_v2 import hparams_pb
+        from tensorboard.summary.writer.event_file_writer import EventFileWriter
+
+        for file in list(folder.glob(FILE_PATTERN)):
+            file.unlink()
+        self._writer = EventFileWriter(str(folder), max_queue_size=1000, filename_suffix=".structlearn")
+        # A TensorBoard that has read an earlier file drops its points at this event.
+        self._add_event(wall_time=start, step=0, session_log={"status": "START"})
+        given = {key: value for key, value in settings.items() if value is not None}
+        self._add_event(wall_time=start, summary=hparams_pb(given, trial_id=name, start_time_secs=start))
+
+    def add_points(self, points: Iterable[HistoryPoint], start: float) -> None:
+        """Write points of a run that would have begun at the time `start`, had it never been interrupted."""
+        for point in points:
+            self._add_scalars(point.values, point.at, start + point.seconds)
+        self._writer.flush()
+
+    def finish(self, run: RunHistory | None) -> None:
+        """Write the run's results, if it is given, and close the file."""
+        if run is not None:
+            self._add_scalars(run.results, 0, time.time())
+        self._writer.flush()  # raises the errors of the writer's thread
+        self._writer.close()
+
+    def _add_scalars(self, values: Mapping[str, float], step: int, wall_time: float) -> None:
+        summary = {"value": [{"tag": tag, "simple_value": value} for tag, value in values.items()]}
+        self._add_event(wall_time=wall_time, step=step, summary=summary)
+
+    def _add_event(self, **fields: Any) -> None:
+        from tensorboard.compat.proto.event_pb2 import Event
+
+        self._writer.add_event(Event(**fields))
+
+
 def export_files(records: Records) -> Iterator[tuple[str, bytes]]:
     """Yield the name and content of each run's file. Records hold no date, so all runs end at the present time."""
-    from tensorboard.summary.writer.record_writer import RecordWriter
-
     now = time.time()
-    for run in iter_histories(records):
-        writer = RecordWriter(content := io.BytesIO())
-        for event in _iter_events(run, now - run.seconds):
-            writer.write(event.SerializeToString())
-        folder = "/".join("__" if part in {"", ".."} else part for part in run.name.split("/"))
-        yield f"{folder}/events.out.tfevents.{int(now)}.structlearn", content.getvalue()
-
-
-def _iter_events(run: RunHistory, start: float) -> Iterator[Any]:
-    from tensorboard.compat.proto.event_pb2 import Event
-    from tensorboard.plugins.hparams.summary_v2 import hparams_pb
-
-    def scalar_event(values: dict[str, float], step: int, seconds: float) -> Any:
-        summary = {"value": [{"tag": tag, "simple_value": value} for tag, value in values.items()]}
-        return Event(wall_time=start + seconds, step=step, summary=summary)
-
-    settings = {key: value for key, value in run.settings.items() if value is not None} | {"state": run.state}
-    yield Event(wall_time=start, file_version="brain.Event:2")
-    yield Event(wall_time=start, summary=hparams_pb(settings, trial_id=run.name, start_time_secs=start))
-    yield from (scalar_event(point.values, point.at, point.seconds) for point in run.points)
-    yield scalar_event(run.results, 0, run.seconds)
+    with tempfile.TemporaryDirectory() as scratch:  # the library puts the host into a file's name
+        for run in iter_histories(records):
+            events = EventFile(Path(scratch), run.name, run.settings | {"state": run.state}, now - run.seconds)
+            events.add_points(run.points, now - run.seconds)
+            events.finish(run)
+            folder = "/".join("__" if part in {"", ".."} else part for part in run.name.split("/"))
+            yield f"{folder}/events.out.tfevents.{int(now)}.structlearn", next(Path(scratch).iterdir()).read_bytes()

@@ -1,83 +1,79 @@
 """Offline runs of Weights & Biases, for `wandb sync`.
 
-Only the library's message classes are used. `wandb.init` would start a service that describes the machine and the
-user in each run, and that may report errors over the network.
+A child process writes them into a temporary folder. It has neither the user's settings for W&B nor their session, and
+only the file of each run is kept: the library's logs name the machine and the user.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-import re
-import struct
+import os
+import subprocess
+import sys
+import tempfile
 import time
-import zlib
-from typing import TYPE_CHECKING, Any, Final
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
-from structlearn.analysis.exports.history import iter_histories
+from structlearn.analysis.exports.history import HistoryPoint, RunHistory, iter_histories
+from structlearn.analysis.exports.wandb_run import ENVIRONMENT, WandbRun, project_name
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterator
 
-    from structlearn.analysis.exports.history import RunHistory
     from structlearn.analysis.load import Records
 
 FILE_PATTERN: Final = "offline-run-*-structlearn_*/run-structlearn_*.wandb*"
-_FILE_HEADER: Final = b":W&B\xe1\xbe\0"
-_BLOCK_BYTES: Final = 32768
-_FRAGMENT_HEADER: Final = struct.Struct("<IHB")
-_FRAGMENT_TYPES: Final = {(True, True): 1, (True, False): 2, (False, False): 3, (False, True): 4}
-"""Type of a fragment, by whether it is the first and whether it is the last of its message."""
+_THREADS: Final = 8
+"""Number of runs that are written at once. Much of a run's time is spent waiting for the library's service."""
+_PROGRAM: Final = f"import sys, {__name__} as module; module.write_offline_runs(sys.stdin, sys.argv[1])"
 
 
 def export_files(records: Records) -> Iterator[tuple[str, bytes]]:
-    """Yield the name and content of each run's file. A run has the same id in every export, and ends now."""
-    from wandb.proto.wandb_internal_pb2 import Record
+    """Yield the name and content of each run's file. A run has the same id in every export.
+
+    Raises:
+        OSError: If the library fails or hangs.
+    """
+    runs = list(iter_histories(records))
+    timeout_s = 120 + sum(10 + 0.05 * len(run.points) for run in runs)
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as scratch:
+        env = {name: value for name, value in os.environ.items() if not name.startswith("WANDB_")} | ENVIRONMENT
+        env |= dict.fromkeys(("WANDB_DIR", "WANDB_CONFIG_DIR", "WANDB_CACHE_DIR", "WANDB_DATA_DIR"), scratch)
+        env |= {"WANDB_MODE": "offline", "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path))}
+        try:
+            done = subprocess.run(
+                [sys.executable, "-c", _PROGRAM, project_name(records.name)],
+                input="\n".join(map(json.dumps, runs)).encode(),
+                env=env, cwd=scratch, capture_output=True, timeout=timeout_s, check=False,
+            )  # fmt: skip
+        except subprocess.TimeoutExpired:
+            raise OSError(f"wandb did not finish within {timeout_s:.0f} s") from None
+        if done.returncode:
+            last_line = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            raise OSError(f"wandb failed: {last_line or f'exit code {done.returncode}'}")
+        folder = Path(scratch, "wandb")
+        for file in sorted(folder.glob(FILE_PATTERN)):
+            yield file.relative_to(folder).as_posix(), file.read_bytes()
+
+
+def write_offline_runs(lines: Iterator[str], project: str) -> None:
+    """Write histories, each a line of JSON, to `wandb/` in the working directory. The child process calls this."""
+    import wandb
+
+    def write_run(line: str) -> None:
+        run = RunHistory(*json.loads(line))
+        name = "structlearn_" + hashlib.sha256(f"{run.run_id} {run.name}".encode()).hexdigest()[:16]
+        run = run._replace(points=[HistoryPoint(*point) for point in run.points])
+        offline = WandbRun(Path.cwd(), id=name, name=run.name, project=project, settings={"host": ""})
+        offline.set_config(run.settings)
+        offline.add_points(run.points, now - run.seconds)
+        offline.finish(run)
 
     now = time.time()
-    date = time.strftime("%Y%m%d_%H%M%S", time.gmtime(now))
-    project = re.sub(r"[^\w.-]", "_", records.name, flags=re.ASCII)[:128] or "structlearn"
-    for run in iter_histories(records):
-        name = "structlearn_" + hashlib.sha256(f"{run.run_id} {run.name}".encode()).hexdigest()[:16]
-        messages = enumerate(_iter_messages(run, name, project, int(now - run.seconds)), 1)
-        content = _frame_as_log(Record(num=number, **message).SerializeToString() for number, message in messages)
-        yield f"offline-run-{date}-{name}/run-{name}.wandb", content
-
-
-def _iter_messages(run: RunHistory, name: str, project: str, start: int) -> Iterator[dict[str, Any]]:
-    """Yield the fields of each of a run's messages."""
-    about = {"run_id": name, "project": project, "display_name": run.name, "tags": [run.state]}
-    yield {"run": {**about, "start_time": {"seconds": start}, "config": {"update": _json_items(run.settings)}}}
-    axes = {curve: point.axis for point in run.points for curve in point.values}
-    for axis in dict.fromkeys(axes.values()):
-        yield {"metric": {"name": axis, "options": {"defined": True, "hidden": True}}}
-    for curve, axis in axes.items():
-        yield {"metric": {"name": curve, "step_metric": axis, "options": {"defined": True}}}
-    last: dict[str, float] = {}
-    for number, point in enumerate(run.points):
-        row = {"_step": number, "_runtime": point.seconds, "_timestamp": start + point.seconds, point.axis: point.at}
-        row |= point.values
-        last |= row
-        yield {"history": {"item": _json_items(row), "step": {"num": number}}}
-    yield {"summary": {"update": _json_items(last | run.results)}}
-    yield {"exit": {"exit_code": int(run.state == "failed"), "runtime": int(run.seconds)}}
-
-
-def _json_items(values: Mapping[str, object]) -> list[dict[str, str]]:
-    return [{"key": key, "value_json": json.dumps(value)} for key, value in values.items()]
-
-
-def _frame_as_log(messages: Iterable[bytes]) -> bytes:
-    """Return messages in LevelDB's log format, with wandb's header and checksum; wandb has no such writer in Python."""
-    log = bytearray(_FILE_HEADER)
-    for message in messages:
-        done, first = 0, True
-        while done < len(message):
-            if (left := -len(log) % _BLOCK_BYTES) < _FRAGMENT_HEADER.size:  # no fragment crosses the end of a block
-                log += bytes(left)
-                left = _BLOCK_BYTES
-            part = message[done : done + left - _FRAGMENT_HEADER.size]
-            kind = _FRAGMENT_TYPES[first, done + len(part) == len(message)]
-            log += _FRAGMENT_HEADER.pack(zlib.crc32(bytes([kind]) + part), len(part), kind) + part
-            done, first = done + len(part), False
-    return bytes(log)
+    wandb.setup()
+    with ThreadPoolExecutor(_THREADS) as pool:
+        list(pool.map(write_run, lines))
+    wandb.teardown()

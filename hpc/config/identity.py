@@ -40,6 +40,8 @@ NON_IDENTITY_KEYS: Final = frozenset(
         "checkpoint.every_steps",
         "checkpoint.keep",
         "checkpoint.min_interval_s",
+        # Who else receives the record's numbers.
+        "loggers",
         # Which rank computes where, and how long it waits for the others.
         "compute.share_devices",
         "compute.deadline_s",

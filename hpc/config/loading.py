@@ -154,7 +154,7 @@ def config_json_schema(*, aliases: bool = True) -> dict[str, Any]:
         generated["$defs"].get(custom.__name__, {})["additionalProperties"] = True
     if aliases:  # a name stands for its section
         keys, name = generated["properties"], {"type": "string"}
-        for key in ("metrics", "callbacks"):
+        for key in ("metrics", "callbacks", "loggers"):
             keys[key]["items"] = {"anyOf": [name, keys[key]["items"]]}
         keys["monitor"]["anyOf"].append(name)
     for alias in sorted(ALIASES, key=lambda each: isinstance(each, KeyAlias)) if aliases else ():  # values first

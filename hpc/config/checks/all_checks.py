@@ -28,6 +28,7 @@ from structlearn.hpc.config.frozen_config import check_run_folder
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import missing_module_problem
 from structlearn.hpc.config.sections.exchange import AutoExchange, count_workers
+from structlearn.hpc.config.sections.loggers import logger_problems
 from structlearn.hpc.errors import ConfigError
 
 
@@ -82,6 +83,7 @@ def _option_problems(config: Config, local_ranks: int | None, world_size: int) -
         *training_checks.record_problems(config, world_size),
         *penalty_problems(config),
         *regularizer_problems(config),
+        *logger_problems(config.loggers),
     ]
 
 

@@ -1,21 +1,17 @@
 """Exports, read back by the programs that they are made for."""
 
-import gzip
+import hashlib
 import json
-import os
-import subprocess
 import sys
-import threading
 from dataclasses import replace
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import h5py
 import numpy as np
 import pandas as pd
 import pytest
+from wandb_stand_in import synced
 
 from structlearn.analysis import exports, load
-from structlearn.analysis.exports import wandb_files
 from structlearn.analysis.exports.history import iter_histories
 
 
@@ -76,69 +72,12 @@ def test_tensorboard_reads_curves_and_hyperparameters_once(records, tmp_path):
     assert "note" not in settings
 
 
-class Service(BaseHTTPRequestHandler):
-    """As much of the service of Weights & Biases as `wandb sync` needs. It notes what it is sent."""
-
-    def do_POST(self):
-        body = self.rfile.read(int(self.headers["Content-Length"]))
-        sent = json.loads(gzip.decompress(body) if self.headers["Content-Encoding"] == "gzip" else body)
-        self.server.sent.append((self.path, sent))
-        given, data = sent.get("variables") or {}, {}
-        if "upsertBucket" in sent.get("query", ""):
-            project = {"name": "p", "entity": {"name": "e"}}
-            data = {"upsertBucket": {"bucket": {"id": given["name"], "name": given["name"], "project": project}}}
-        elif "createRunFiles" in sent.get("query", ""):
-            files = [{"name": name, "uploadUrl": f"http://{self.headers['Host']}/file"} for name in given["files"]]
-            data = {"createRunFiles": {"runID": "r", "uploadHeaders": [], "files": files}}
-        self.answer({"data": data})
-
-    def do_PUT(self):
-        self.rfile.read(int(self.headers["Content-Length"]))
-        self.answer({})
-
-    def answer(self, values):
-        self.send_response(200)
-        self.end_headers()
-        self.wfile.write(json.dumps(values).encode())
-
-
-def synced(folder, home):
-    """Run `wandb sync` against a server in this process. Return all that was sent of each run, by its name."""
-    with ThreadingHTTPServer(("127.0.0.1", 0), Service) as server:
-        server.sent, address = [], f"http://127.0.0.1:{server.server_port}"
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        env = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
-        env |= dict.fromkeys(("WANDB_BASE_URL", "HTTP_PROXY", "HTTPS_PROXY"), address)
-        env |= dict.fromkeys(("WANDB_X_DISABLE_STATS", "WANDB_X_DISABLE_MACHINE_INFO"), "true")
-        env |= {"HOME": str(home), "WANDB_API_KEY": "0" * 40, "WANDB_ERROR_REPORTING": "false"}
-        try:
-            line = [sys.executable, "-P", "-m", "wandb", "sync", *folder.glob("offline-run-*")]
-            done = subprocess.run(line, env=env, cwd=home, capture_output=True, text=True, timeout=300, check=False)
-        finally:
-            server.shutdown()
-    assert done.returncode == 0, done.stderr
-    assert "ERROR" not in done.stderr
-    runs = {}
-    for path, sent in server.sent:
-        if "upsertBucket" in sent.get("query", ""):
-            given = {key: value for key, value in sent["variables"].items() if value is not None}
-            run = runs.setdefault(given["name"], {"project": given["project"]})
-            run |= given | {"project": run["project"]}
-        elif path.endswith("/file_stream"):
-            run = runs[path.split("/")[-2]]
-            for name, part in sent.pop("files", {}).items():
-                run.setdefault(name, [])[part["offset"] :] = map(json.loads, part["content"])
-            run |= sent
-    return {run["displayName"]: run for run in runs.values()}
-
-
 @pytest.mark.slow
-def test_wandb_sync_sends_curves_settings_and_results(records, tmp_path):
+def test_wandb_sync_sends_curves_settings_and_results(records, tmp_path, monkeypatch):
     pytest.importorskip("wandb")
-    records.runs["config.long"] = long = "over several blocks " * 4000
-    first = {file.name for file in exports.write(records, "wandb", tmp_path).glob("*/*")}
+    monkeypatch.setenv("WANDB_RUN_GROUP", "of the user's shell")
     runs = synced(exports.write(records, "wandb", tmp_path), tmp_path)
-    assert {f"run-{run['name']}.wandb" for run in runs.values()} == first
+    assert runs["a"]["name"] == "structlearn_" + hashlib.sha256(b"id-a a").hexdigest()[:16]
     assert {name: run["exitcode"] for name, run in runs.items()} == {"a": 0, "deep/b": 1, "c": 0}
     run, config = runs["a"], json.loads(runs["a"]["config"])
     metrics = config["_wandb"]["value"]["m"]  # by the numbers of their fields: 1 is the name, 5 the axis
@@ -147,29 +86,12 @@ def test_wandb_sync_sends_curves_settings_and_results(records, tmp_path):
         assert [(row[axis], row[name]) for row in run["wandb-history.jsonl"] if name in row] == points
         assert axes[name] == axis
     assert run["wandb-summary.json"][-1]["result/test_accuracy"] == records.epochs["test_accuracy"][1]
-    assert [config[key]["value"] for key in ("optimizer.lr", "note", "long")] == [0.1, "=1+é", long]
+    assert [config[key]["value"] for key in ("optimizer.lr", "note")] == [0.1, "=1+é"]
     assert (run["project"], run["tags"]) == ("my_runs", ["done"])
-    assert not run.keys() & {"host", "commit", "repo"}
+    times = [row["_timestamp"] for row in run["wandb-history.jsonl"] if "epoch" in row]
+    assert np.diff(times) == pytest.approx([1.25, 1.25])
+    assert not {key: run[key] for key in ("host", "commit", "repo", "groupName") if run.get(key)}
     assert tmp_path.name not in str(runs)
-
-
-@pytest.mark.slow
-def test_wandb_reads_messages_that_end_anywhere_near_the_end_of_a_block(records, tmp_path):
-    message = pytest.importorskip("wandb.proto.wandb_internal_pb2").Record
-
-    def row(step, length):
-        items = [{"key": "text", "value_json": json.dumps("x" * length)}, {"key": "_step", "value_json": str(step)}]
-        return message(history={"item": items, "step": {"num": step}}).SerializeToString()
-
-    messages, lengths = [message(run={"run_id": "a", "display_name": "a", "project": "p"}).SerializeToString()], []
-    for left in range(10):
-        lengths.append(20_000 + -(len(wandb_files._frame_as_log([*messages, row(left, 20_000)])) + left) % 32768)
-        messages.append(row(left, lengths[-1]))
-        assert -len(wandb_files._frame_as_log(messages)) % 32768 == left
-    (tmp_path / "offline-run-a").mkdir()
-    content = wandb_files._frame_as_log([*messages, message(exit={}).SerializeToString()])
-    (tmp_path / "offline-run-a/run-a.wandb").write_bytes(content)
-    assert [len(each["text"]) for each in synced(tmp_path, tmp_path)["a"]["wandb-history.jsonl"]] == lengths
 
 
 def test_settings_keep_the_last_part_of_a_path(records):
@@ -184,12 +106,15 @@ def test_an_export_is_offline_names_no_folder_and_replaces_only_its_own_files(re
     pytest.importorskip(kind)
     exports.check_export_kind(kind)
     monkeypatch.setattr("socket.socket.__init__", None)
-    monkeypatch.setattr("subprocess.Popen.__init__", None)
+    (tmp_path / "scratch").mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "scratch"))
     folder = exports.write(records, kind, tmp_path / "out")
     content = b"".join(file.read_bytes() for file in folder.rglob("*.*"))
     assert b"images/" in content
     assert b"somebody" not in content
     assert tmp_path.name.encode() not in content
+    assert sys.prefix.encode() not in content
+    assert not list((tmp_path / "scratch").iterdir())
     others = {folder / "a/events.out.tfevents.1.host", folder / "offline-run-1-x/run-x.wandb"}
     for file in others:
         file.parent.mkdir(exist_ok=True)
@@ -205,7 +130,7 @@ def test_errors_say_what_to_do(records, tmp_path, monkeypatch):
     (tmp_path / "csv").touch()
     with pytest.raises(exports.ExportError, match=r"csv cannot be written .*choose another folder"):
         exports.write(records, "csv", tmp_path)
-    monkeypatch.setitem(sys.modules, "wandb.proto.wandb_internal_pb2", None)
+    monkeypatch.setitem(sys.modules, "wandb", None)
     with pytest.raises(exports.ExportError, match=r"pip install 'structlearn\[wandb\]'"):
         exports.write(records, "wandb", tmp_path)
     assert not (tmp_path / "wandb").exists()

@@ -25,6 +25,7 @@ FREE = {
     "checkpoint.every_steps": 3,
     "checkpoint.keep": 4,
     "checkpoint.min_interval_s": 0,
+    "loggers": ["tensorboard"],
     "compute.share_devices": True,
     "compute.deadline_s": 60,
     "compute.backend": "gloo",

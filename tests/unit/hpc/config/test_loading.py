@@ -186,6 +186,7 @@ FREE = {
     "checkpoint.keep": 9,
     "defaults_version": 1,
     "checkpoint.min_interval_s": 60.0,
+    "loggers": ["tensorboard"],
     "compute.share_devices": True,
     "compute.deadline_s": 5.0,
     "compute.backend": "gloo",

@@ -1,0 +1,82 @@
+"""The section ``loggers``: experiment trackers that receive a run's curves while it trains."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from importlib.util import find_spec
+from typing import Annotated, Any, Final, Literal
+
+from pydantic import BeforeValidator, Field, Tag
+
+from structlearn.hpc.config.sections.named_unions import name_discriminator
+from structlearn.methods.options import Text, section
+
+_NOT_IN_PROJECT: Final = "/\\#?%:"
+
+
+@section
+class TensorBoardLogger:
+    """Event files for TensorBoard, in the run's folder `tensorboard/`."""
+
+    name: Literal["tensorboard"] = "tensorboard"
+
+
+@section
+class WandbLogger:
+    """A run of Weights & Biases, whose local files are in the run's folder `wandb/`."""
+
+    name: Literal["wandb"] = "wandb"
+    project: Annotated[Text, Field(min_length=1, max_length=128)] | None = None
+    """The project; null: that of W&B's own settings, such as `WANDB_PROJECT`, or else the name of the folder that holds
+    the run, which for a sweep is the sweep's."""
+    entity: Text | None = None
+    """The user or team; null: that of W&B's own settings."""
+    group: Text | None = None
+    """The group of runs; null: that of W&B's own settings."""
+    tags: tuple[Annotated[Text, Field(min_length=1, max_length=64)], ...] = ()
+    """Tags of the run, in addition to its state."""
+    mode: Literal["online", "offline"] | None = None
+    """`offline` only writes files, for `wandb sync`. `online` also does so if there is no login or no network. null:
+    the mode of W&B's own settings, such as `WANDB_MODE`, which is online by default."""
+
+
+Logger = TensorBoardLogger | WandbLogger
+
+
+def _name_as_section(given: Any) -> Any:
+    return {"name": given.lower()} if isinstance(given, str) else given
+
+
+LoggerConfig = Annotated[
+    Annotated[TensorBoardLogger, Tag("tensorboard")] | Annotated[WandbLogger, Tag("wandb")],
+    name_discriminator(""),
+    BeforeValidator(_name_as_section),
+]
+
+
+def logger_problems(loggers: Sequence[Logger]) -> Iterator[str]:
+    """Check what the types of the keys do not."""
+    names = [logger.name for logger in loggers]
+    for name in dict.fromkeys(name for name in names if names.count(name) > 1):
+        yield f"loggers: {name} is listed {names.count(name)} times; list it once"
+    for index, logger in enumerate(loggers):
+        if isinstance(logger, WandbLogger) and set(logger.project or "") & set(_NOT_IN_PROJECT):
+            yield (
+                f"loggers.{index}.project: got {logger.project!r}, but W&B allows none of "
+                f"{' '.join(_NOT_IN_PROJECT)} in this name; a user or team goes into entity"
+            )
+
+
+def missing_library_warnings(loggers: Iterable[Logger]) -> dict[str, str]:
+    """Return a warning for each logger, by name, that needs a package which is not installed."""
+    warnings = {}
+    for name in dict.fromkeys(logger.name for logger in loggers):
+        if missing := [package for package in (name, "pandas") if not _is_installed(package)]:
+            warnings[name] = (
+                f"loggers: {name} is skipped where the package {missing[0]} is missing, as it is here; "
+                f"pip install 'structlearn[{name}]'"
+            )
+    return warnings
+
+
+def _is_installed(package: str) -> bool:
+    spec = find_spec(package)
+    return spec is not None and spec.origin is not None  # a folder of logs with that name has no origin
