@@ -94,6 +94,17 @@ def draw_curve_collection(axes: Axes, metric: str, lines: Sequence[tuple[Curve, 
     axes.autoscale_view()
 
 
+def needs_log_scale(scores: pd.DataFrame) -> bool:
+    """Return whether columns that share a y axis are positive losses with a wide range."""
+    values, is_loss = _finite_values(scores), str(scores.columns[0]).endswith(("_loss", "perplexity"))
+    return bool(is_loss and values.size and values.min() > 0 and values.max() / values.min() > _LOG_SCALE_RATIO)
+
+
+def _finite_values(scores: pd.DataFrame) -> np.ndarray:
+    values = scores.to_numpy(dtype="float64")
+    return np.extract(np.isfinite(values), values)
+
+
 def format_epoch_axes(axes: Axes, epochs: pd.DataFrame, metrics: list[str]) -> None:
     """Set the scale, ticks and label of a panel that shows these metrics against the epoch."""
     axes.set_xlabel("epoch")
@@ -103,10 +114,8 @@ def format_epoch_axes(axes: Axes, epochs: pd.DataFrame, metrics: list[str]) -> N
     )
     # From the first epoch to the last, with a little room; a single epoch stands in the middle.
     axes.set_xlim(1 - 0.04 * last if last > 1 else 0, last + 0.04 * last if last > 1 else 2)
-    values = epochs[metrics].to_numpy(dtype="float64")
-    values = values[np.isfinite(values)]
-    is_loss = metrics[0].endswith(("_loss", "perplexity"))
-    if is_loss and values.min() > 0 and values.max() / values.min() > _LOG_SCALE_RATIO:
+    if needs_log_scale(epochs[metrics]):
+        values = _finite_values(epochs[metrics])
         axes.set_yscale("log")
         axes.yaxis.set_major_locator(
             LogLocator(subs=(1, 3) if values.max() < 1000 * values.min() else (1,), numticks=7)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from structlearn.analysis.plots.drawing import (
     draw_legend,
     format_epoch_axes,
     metric_title,
+    needs_log_scale,
 )
 from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, assign_styles, curves_by_setting, setting_curves
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure, placeholder_figure
@@ -37,6 +38,14 @@ __all__ = ["BARS", "folds", "learning_curves", "measured", "time_profile"]
 
 _SPLIT_LABELS = {"train": "training", "valid": "validation", "test": "test", "parameters": "parameters"}
 _MAX_SEPARATE_LINES = 200  # more thin lines in a panel are drawn as one object
+
+
+class _SharedScale(NamedTuple):
+    """The metrics that share a y axis, the values that it shows, and whether larger ones run off its panels."""
+
+    metrics: list[str]
+    shown: pd.DataFrame
+    explodes: bool
 
 
 def measured(epochs: pd.DataFrame) -> list[str]:
@@ -63,8 +72,9 @@ def learning_curves(
     """Plot loss, accuracy and metrics against the epoch, for the training, validation and test splits.
 
     For a single run, all splits share a panel. For several runs, each split has a panel with one line per setting: the
-    mean over its finished runs, with a band of one standard deviation. Runs that are not averaged are separate thin
-    lines, and a cross marks where a failed run ends. If the parameter count changes, it gets a panel too.
+    mean over its finished runs, with a band of one standard deviation, or on a logarithmic axis from the lowest to the
+    highest run. Runs that are not averaged are separate thin lines, and a cross marks where a failed run ends. If the
+    parameter count changes, it gets a panel too.
 
     Args:
         epochs: `Records.epochs`.
@@ -84,12 +94,15 @@ def learning_curves(
             return _single_run_figure(epochs, drawn, metrics, title, width)
         appearance = assign_styles(drawn, names)
         best = _highlighted_settings(appearance, ranked)
-        figure = make_figure(width if len(metrics) > 1 else min(width, 4.2), 0, title, _figure_note(drawn, best))
+        scales = _shared_scales(metrics, epochs, drawn)
+        on_log_axis = {metric for scale in scales if needs_log_scale(scale.shown) for metric in scale.metrics}
+        note = _figure_note(drawn, best, has_log_axis=bool(on_log_axis))
+        figure = make_figure(width if len(metrics) > 1 else min(width, 4.2), 0, title, note)
         abreast, height = (3, 2.0) if width > 5 else (1, 1.7) if len(metrics) <= 3 else (2, 1.5)
         cells = [axes for row in add_panel_grid(figure, len(metrics), abreast, height) for axes in row]
         for axes, metric in zip(cells, metrics, strict=True):
-            _draw_metric_panel(axes, epochs, drawn, metric, appearance, best)
-        _share_y_scales(dict(zip(metrics, cells, strict=True)), epochs, drawn)
+            _draw_metric_panel(axes, epochs, drawn, metric, appearance, best, log=metric in on_log_axis)
+        _share_y_scales(dict(zip(metrics, cells, strict=True)), scales, epochs["epoch"])
         if ticks := rung_epochs(drawn):
             for axes in cells:
                 _rung_axis(axes, sorted({*ticks, epochs["epoch"].max()}))
@@ -136,12 +149,14 @@ def _highlighted_settings(appearance: LegendStyles, ranked: Sequence[str]) -> di
     }
 
 
-def _figure_note(runs: pd.DataFrame, best: dict[str, LineStyle]) -> str:
+def _figure_note(runs: pd.DataFrame, best: dict[str, LineStyle], *, has_log_axis: bool) -> str:
     """Return the note that explains lines, bands and markers."""
     counts, settings = runs[is_averaged(runs)].groupby("group")["seed"].nunique(), runs["group"].nunique()
     many = f"{settings} settings" + (f", mean over {describe_seeds(counts)}" if (counts > 1).any() else "")
+    has_bands = settings <= MAX_DISTINCT_STYLES and (counts > 1).any()
     notes = {
         many if settings > MAX_DISTINCT_STYLES else describe_spread(counts): True,
+        "bands on log axes: lowest to highest seed": has_log_axis and has_bands,
         "○ paused by halving": is_paused_at_rung(runs).any(),
         "× failed": has_failed(runs).any(),
         "thick: the best " + ("of each kind" if len(best) > 1 else f"({''.join(best)})"): best,
@@ -149,17 +164,22 @@ def _figure_note(runs: pd.DataFrame, best: dict[str, LineStyle]) -> str:
     return "; ".join(note for note, needed in notes.items() if needed)
 
 
-def _share_y_scales(cells: dict[str, Axes], epochs: pd.DataFrame, runs: pd.DataFrame) -> None:
-    """Share the y axis between validation and test. Exploding losses run off the panel."""
-    sound = epochs["run"].isin(runs.loc[~has_failed(runs), "run"]).to_numpy()
-    for metrics in [*_group_metrics_by_kind([name for name in cells if name != "train_loss"]).values(), ["train_loss"]]:
-        if metrics[0] not in cells:
+def _shared_scales(names: list[str], epochs: pd.DataFrame, runs: pd.DataFrame) -> list[_SharedScale]:
+    """Return the y axes of the panels. Validation and test share one. Exploding losses run off the panel."""
+    sound, scales = epochs["run"].isin(runs.loc[~has_failed(runs), "run"]).to_numpy(), []
+    for metrics in [*_group_metrics_by_kind([name for name in names if name != "train_loss"]).values(), ["train_loss"]]:
+        if metrics[0] not in names:
             continue
         values = epochs[metrics].where(np.isfinite(epochs[metrics]))
         ceiling = 10 * values[sound].max(axis=1).groupby(epochs["run"]).max().median()
         explodes = metrics[0] in LOSS_TITLES and values.min().min() > 0 and values.max().max() > ceiling
-        if explodes:
-            values = values.where(values <= ceiling)
+        scales.append(_SharedScale(metrics, values.where(values <= ceiling) if explodes else values, explodes))
+    return scales
+
+
+def _share_y_scales(cells: dict[str, Axes], scales: list[_SharedScale], epoch: pd.Series[int]) -> None:
+    """Give the panels their y axes."""
+    for metrics, values, explodes in scales:
         first = cells[metrics[0]]
         for metric in metrics[1:]:
             cells[metric].sharey(first)
@@ -167,7 +187,7 @@ def _share_y_scales(cells: dict[str, Axes], epochs: pd.DataFrame, runs: pd.DataF
         if explodes:
             first.set_ylim(0.9 * values.min().min(), 1.1 * values.max().max())
         for metric in metrics:
-            format_epoch_axes(cells[metric], values.assign(epoch=epochs["epoch"]), metrics)
+            format_epoch_axes(cells[metric], values.assign(epoch=epoch), metrics)
 
 
 def _rung_axis(axes: Axes, ticks: list[int]) -> None:
@@ -186,12 +206,14 @@ def _draw_metric_panel(
     metric: str,
     appearance: LegendStyles,
     best: dict[str, LineStyle],
+    *,
+    log: bool,
 ) -> None:
-    """Plot one metric for all settings."""
+    """Plot one metric for all settings. `log` says whether the y axis will be logarithmic."""
     crowded = len(appearance.of) > MAX_DISTINCT_STYLES
     drawn = [
         (curve, appearance.of[group], group if index == 0 else "_", crowded or (curve.runs == 1 and members > 1))
-        for group, members, lines in curves_by_setting(epochs, runs, metric)
+        for group, members, lines in curves_by_setting(epochs, runs, metric, log=log)
         for index, curve in enumerate(lines)
     ]
     thin_ones = [(curve, curve_style) for curve, curve_style, _, thin in drawn if thin]

@@ -36,7 +36,7 @@ MAX_DISTINCT_STYLES = 8
 
 @dataclass(frozen=True)
 class Curve:
-    """One line: a single run, or the mean of several runs with a band of one standard deviation."""
+    """One line: a single run, or the mean of several runs with a band from `low` to `high`."""
 
     epoch: np.ndarray
     middle: np.ndarray
@@ -86,15 +86,22 @@ def setting_curves(epochs: pd.DataFrame, members: pd.DataFrame, metric: str) -> 
     return [line for _, _, lines in curves_by_setting(epochs, members.assign(group=""), metric) for line in lines]
 
 
-def curves_by_setting(epochs: pd.DataFrame, runs: pd.DataFrame, metric: str) -> Iterator[tuple[str, int, list[Curve]]]:
-    """Yield each setting's name, number of runs and `setting_curves`. `runs` comes from `group_runs`."""
+def curves_by_setting(
+    epochs: pd.DataFrame, runs: pd.DataFrame, metric: str, *, log: bool = False
+) -> Iterator[tuple[str, int, list[Curve]]]:
+    """Yield each setting's name, number of runs and `setting_curves`. `runs` comes from `group_runs`.
+
+    A band is the mean ± one standard deviation. For a logarithmic axis (`log`), on which that may reach below zero, it
+    spans the runs from the lowest to the highest. Rejected: the geometric mean and deviation, since the line would
+    then differ from the tables; and clipping, which would show a limit that no run has.
+    """
     epoch, values = epochs["epoch"].to_numpy(), epochs[metric].to_numpy(dtype="float64")
     finite_rows = {run: rows[np.isfinite(values[rows])] for run, rows in positions_by_value(epochs["run"]).items()}
     rows = [finite_rows.get(run, np.zeros(0, dtype="int64")) for run in runs["run"].tolist()]
     completed, failed, is_paused = (which(runs).to_numpy() for which in (is_averaged, has_failed, is_paused_at_rung))
     for group, members in positions_by_value(runs["group"]).items():
         together = completed[members] & (completed[members].sum() > 1)
-        lines = [_mean_curve(epoch, values, [rows[run] for run in members[together]])] if together.any() else []
+        lines = [_mean_curve(epoch, values, [rows[run] for run in members[together]], log)] if together.any() else []
         for run in members[~together]:
             run_values = values[rows[run]]
             lines.append(
@@ -103,7 +110,7 @@ def curves_by_setting(epochs: pd.DataFrame, runs: pd.DataFrame, metric: str) -> 
         yield group, len(members), [line for line in lines if len(line.epoch)]
 
 
-def _mean_curve(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray]) -> Curve:
+def _mean_curve(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray], log: bool) -> Curve:
     """Average runs, each given by its row indices, over the epochs that all of them have."""
     rows = np.concatenate(runs)
     rows = rows[np.argsort(epoch[rows], kind="stable")]
@@ -111,7 +118,8 @@ def _mean_curve(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray
     common = counts == len(runs)
     table = values[rows[np.repeat(common, counts)]].reshape(-1, len(runs))
     mean, deviation = mean_and_std(table)
-    return Curve(epochs[common], mean, mean - deviation, mean + deviation, len(runs), failed=False)
+    low, high = (table.min(axis=1), table.max(axis=1)) if log else (mean - deviation, mean + deviation)
+    return Curve(epochs[common], mean, low, high, len(runs), failed=False)
 
 
 def assign_styles(runs: pd.DataFrame, names: SettingLabels | None = None) -> LegendStyles:

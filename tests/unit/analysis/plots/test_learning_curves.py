@@ -72,6 +72,24 @@ def test_seeds_are_a_mean_line_and_a_band_of_one_standard_deviation(sweep: Path)
     assert any(np.isclose(band.min(), (by_epoch["mean"] - by_epoch["std"]).min()) for band in bands)
 
 
+def test_on_a_logarithmic_axis_a_band_spans_the_seeds_and_stays_in_the_panel(sweep: Path) -> None:
+    records = load(sweep)
+    runs = records.runs[records.runs["run"].str.startswith("sync")]
+    epochs = records.epochs[records.epochs["run"].isin(runs["run"])].copy()
+    epochs["train_loss"] = np.where(epochs["run"] == runs["run"].iloc[0], 1.0, 0.01 / epochs["epoch"])
+    epochs.loc[epochs["epoch"] == 1, "train_loss"] = 2.0
+    by_epoch = epochs.groupby("epoch")["train_loss"].agg(["mean", "std", "min", "max"])
+    assert (by_epoch["mean"] < by_epoch["std"]).any()
+    figure = learning_curves(epochs, runs)
+    axes = _panel(figure, "training loss")
+    assert axes.get_yscale() == "log"
+    np.testing.assert_allclose(axes.lines[0].get_ydata(), by_epoch["mean"])
+    (band,) = (each.get_paths()[0].vertices[:, 1] for each in axes.collections)
+    assert set(band) == {*by_epoch["min"], *by_epoch["max"]}
+    assert axes.get_ylim()[0] < band.min()
+    assert "bands on log axes: lowest to highest seed" in figure.get_suptitle()
+
+
 def test_each_setting_is_told_apart_without_colour(sweep: Path) -> None:
     _, figure = _curves(sweep)
     lines = _panel(figure, "training loss").lines
