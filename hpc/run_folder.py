@@ -42,7 +42,8 @@ LOGS_DIR: Final = "logs"
 METRICS_LOG: Final = f"{LOGS_DIR}/metrics.jsonl"
 STOP_FILE: Final = f"{LOGS_DIR}/stop"
 MESSAGES_DIR: Final = f"{LOGS_DIR}/messages"
-"""These three are of a script run (`script/protocol.py`)."""
+RESUME_DIR: Final = f"{LOGS_DIR}/resume"
+"""These four are of a script run (`script/protocol.py`)."""
 LOCK_FILE: Final = ".lock"
 
 

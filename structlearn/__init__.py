@@ -3,7 +3,7 @@
 :func:`prepare` adds any combination of them to any training loop. Each is plain PyTorch and can also be used alone:
 import the module that contains it. :func:`train` trains a whole run from a configuration, like the command
 ``structlearn train``; :func:`evaluate` and :func:`predict` use its final model. :func:`save_pruned` and
-:func:`load_pruned` store a pruned model without pickle.
+:func:`load_pruned` store a pruned model without pickle. :func:`job` connects a script of your own to a sweep.
 """
 
 from typing import TYPE_CHECKING, Any, Final
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from structlearn.hpc.errors import ConfigError as ConfigError
     from structlearn.hpc.errors import RunError as RunError
     from structlearn.hpc.own_loop import DistributedTraining as DistributedTraining
+    from structlearn.hpc.script.job import Job as Job
+    from structlearn.hpc.script.job import job as job
     from structlearn.hpc.trained.predictions import predict as predict
     from structlearn.hpc.trained.pruned_folder import load_pruned as load_pruned
     from structlearn.hpc.trained.pruned_folder import save_pruned as save_pruned
@@ -34,9 +36,11 @@ __all__ = [
     "CallbackContext",
     "ConfigError",
     "DistributedTraining",
+    "Job",
     "RunError",
     "Training",
     "evaluate",
+    "job",
     "load_pruned",
     "methods",
     "predict",
@@ -50,9 +54,11 @@ _LAZY_IMPORTS: Final = {
     "CallbackContext": "hpc.callbacks.callback",
     "ConfigError": "hpc.errors",
     "DistributedTraining": "hpc.own_loop",
+    "Job": "hpc.script.job",
     "RunError": "hpc.errors",
     "Training": "training",
     "evaluate": "hpc.trained.score_samples",
+    "job": "hpc.script.job",
     "load_pruned": "hpc.trained.pruned_folder",
     "predict": "hpc.trained.predictions",
     "prepare": "training",

@@ -20,6 +20,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from structlearn.alrao import Alrao
 from structlearn.budget import StepPruner
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
+from structlearn.huggingface_job import JobCallback
 from structlearn.methods.ema import MovingAverage
 from structlearn.methods.method import unwrap_alrao
 from structlearn.methods.schedule_free import ScheduleFreeMethod
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from torch.optim import Optimizer
+
+__all__ = ["JobCallback", "Trainer"]
 
 STATE_FILE: Final = "structlearn.safetensors"
 """The file in each of Trainer's checkpoints that holds the methods' state."""

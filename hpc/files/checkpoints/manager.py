@@ -37,9 +37,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
-from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.atomic_replace import replacing_atomically
 from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
@@ -51,6 +50,24 @@ from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.run_folder import MANIFEST_FILE
 
 SHARED_FILE: Final = "shared.h5"
+
+
+class Ranks(Protocol):
+    """The part of a `Communicator` that checkpoints need."""
+
+    @property
+    def rank(self) -> int:
+        """This process's rank."""
+
+    @property
+    def size(self) -> int:
+        """The number of ranks."""
+
+    def all_gather(self, value: Any, label: str, /) -> list[Any]:
+        """Return a JSON value of each rank."""
+
+    def barrier(self, label: str, /) -> None:
+        """Wait for all ranks."""
 
 
 @dataclass(frozen=True)
@@ -100,7 +117,7 @@ class CheckpointManager:
     def __init__(
         self,
         folder: Path,
-        comm: Communicator,
+        comm: Ranks,
         run_id: str,
         keep: int,
         notify: Callable[[str], None],
