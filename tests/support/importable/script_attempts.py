@@ -24,7 +24,7 @@ def attempt(run_dir, script, rung=0):
         make_run(run_dir)
     handlers = {each: signal.signal(each, signal.SIG_DFL) for each in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)}
     structlearn.job.cache_clear()
-    with patch.dict(os.environ, begin_attempt(run_dir, rung)), patch("atexit.register") as registered:
+    with patch.dict(os.environ, begin_attempt(run_dir, rung)), patch("structlearn.hpc.script.job.atexit") as atexit:
         try:
             result = script()
         except SystemExit as end:
@@ -35,9 +35,8 @@ def attempt(run_dir, script, rung=0):
             structlearn.job.cache_clear()
             for number, handler in handlers.items():
                 signal.signal(number, handler)
-    for call in registered.call_args_list:
-        if getattr(call.args[0], "__module__", "").startswith("structlearn"):
-            call.args[0]()
+    for call in atexit.register.call_args_list:
+        call.args[0]()
     return result
 
 
