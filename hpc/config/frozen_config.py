@@ -40,11 +40,17 @@ def _load_stored_config(path: Path) -> Config | None:
     if not path.exists():
         return None
     try:
-        return config_from_stored(yaml_io.load_yaml(path))
+        values = yaml_io.load_yaml(path)
+        if not (isinstance(values, Mapping) and "command" in values):
+            return config_from_stored(values)
     except (ConfigError, OSError, UnicodeDecodeError) as error:
         raise ConfigError(
             f"{path}: the folder's configuration cannot be used ({error}); restore the file, or start in a new run_dir"
         ) from None
+    raise ConfigError(
+        f"{path.parent}: this is a script run, whose model and data only the script knows; give the folder of a run "
+        f"that structlearn has trained. For scripts there are status, logs, retry, collect and report"
+    )
 
 
 def resolve_run_config(values: Mapping[str, Any]) -> Config:

@@ -23,7 +23,7 @@ def custom_source_checksums(configs: Iterable[Config]) -> dict[str, str]:
     """
     named = {path.partition(":")[0]: None for config in configs for path in _import_paths(config)}
     files = {module: find_source_file(module) for module in named}
-    return {module: _source_checksum(path) for module, path in files.items() if path is not None}
+    return {module: source_checksum(path) for module, path in files.items() if path is not None}
 
 
 def _import_paths(config: Config) -> list[str]:
@@ -49,8 +49,11 @@ def find_source_file(module: str, *, installed: bool = False) -> Path | None:
     return Path(origin)
 
 
-def _source_checksum(path: Path) -> str:
+def source_checksum(path: Path) -> str:
+    """Return a checksum of a file; that of a Python file ignores its comments."""
     content = path.read_bytes()
+    if path.suffix != ".py":
+        return f"{zlib.crc32(content):08x}"
     try:
         tokens = list(tokenize.tokenize(io.BytesIO(content).readline))
     except (tokenize.TokenError, SyntaxError):  # the import will report it

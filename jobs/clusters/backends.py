@@ -1,26 +1,21 @@
 """The interface behind ``--cluster``, and its three backends: SLURM, this machine, and the current process."""
 
-import os
 import re
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Final, Literal, Protocol, cast
 
-from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
-from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.clusters import local, slurm
-from structlearn.jobs.clusters.local_runner import train_command
+from structlearn.jobs.clusters.debug import run_once
 from structlearn.jobs.clusters.slurmjob import SlurmJob
-from structlearn.jobs.ranks.job_controller import classify_attempt, newest_checkpoint_name
-from structlearn.jobs.sweep.attempts import Attempt, append_attempt
+from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.job_names import split_job_name
-from structlearn.jobs.sweep.provenance import code_version
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_queue import RunQueue
 from structlearn.jobs.sweep.run_states import RunStatus, SchedulerState, newest_jobs, read_run_states
@@ -59,7 +54,12 @@ class SlurmBackend:
 
     def submit(self, jobs: JobRunDirs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
         """Submit one array, or several if SLURM's limit on the size of arrays requires it."""
-        mpi = resources.mpi or detect_mpi_plugin()
+        try:
+            mpi = resources.mpi or detect_mpi_plugin()
+        except RunError:
+            if not all(map(is_script_run, chain(*jobs))):
+                raise
+            mpi = ""  # a script may not use MPI at all
         return slurm.submit_jobs([SlurmJob(run_dirs, resources, mpi) for run_dirs in jobs], resources, logs, name)
 
     def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
@@ -87,7 +87,7 @@ class LocalBackend:
         yield local.submit_jobs(jobs, resources, logs)
 
     def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
-        """Return the command of each run, and how many jobs run at the same time."""
+        """Return how many jobs run at the same time."""
         return local.preview_jobs(resources, count)
 
     def job_states(self, names: Sequence[str], logs: Path) -> dict[str, SchedulerState] | None:
@@ -118,39 +118,12 @@ class DebugBackend:
                 run_resources = (
                     resources if run_dir in run_dirs else SweepFolder(run_dir.parent).runs()[run_dir.name].resources
                 )
-                if (code := self._train_run(run_dir, run_resources.ranks, f"debug-{number}", rung)) == EXIT_STOPPED:
+                if (code := run_once(run_dir, run_resources, f"debug-{number}", rung)) == EXIT_STOPPED:
                     break
 
-    @staticmethod
-    def _train_run(run_dir: Path, ranks: int, job: str, rung: int) -> int:
-        from structlearn.jobs.ranks.start_training import (
-            run_training,  # one rank trains in this process, which then loads torch
-        )
-
-        began, config, mpi_ranks = time.time(), run_dir / "config.yaml", ranks if ranks > 1 else None
-        error_line, os.environ[RUNG_VARIABLE] = "", str(rung)
-        try:
-            code = run_training(
-                config, ["--run_dir", str(run_dir)], ranks=mpi_ranks, progress="auto", as_json=False,
-                print_config=False, print_schema=False,
-            )  # fmt: skip
-        except RunError as error:
-            print_line(f"structlearn: {error}", sys.stderr)
-            code, error_line = error.exit_code, str(error).partition("\n")[0]
-        finally:
-            del os.environ[RUNG_VARIABLE]
-        how, reason = classify_attempt(
-            run_dir, began, code, stop_requested=code == EXIT_STOPPED, last_output=error_line
-        )
-        append_attempt(
-            run_dir,
-            Attempt(job, began, time.time(), code, how, reason, newest_checkpoint_name(run_dir), code_version()),
-        )
-        return code
-
     def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
-        """Return the command of each run."""
-        return " ".join(train_command(Path("RUN"), resources.ranks)) + "\n"
+        """Return nothing: there is no job."""
+        return ""
 
     def job_states(self, names: Sequence[str], logs: Path) -> dict[str, SchedulerState] | None:
         """Return no states: no job is ever pending, and a running one is recognized by its heartbeat."""

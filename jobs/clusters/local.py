@@ -20,12 +20,12 @@ from typing import Final
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.jobs.clusters.local_queue import LocalQueue, remove_stale_queues
-from structlearn.jobs.clusters.local_runner import LocalSubmission, heartbeat_path, train_command
+from structlearn.jobs.clusters.local_runner import LocalSubmission, heartbeat_path
 from structlearn.jobs.clusters.local_slots import SlotCount, SlotPool, machine_capacity
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_states import HEARTBEAT_TIMEOUT_S, SchedulerState
 
-_LOCAL_RESOURCES: Final = frozenset({"ranks", "cpus_per_rank", "gpus_per_rank", "parallel", "pack"})
+_LOCAL_RESOURCES: Final = frozenset({"ranks", "cpus_per_rank", "gpus_per_rank", "parallel", "pack", "signal_s"})
 """The keys of `resources` that apply to local jobs; the others are for SLURM only."""
 _START_TIMEOUT_S: Final = 120.0
 
@@ -127,7 +127,7 @@ def resource_warnings(resources: Resources, capacity: SlotCount) -> list[str]:
 
 
 def preview_jobs(resources: Resources, count: int) -> str:
-    """Return the command of each run, and how many jobs run at the same time.
+    """Return how many jobs run at the same time.
 
     Raises:
         ConfigError: a run needs more than this machine has.
@@ -139,8 +139,7 @@ def preview_jobs(resources: Resources, count: int) -> str:
     cards = f" and {need.gpus} GPU(s)" if need.gpus else ""
     takes = f"each job takes {need.cpus} CPU core(s){cards} of this machine"
     concurrency = f"at most {min(fit, count, resources.parallel)} run at the same time, without a time limit"
-    line = " ".join(train_command(Path("RUN"), resources.ranks))
-    return "\n".join([*resource_warnings(resources, capacity), f"{takes}; {concurrency}; each run is", line, ""])
+    return "\n".join([*resource_warnings(resources, capacity), f"{takes}; {concurrency}", ""])
 
 
 def query_job_states(names: Iterable[str], logs: Path) -> dict[str, SchedulerState]:

@@ -29,11 +29,13 @@ from structlearn.hpc.errors import RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.machine.gpus import visible_devices_variable
 from structlearn.hpc.stop_signals import StopRequest
+from structlearn.jobs.clusters.launchers import launcher_of
 from structlearn.jobs.clusters.local_queue import LocalQueue, earlier_requests
 from structlearn.jobs.clusters.local_slots import HeldSlots, SlotCount, SlotPool, machine_capacity
 from structlearn.jobs.ranks import fork_server
 from structlearn.jobs.ranks.job_controller import JobController
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
+from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_queue import RunQueue
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
@@ -117,7 +119,8 @@ class LocalRunner:
         """Start the jobs, and return when all have ended."""
         stopping = False
         with StopRequest() as stop:
-            if self._submission.resources.ranks == 1 and sum(map(len, self._submission.jobs)) > 1:
+            trainings = sum(not is_script_run(Path(each)) for each in chain(*self._submission.jobs))
+            if self._submission.resources.ranks == 1 and trainings > 1:
                 self._write_heartbeat()
                 fork_server.preload_torch(self._submission.resources.cpus_per_rank)
             while self._waiting or self._running:
@@ -216,13 +219,6 @@ def heartbeat_path(path: Path) -> Path:
     return path.with_suffix(".alive")
 
 
-def train_command(run_dir: Path, ranks: int) -> list[str]:
-    """Return the command that trains a run with `ranks` ranks on this machine."""
-    several = ["--ranks", str(ranks)] if ranks > 1 else []
-    where = [str(run_dir / "config.yaml"), "--run_dir", str(run_dir)]
-    return [sys.executable, "-m", "structlearn.jobs", "train", *where, "--progress", "plain", *several]
-
-
 def run_job(path: Path, index: int) -> int:
     """Train the runs of a job; return the exit code of its :class:`JobController`."""
     submission = LocalSubmission.read(path)
@@ -232,7 +228,7 @@ def run_job(path: Path, index: int) -> int:
     env = {key: value for key, value in outer.items() if value is not None}
     return JobController(
         run_dirs,
-        lambda run_dir: train_command(run_dir, submission.resources.ranks),
+        lambda run_dir: launcher_of(run_dir).local_command(run_dir, submission.resources),
         submission.job_name(index),
         owns_run=owns_run,
         run_queue=RunQueue(run_dirs, "local", submission.job_name(index), submission.resources, owns_run, env),

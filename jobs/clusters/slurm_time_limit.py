@@ -22,6 +22,7 @@ would be requeued forever without training a single step.
 """
 _QUERY_TIMEOUT_S: Final = 5.0
 """Timeout for a SLURM query. It is short because the time for the last checkpoint is running out meanwhile."""
+_EARLY_SIGNAL_S: Final = 60.0
 _SLACK_S: Final = 10.0
 """Seconds by which SLURM's clock for a job may differ from the job's own before the limit counts as changed."""
 
@@ -42,6 +43,14 @@ def extra_seconds(resources: Resources) -> float:
     """Query how much longer the job may train: its time limit may have been raised, or it may have been suspended."""
     more = _query_seconds_left() - resources.signal_s
     return more if more > _SLACK_S else 0.0
+
+
+def has_reached_time_limit(resources: Resources) -> bool:
+    """Query whether this job is so near its time limit that SLURM may have sent its signal, and is not preempted."""
+    job = _query_job_fields()
+    if not job or job.get("PreemptTime", "None") != "None":
+        return False
+    return _parse_seconds_left(job) <= resources.signal_s + _EARLY_SIGNAL_S + _SLACK_S
 
 
 def is_job_cancelled() -> bool:
@@ -89,7 +98,10 @@ def _script_age() -> float:
 
 def _query_seconds_left() -> float:
     """Query the seconds until the job's time limit; 0 if SLURM does not report them."""
-    job = _query_job_fields()
+    return _parse_seconds_left(_query_job_fields())
+
+
+def _parse_seconds_left(job: dict[str, str]) -> float:
     if job.get("TimeLimit") == "UNLIMITED":
         return math.inf
     try:  # unlike EndTime, these depend neither on a time zone nor on SLURM_TIME_FORMAT

@@ -18,9 +18,15 @@ from typing import Final
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.run_folder import read_status
+from structlearn.jobs.clusters.launchers import launcher_of, srun_prefix
 from structlearn.jobs.clusters.slurm import submit_job
 from structlearn.jobs.clusters.slurm_cli import run_slurm_command
-from structlearn.jobs.clusters.slurm_time_limit import extra_seconds, is_job_cancelled, seconds_to_train
+from structlearn.jobs.clusters.slurm_time_limit import (
+    extra_seconds,
+    has_reached_time_limit,
+    is_job_cancelled,
+    seconds_to_train,
+)
 from structlearn.jobs.ranks.job_controller import JobController
 from structlearn.jobs.sweep.attempts import MAX_REPEATED_FAILURES, has_given_up, is_cancelled, read_attempts
 from structlearn.jobs.sweep.job_names import current_job_name, split_job_name
@@ -61,7 +67,7 @@ class SlurmJob:
     Args:
         run_dirs: the folders of the job's runs.
         resources: the resources of each run.
-        mpi: srun's --mpi.
+        mpi: srun's --mpi; empty for the site's default.
     """
 
     def __init__(self, run_dirs: Sequence[Path], resources: Resources, mpi: str) -> None:
@@ -79,6 +85,7 @@ class SlurmJob:
             run_queue=RunQueue(run_dirs, "slurm", name, self.resources, owned),
             owns_run=owned, is_healthy=lambda: wait_for_steps(name),
             seconds=seconds_to_train(self.resources), extension=lambda: extra_seconds(self.resources),
+            reached_time_limit=lambda: has_reached_time_limit(self.resources),
         )()  # fmt: skip
         if code == EXIT_STOPPED and self.remaining_runs(name) and not is_job_cancelled():
             self.requeue_or_resubmit(name)
@@ -145,21 +152,12 @@ class SlurmJob:
                 folder.append_submission(Submission(time.time(), "slurm", {name: runs}, collect_provenance()))
 
     def command(self, run_dir: Path) -> list[str]:
-        """Return the srun command that starts a run's ranks."""
-        return [*self.srun_prefix(), sys.executable, "-m", "structlearn.hpc.rank", str(run_dir), "--progress", "plain"]
+        """Return the command that starts a run's ranks."""
+        return launcher_of(run_dir).slurm_command(run_dir, self.resources, self.mpi)
 
     def srun_prefix(self) -> list[str]:
         """Return srun and its options, without the program to run."""
-        needs = self.resources
-        step = [
-            "srun", f"--ntasks={needs.ranks}", f"--nodes={needs.nodes}", f"--cpus-per-task={needs.cpus_per_rank}",
-            f"--mpi={self.mpi}", "--kill-on-bad-exit=1", "--unbuffered",
-        ]  # fmt: skip
-        if needs.gpus_per_rank:
-            step.append(f"--gpus-per-task={needs.gpus_per_rank}")
-        if needs.ranks_see_node_gpus:  # --gpus-per-task alone hides the other tasks' GPUs, also from NCCL and MPI
-            step.append("--gpu-bind=none")
-        return step
+        return srun_prefix(self.resources, self.mpi)
 
     def environment(self, outer: Mapping[str, str]) -> dict[str, str]:
         """Return the ranks' environment."""

@@ -9,23 +9,25 @@ import time
 from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
+from structlearn.jobs.clusters.launchers import launcher_named
 from structlearn.jobs.clusters.sbatch import QueueFullError, check_log_folder
 from structlearn.jobs.clusters.slurm_cli import pin_clusters
 from structlearn.jobs.sweep.attempts import allow_restart
 from structlearn.jobs.sweep.code_changes import find_edited_modules
-from structlearn.jobs.sweep.defaults import keep_begun_defaults, save_defaults_version
-from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepRun, load_sweep
-from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, losses_differ
+from structlearn.jobs.sweep.defaults import save_defaults_version
+from structlearn.jobs.sweep.expansion import ExpandedSweep, load_sweep
+from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER
 from structlearn.jobs.sweep.halving_state import HalvingState, plan_halving
 from structlearn.jobs.sweep.provenance import collect_provenance
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import RunStatus, count_states
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
 
@@ -47,7 +49,7 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
     folder = SweepFolder(expanded.folder)
     if cluster == "slurm":
         check_log_folder(folder.path)
-        runs = tuple(replace(run, resources=pin_clusters(run.resources)) for run in expanded.runs)
+        runs = tuple(run.with_resources(pin_clusters(run.resources)) for run in expanded.runs)
         expanded = replace(expanded, runs=runs)
     if not as_json:  # first: a preset may be the reason for an error that follows
         for preset in _site_presets(expanded):
@@ -56,11 +58,13 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         print_line(
             "structlearn: this sweep keeps the earlier defaults of its runs; a new run_dir has today's", sys.stderr
         )
-    if expanded.halving and losses_differ([run.config for run in expanded.runs]):
+    if expanded.halving and expanded.kind.loss_columns(expanded.runs):
         print_line(f"structlearn: {LOSSES_DIFFER}", sys.stderr)
+    launches = _describe_launches(expanded.runs, cluster)
     if dry_run:
         _, missing, states = _plan_submission(folder, expanded)
-        preview = list(_preview_lines(folder, missing, cluster))  # also for --json: it finds what the cluster refuses
+        # Also for --json: it finds what the cluster refuses.
+        preview = [*_preview_lines(folder, expanded, missing, cluster), *(launches if missing else ())]
         _print_summary(_submission_summary(folder, expanded, missing, states, cluster), as_json=as_json)
         for text in () if as_json else preview:
             _print_line(text)
@@ -70,15 +74,15 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         save_defaults_version(folder.path, expanded.defaults_version)
         halving, missing, states = _plan_submission(folder, expanded)
         _save_halving_state(folder, halving, promote=expanded.halving is not None)
-        if modules := find_edited_modules(folder, expanded.runs, begun=any(state.epoch for state in states)):
+        begun = any(state.epoch or state.kind == "done" for state in states)
+        if modules := find_edited_modules(folder, expanded.kind.source_checksums(expanded.runs), begun=begun):
             print_line(
                 f"structlearn: the code of {', '.join(modules)} has changed since runs of this sweep were trained with "
-                f"it; if it now builds other models or data, restore it, or give the sweep a new run_dir",
+                f"it; if it now gives other results, restore it, or give the sweep a new run_dir",
                 sys.stderr,
             )
-        idle = [run for run, state in zip(expanded.runs, states, strict=True) if _is_idle(state)]
         with ThreadPoolExecutor(_NUM_THREADS) as pool:
-            for _ in pool.map(lambda run: _prepare_run_folder(folder, run), idle):
+            for _ in pool.map(partial(_prepare_run_folder, folder), expanded.runs, states):
                 pass
         # With --cluster debug the runs print, too; --json promises one object.
         with contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext():
@@ -111,10 +115,19 @@ def _site_presets(expanded: ExpandedSweep) -> list[str]:
     return list(dict.fromkeys(run.resources.site for run in expanded.runs if run.resources.site))
 
 
-def _prepare_run_folder(folder: SweepFolder, run: SweepRun) -> None:
-    """Create a run's folder with everything that its job needs."""
-    freeze_config(keep_begun_defaults(run.config, run.values, folder.run_dir(run.id)))
-    allow_restart(folder.run_dir(run.id))
+def _describe_launches(runs: Sequence[Run], cluster: ClusterName) -> list[str]:
+    """Return each way in which the runs start. Raises ConfigError if a launcher is missing."""
+    needs = {(run.launcher, run.resources.ranks, run.resources.nodes): run for run in runs}.values()
+    texts = (launcher_named(run.launcher).describe(run.resources, slurm=cluster == "slurm") for run in needs)
+    return list(dict.fromkeys(filter(None, texts)))
+
+
+def _prepare_run_folder(folder: SweepFolder, run: Run, state: RunStatus) -> None:
+    """Create the folder of a run without a job. A failed run gets the file's values too, but waits for its retry."""
+    if _is_idle(state) or state.kind == "failed":
+        run.freeze()
+    if _is_idle(state):
+        allow_restart(folder.run_dir(run.id))
 
 
 def submit_runs(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: ClusterName) -> list[str]:
@@ -179,7 +192,8 @@ def _plan_submission(
     runs, states = expanded.runs, {state.id: state for state in query_run_states(folder)}
     file_states = [states.get(run.id) or RunStatus(run.id, run.label, "new") for run in runs]
     idle = [state.id for state in file_states if _is_idle(state)]
-    halving, missing = plan_halving(folder, expanded.halving, runs, list(states.values()), idle)
+    losses = expanded.kind.loss_columns(runs) if expanded.halving else None
+    halving, missing = plan_halving(folder, expanded.halving, runs, list(states.values()), idle, losses)
     known = (folder.runs() if halving else {}) | {run.id: PlannedRun(run.id, run.label, run.resources) for run in runs}
     return halving, [known[run] for run in missing], file_states
 
@@ -192,14 +206,16 @@ def _submission_summary(
     cluster: ClusterName,
 ) -> dict[str, Any]:
     """Return a summary of a submission as plain values."""
-    rule, epochs = expanded.halving, max(run.config.epochs for run in expanded.runs)
+    rule, epochs = expanded.halving, max(run.epochs for run in expanded.runs)
     return {
         "folder": str(folder.path),
         "cluster": cluster,
         "presets": _site_presets(expanded),
         "runs": len(expanded.runs),
         "repeated": expanded.repeated,
-        **({"rungs": rule.rungs(epochs)} if rule else {}),
+        **(
+            {"rungs": rule.rungs(epochs or rule.from_epochs * rule.factor**3), "epochs": epochs or None} if rule else {}
+        ),
         "submitted": len(missing),
         "before": count_states(states),
         "ranks": sum(run.resources.ranks for run in missing),
@@ -230,9 +246,8 @@ def _print_summary(about: dict[str, Any], *, as_json: bool) -> None:
     if about["repeated"]:
         _print_line(f"{about['repeated']} combination(s) of the sweep duplicate other runs")
     if "rungs" in about:
-        _print_line(
-            f"halving: runs pause after {', '.join(map(str, about['rungs']))} epoch(s), and the best are promoted"
-        )
+        rungs = ", ".join(map(str, about["rungs"])) + ("" if about["epochs"] else ", ...")
+        _print_line(f"halving: runs pause after {rungs} epoch(s), and the best are promoted")
     if not about["submitted"]:
         _print_line(
             "nothing to submit"
@@ -252,9 +267,14 @@ def _print_summary(about: dict[str, Any], *, as_json: bool) -> None:
         _print_line(f"to be submitted: {about['submitted']} run(s), {needs}")
 
 
-def _preview_lines(folder: SweepFolder, missing: Sequence[PlannedRun], cluster: ClusterName) -> Iterator[str]:
+def _preview_lines(
+    folder: SweepFolder, expanded: ExpandedSweep, missing: Sequence[PlannedRun], cluster: ClusterName
+) -> Iterator[str]:
+    details = {run.id: run.describe() for run in expanded.runs}
     for run in missing:
         yield f"  {run.id}  {run.label}  ({folder.run_dir(run.id)})"
+        if detail := details.get(run.id):
+            yield f"      {detail}"
     for resources, group in group_by_resources([(run.id, run.resources) for run in missing]):
         count = -(-len(group) // resources.pack)
         yield f"\n--- {count} job(s) of {min(resources.pack, len(group))} run(s), {resources.ranks} rank(s) each"

@@ -23,6 +23,8 @@ from structlearn.hpc.run_folder import (
 )
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.jobs.ranks import fork_server
+from structlearn.jobs.ranks.requeue_limit import limit_requeues
+from structlearn.jobs.scripts.outcome import ENDED_BY_REQUEST
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt, has_given_up, is_cancelled, read_attempts
 from structlearn.jobs.sweep.log_tail import OUTPUT_LOG, read_last_line
 from structlearn.jobs.sweep.provenance import code_version
@@ -70,6 +72,8 @@ class JobController:
         outage: called with the last output line of a command that failed before its ranks wrote a heartbeat. If the
             scheduler was down, it waits for it and returns True, and the attempt does not count.
         run_queue: yields the runs to train, each with the rung at which it pauses; None trains `run_dirs` to the end.
+        reached_time_limit: returns whether a stop was due to the job's time limit. None: the job has no limit and is
+            never requeued, so it restarts a script that asks to be requeued itself.
     """
 
     def __init__(
@@ -85,7 +89,9 @@ class JobController:
         extension: Callable[[], float] = lambda: 0.0,
         outage: Callable[[str], bool] = lambda _: False,
         run_queue: RunQueue | None = None,
+        reached_time_limit: Callable[[], bool] | None = None,
     ) -> None:
+        self._reached_time_limit = reached_time_limit
         self._run_queue = run_queue or (lambda _: iter([(run_dir, 0) for run_dir in run_dirs]))
         self._command, self._job, self._env = command, job, env
         self._owns_run, self._is_healthy, self._code_version = owns_run, is_healthy, code_version()
@@ -118,9 +124,11 @@ class JobController:
             attempt = self._start_attempt(run_dir, rung, stop)
             if attempt is None:
                 continue
+            attempt = limit_requeues(run_dir, attempt, self._reached_time_limit or (lambda: False))
             append_attempt(run_dir, attempt)
             end = self._final_code(run_dir, rung)
-            if attempt.how == "stopped" or (end is None and not self._is_healthy()):
+            restarts_here = attempt.cause == ENDED_BY_REQUEST and self._reached_time_limit is None
+            if (attempt.how == "stopped" and not restarts_here) or (end is None and not self._is_healthy()):
                 break
             if end is None:
                 _interruptible_sleep(RESTART_DELAY_S, stop)
@@ -248,7 +256,8 @@ def classify_attempt(
     if fresh and status.get("state") == "done":
         return "done", ""
     if fresh and "exit_code" in status:  # the ranks reported the failure themselves
-        return ("stopped" if stop_requested else "failed"), str(status.get("error", "")).partition("\n")[0]
+        reason = str(status.get("reason") or status.get("error", "")).partition("\n")[0]
+        return ("stopped" if stop_requested else "failed"), reason
     if fresh and status.get("state") == "stopped":
         return "paused" if paused_epoch(status) else "stopped", ""
     taken = is_locked(run_dir)  # by another process, which owns the status

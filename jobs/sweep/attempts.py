@@ -41,6 +41,7 @@ class Attempt:
         code_version: structlearn's version (:func:`structlearn.jobs.sweep.provenance.code_version`).
         host: the machine that the job started on, which reveals failures specific to one machine.
         step: the last training step that the run reported; None if unknown.
+        cause: why a script stopped, if that counts toward its `max_requeues`: "request" or "time limit".
     """
 
     job: str
@@ -53,6 +54,7 @@ class Attempt:
     code_version: str = ""
     host: str = ""
     step: int | None = None
+    cause: str = ""
 
 
 def append_attempt(run_dir: Path, attempt: Attempt) -> None:

@@ -1,12 +1,11 @@
 """Load a sweep file, validate it, and expand its grid, zip, random search and seeds into runs."""
 
-import difflib
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import prod
 from pathlib import Path
@@ -14,13 +13,10 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS, explain_validation_error
-from structlearn.hpc.config.identity import hash_identity, run_identity
-from structlearn.hpc.config.loading import load_raw_values, resolve_config
+from structlearn.hpc.config.loading import load_raw_values
 from structlearn.hpc.config.overrides import set_dotted_key
-from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.sweep import site_preset
@@ -30,11 +26,14 @@ from structlearn.jobs.sweep.key_spelling import (
     check_distinct_keys,
     normalize_exclude_rule,
     normalize_section_names,
-    resolve_aliases,
 )
 from structlearn.jobs.sweep.random_search import flatten_space, iter_leaves, sample_settings
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.run_kind import Run, RunKind
 from structlearn.jobs.sweep.run_labels import make_labels
+from structlearn.jobs.sweep.script_runs import ScriptKind, has_command
+from structlearn.jobs.sweep.training_runs import SweepRun as SweepRun  # noqa: PLC0414 - a released name
+from structlearn.jobs.sweep.training_runs import TrainingKind
 from structlearn.methods.options import Count, Natural, Text, section
 
 _Values = dict[Text, Annotated[list[Any], Field(min_length=1)]]
@@ -76,26 +75,6 @@ class SweepFile:
 
 
 @dataclass(frozen=True)
-class SweepRun:
-    """One run of a sweep.
-
-    Attributes:
-        id: twelve hexadecimal digits that hash everything that affects the run's result, including the number of ranks.
-            It is the name of the run's folder.
-        label: the run's values of the keys that vary, such as "lr=0.1 seed=2".
-        config: the resolved configuration, with the run's own run_dir.
-        resources: the run's resources.
-        values: the user's values, from which the configuration was resolved.
-    """
-
-    id: str
-    label: str
-    config: Config
-    resources: Resources
-    values: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
-
-
-@dataclass(frozen=True)
 class ExpandedSweep:
     """The runs of a sweep file.
 
@@ -106,14 +85,16 @@ class ExpandedSweep:
         earlier: whether runs use the defaults of the earlier version with which the sweep began.
         halving: the successive halving rule, if there is one.
         defaults_version: the set of defaults for the folder to store; None if no single set explains its runs.
+        kind: what the runs are: trainings or scripts.
     """
 
     folder: Path
-    runs: tuple[SweepRun, ...]
+    runs: tuple[Run, ...]
     repeated: int
     earlier: bool = False
     halving: Halving | None = None
     defaults_version: int | None = None
+    kind: RunKind[Any] = field(default_factory=TrainingKind, compare=False, repr=False)
 
 
 def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
@@ -122,26 +103,25 @@ def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
     Raises:
         ConfigError: one message for every problem found, with its key and the affected runs.
     """
-    typed = normalize_section_names(load_raw_values(path, overrides))
-    values = normalize_input(typed)
-    sections: dict[str, Any] = {key: values.pop(key) for key in SWEEP_SECTIONS if key in values}
-    for key in values.keys() - {each.name for each in fields(Config)}:
-        if near := difflib.get_close_matches(key, SWEEP_SECTIONS, n=1):
-            raise ConfigError(f"{key}: unknown key; did you mean {near[0]}?")
+    kind: RunKind[Any] = ScriptKind() if has_command(path, overrides) else TrainingKind()
+    return expand_sweep(kind, *kind.load_values(path, overrides))
+
+
+def expand_sweep(kind: RunKind[Any], folder: Path | None, typed: Mapping[str, Any]) -> ExpandedSweep:
+    """Return the runs of a sweep file, given what `kind.load_values` has returned. Raises ConfigError."""
+    sections = {key: typed[key] for key in SWEEP_SECTIONS if key in typed}
+    common = {key: value for key, value in typed.items() if key not in SWEEP_SECTIONS}
     file = _validate_sections(sections)
-    if "run_dir" not in values:
+    if folder is None:
         raise ConfigError("run_dir: missing; give the folder for the sweep's runs, such as runs/rates")
-    sweep, draws = _normalize_and_draw(file.sweep, values)
+    sweep, draws = _normalize_and_draw(file.sweep, common, kind)
     _check_sweep(sweep)
     file, combinations = replace(file, sweep=sweep), list(iter_combinations(sweep, draws))
-    # Runs start from the values as typed, so that `optimizer.name: [adam]` undoes all that the file's `adamw` implies.
-    common = {key: value for key, value in typed.items() if key not in SWEEP_SECTIONS}
-    folder = Path(str(values["run_dir"]))
-    expand = partial(_expand_runs, folder, common, sections, file, combinations)
-    expanded, halving = _expand_as_begun(expand, folder), sweep.halving
-    if halving and (problems := list(halving.problems([run.config for run in expanded.runs]))):
-        raise ConfigError(problems)
-    return replace(expanded, halving=halving and halving.for_runs([run.config for run in expanded.runs]))
+    expanded = _expand_as_begun(partial(_expand_runs, kind, folder, common, sections, file, combinations), folder)
+    if sweep.halving is None:
+        return expanded
+    halving, runs = kind.apply_halving(sweep.halving, expanded.runs)
+    return replace(expanded, halving=halving, runs=tuple(runs))
 
 
 def _expand_as_begun(expand: Callable[[int], ExpandedSweep], folder: Path) -> ExpandedSweep:
@@ -165,7 +145,7 @@ def _infer_defaults(expand: Callable[[int], ExpandedSweep], latest: int) -> Expa
         existing = {path.name for path in newest.folder.glob("[0-9a-f]" * 12)}
     except OSError:  # a name that no file system accepts: submitting reports it
         return newest
-    if existing <= _run_ids(newest):
+    if existing <= _run_ids(newest) or newest.defaults_version is None:
         return newest
     candidates = [newest]
     for version in () if _run_ids(newest) <= existing else range(latest - 1, 0, -1):
@@ -205,11 +185,12 @@ def _validate_sections(values: Mapping[str, Any]) -> SweepFile:
     return replace(file, resources=site_preset.apply_site_preset(file.resources, given.get("resources", {})))
 
 
-def _normalize_and_draw(sweep: Sweep, values: Mapping[str, Any]) -> tuple[Sweep, list[dict[str, Any]]]:
+def _normalize_and_draw(
+    sweep: Sweep, values: Mapping[str, Any], kind: RunKind[Any]
+) -> tuple[Sweep, list[dict[str, Any]]]:
     """Return (the `sweep` section with the spelling of its keys and values normalized, its random settings)."""
-    parts = [normalize_section_names(each) for each in (sweep.grid, sweep.zip, flatten_space(sweep.random))]
-    grid, together, random = (resolve_aliases(each, [values, *parts]) for each in parts)
-    rules = [resolve_aliases(normalize_section_names(rule), [values, *parts]) for rule in sweep.exclude]
+    parts = (sweep.grid, sweep.zip, flatten_space(sweep.random))
+    grid, together, random, *rules = kind.spell_keys(parts, sweep.exclude, values)
     sweep = replace(sweep, grid=grid, zip=together, random=random)
     settings = sample_settings(random, sweep.runs, sweep.seed or 0) if random and sweep.runs else [{}]
     varied = grid | together | {key: [each.get(key) for each in settings] for key in random}
@@ -291,6 +272,7 @@ def _depth_key(key: str) -> tuple[int, bool]:
 
 
 def _expand_runs(
+    kind: RunKind[Any],
     folder: Path,
     values: dict[str, Any],
     sections: dict[str, Any],
@@ -298,69 +280,43 @@ def _expand_runs(
     combinations: Sequence[dict[str, Any]],
     defaults_version: int,
 ) -> ExpandedSweep:
-    runs: dict[str, SweepRun] = {}
+    runs: dict[str, Run] = {}
     problems: dict[str, list[str]] = {}
     repeated = 0
     if file.sweep.halving:
         check_trial_count(len(combinations))
-    for chosen, label in zip(combinations, make_labels(combinations), strict=True):
+    varied = [*file.sweep.grid, *file.sweep.zip, *file.sweep.random]
+    for combination, label in zip(combinations, make_labels(combinations), strict=True):
+        chosen = combination | {key: None for key in varied if key not in combination}
+        own = {key: value for key, value in chosen.items() if not key.startswith("resources.")}
         try:
-            run = _build_run(values, sections, file.resources, chosen, label, defaults_version=defaults_version)
+            run = kind.build_run(values, own, label, _run_resources(sections, file, combination), defaults_version)
+            first = runs.setdefault(run.id, run)
+            kind.check_duplicate(run, first)
         except ConfigError as error:
             for problem in error.problems:
                 problems.setdefault(problem, []).append(label)
             continue
-        first = runs.setdefault(run.id, run)
-        if (root := _data_root(run)) != (other := _data_root(first)):
-            problems.setdefault(
-                f"data.root: {other} and {root} count as copies of the same data, so their runs would coincide; make a "
-                f"sweep with a run_dir of its own for each",
-                [],
-            ).append(label)
         repeated += first is not run
     if problems:
         raise ConfigError(list(_format_problems(problems, file.sweep)))
     if not runs:
         raise ConfigError("sweep.exclude: it excludes every run; remove a rule")
-    used = {run.config.defaults_version for run in runs.values()}  # the file may name its own
-    version = used.pop() if len(used) == 1 else defaults_version
-    return ExpandedSweep(folder, tuple(runs.values()), repeated, defaults_version=version)
+    version = kind.defaults_version(list(runs.values()), defaults_version)
+    return ExpandedSweep(folder, tuple(runs.values()), repeated, defaults_version=version, kind=kind)
 
 
-def _data_root(run: SweepRun) -> str | None:
-    root: str | None = getattr(run.config.data, "root", None)
-    return root
-
-
-def _build_run(
-    values: dict[str, Any],
-    sections: dict[str, Any],
-    common: Resources,
-    chosen: dict[str, Any],
-    label: str,
-    *,
-    defaults_version: int,
-) -> SweepRun:
-    run_values, resource_values = deepcopy(values), None
-    for key, value in chosen.items():
-        if key.startswith("resources."):
-            resource_values = deepcopy(sections.get("resources") or {}) if resource_values is None else resource_values
-            set_dotted_key(resource_values, key.removeprefix("resources."), value)
-        else:
-            set_dotted_key(run_values, key, value)
-    resources = common if resource_values is None else _validate_sections({"resources": resource_values}).resources
+def _run_resources(sections: Mapping[str, Any], file: SweepFile, chosen: Mapping[str, Any]) -> Resources:
+    """Return the file's resources with those that a run sets. Raises ConfigError."""
+    resources = file.resources
+    if varied := [key for key in chosen if key.startswith("resources.")]:
+        values = deepcopy(sections.get("resources") or {})
+        for key in varied:
+            set_dotted_key(values, key.removeprefix("resources."), chosen[key])
+        resources = _validate_sections({"resources": values}).resources
     if problems := resources.problems():
         raise ConfigError(problems)
-    config = resolve_config(run_values, defaults_version)
-    identifier = _sweep_run_id(config, resources.ranks)
-    config = replace(config, run_dir=str(Path(config.run_dir) / identifier))
-    check_config(config, None, resources.ranks)
-    return SweepRun(identifier, label, config, resources, run_values)
-
-
-def _sweep_run_id(config: Config, ranks: int) -> str:
-    """Return a hash of the run's identity and its number of ranks, which also affects the result."""
-    return hash_identity(run_identity(config) | {"ranks": ranks})
+    return resources
 
 
 def _format_problems(problems: Mapping[str, Sequence[str]], sweep: Sweep) -> Iterator[str]:

@@ -13,7 +13,7 @@ from typing import Annotated, Final, NamedTuple
 from pydantic import Field
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.metrics import CustomMetric, recorded_name
+from structlearn.hpc.config.sections.metrics import CustomMetric, Mode, recorded_name
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.options import Count, Text, section
 from structlearn.methods.sparsity import ticket
@@ -29,7 +29,11 @@ class Halving:
     metric: Text | None = None
     """Score by which settings are compared, as the mean over their seeds: `valid_accuracy`, `valid_loss`, or `valid_`
     and the name of a metric; null: the runs' `monitor`, or else `valid_accuracy`. Of equal scores the lower loss wins.
-    Where `loss` varies, the cross-entropy or the mean squared error is compared instead."""
+    Where `loss` varies, the cross-entropy or the mean squared error is compared instead. For a script it is any name
+    that the script logs; null: its `monitor`, or else `valid_loss`."""
+    mode: Mode | None = None
+    """For a script: whether the best run has the lowest metric (`min`) or the highest (`max`); null: as the name
+    implies, such as `val_loss` or `val/acc`."""
     factor: Annotated[Count, Field(ge=2, le=100)] = 3
     """The best 1 / `factor` of the settings is promoted from a rung; the next rung has `factor` times the epochs."""
     from_epochs: Count = 1
@@ -43,7 +47,7 @@ class Halving:
     @property
     def column(self) -> str:
         """The column of the records that scores hold beside the loss."""
-        return "valid_accuracy" if self.metric in {None, "valid_loss"} else str(self.metric)
+        return "valid_accuracy" if self.metric in {None, "valid_loss"} and not self.mode else str(self.metric)
 
     def rungs(self, epochs: int) -> list[int]:
         """Return the rungs below a number of epochs."""
@@ -64,10 +68,7 @@ class Halving:
                 f"metric must be in metrics, and a custom one must be the monitor or have a mode"
             )
         if self.from_epochs >= (most := max(config.epochs for config in configs)):
-            yield (
-                f"sweep.halving.from_epochs: got {self.from_epochs}, but no run has more than {most} epoch(s), so none "
-                f"would pause; make it smaller than epochs"
-            )
+            yield self.no_pause_message(most)
         if any(isinstance(config.sparsity, ticket) for config in configs):
             yield "sweep.halving: the runs of sparsity.name: ticket restart at each level; leave halving out"
         elif any(config.levels > 1 for config in configs):
@@ -84,6 +85,13 @@ class Halving:
                 yield f"sweep.halving: data.{key} varies, so scores cannot be compared; make a sweep for each value"
                 break
         yield from self._interval_problems(configs)
+
+    def no_pause_message(self, epochs: int) -> str:
+        """Return the error message for runs of at most `epochs` epochs, which end before the first rung."""
+        return (
+            f"sweep.halving.from_epochs: got {self.from_epochs}, but no run has more than {epochs} epoch(s), so none "
+            f"would pause; make it smaller than epochs"
+        )
 
     def _interval_problems(self, configs: Sequence[Config]) -> Iterator[str]:
         """Check that all runs are evaluated at the rungs, after the same number of steps if that is their budget."""
@@ -135,7 +143,7 @@ class Trial:
     Attributes:
         id: the run's id.
         setting: a key shared by the runs that differ only in their seeds.
-        epochs: the planned number of epochs.
+        epochs: the planned number of epochs; 0 for a script that does not say.
         needs: a key shared by the runs that have the same resources.
         epoch: the number of epochs it had trained when a job last released it.
         until: the epoch up to which a job is to train it; 0 if no job has it.
@@ -206,7 +214,7 @@ def apply_halving_rule(rule: Halving, trials: Iterable[Trial]) -> HalvingDecisio
         elif trial.until:
             aside[trial.id] = max(trial.until, rule.from_epochs)
     field: list[Setting] = list(settings.values())
-    end = max(trial.epochs for setting in field for trial in setting)
+    end = max(trial.epochs or _horizon(rule, trial) for setting in field for trial in setting)
     factor = 1 if any(trial.incomparable for setting in field for trial in setting) else rule.factor
     rungs, due = [], dict[str, int]()
     for level, epochs in enumerate([*rule.rungs(end), end]):
@@ -226,6 +234,13 @@ def apply_halving_rule(rule: Halving, trials: Iterable[Trial]) -> HalvingDecisio
     return HalvingDecision(rungs, dict(sorted((due | aside).items(), key=itemgetter(1), reverse=True)))
 
 
+def _horizon(rule: Halving, trial: Trial) -> int:
+    """Return what stands for the length of a run that has not said it: its end, or else its next rung."""
+    if trial.done:
+        return max(trial.epoch, 1)
+    return rule.from_epochs * rule.factor ** len(rule.rungs(max(trial.epoch + 1, trial.until)))
+
+
 def _was_promoted(setting: Setting, rung: int, following: int) -> bool:
     """Return whether a setting was already promoted from a rung. A run abandoned between two rungs competes again."""
     return any(run.until > rung or run.epoch >= following or (run.done and run.epoch > rung) for run in setting)
@@ -237,7 +252,7 @@ def _ranking_key(rule: Halving, setting: Setting, level: int) -> tuple[float, fl
     if not there:
         return None
     diverged, value, loss = mean_score(there, level)
-    sign = 0 if rule.metric == "valid_loss" else 1 if any(run.minimized for run in there) else -1
+    sign = 0 if rule.metric == "valid_loss" and not rule.mode else 1 if any(run.minimized for run in there) else -1
     return diverged, sign * value, loss, setting[0].setting
 
 

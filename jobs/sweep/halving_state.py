@@ -7,20 +7,18 @@ decision reads one file instead of thousands. Scores that a killed job did not c
 import hashlib
 import json
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from structlearn.hpc.config.halving_rung import paused_epoch
-from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.sections.metrics import mode_by_name
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.hdf5_unlocked import open_unlocked
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status
 from structlearn.jobs.sweep.attempts import needs_manual_retry, read_attempts
-from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.halving_rule import (
     Halving,
     HalvingDecision,
@@ -28,11 +26,13 @@ from structlearn.jobs.sweep.halving_rule import (
     Trial,
     apply_halving_rule,
     check_trial_count,
-    losses_differ,
 )
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import RunStatus
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+_UNLIMITED_EPOCHS: Final = 2**31
 
 
 @dataclass
@@ -69,12 +69,13 @@ class HalvingState:
         """Apply the halving rule to the trials as they are in memory."""
         return apply_halving_rule(self.rule, self.trials.values())
 
-    def enroll(self, rule: Halving, runs: Sequence[SweepRun], states: Sequence[RunStatus]) -> None:
+    def enroll(
+        self, rule: Halving, runs: Sequence[Run], states: Sequence[RunStatus], loss_columns: Mapping[str, str] | None
+    ) -> None:
         """Let exactly these runs compete, under a possibly new rule. Raises ConfigError if there are too many."""
         named = {run.id for run in runs}
         check_trial_count(len(self.trials.keys() | named))
-        differ = losses_differ([run.config for run in runs])
-        columns = {run.id: "valid_task_loss" if differ and run.config.loss else "valid_loss" for run in runs}
+        differ, columns = loss_columns is not None, loss_columns or dict.fromkeys(named, "valid_loss")
         other_rungs = replace(rule, metric=self.rule.metric) != self.rule or rule.column != self.rule.column
         for old in self.trials.values():
             other_loss = old.loss_column != columns.get(old.id, old.loss_column) or (differ and rule != self.rule)
@@ -83,8 +84,8 @@ class HalvingState:
         self.rule, live = rule, {state.id for state in states if state.kind in {"pending", "running"}}
         for run in runs:
             if run.id not in self.trials:
-                setting = _short_hash(run_identity(run.config) | {"seed": None, "ranks": run.resources.ranks})
-                self.trials[run.id] = Trial(run.id, setting, run.config.epochs, until=int(run.id in live))
+                setting = _short_hash(run.identity() | {"seed": None, "ranks": run.resources.ranks})
+                self.trials[run.id] = Trial(run.id, setting, run.epochs, until=int(run.id in live))
             needs = self.trials[run.id].needs = resources_key(run.resources)
             self.trials[run.id].loss_column = columns[run.id]
             self.parallel[needs] = run.resources.parallel
@@ -101,16 +102,17 @@ class HalvingState:
             not done and (needs_manual_retry(read_attempts(run_dir)) or not (run_dir / CONFIG_FILE).exists()),
         )
         if done or trial.out or paused >= trial.until:
-            scores, selected_epoch, trial.incomparable, trial.minimized = _read_scores(
+            read = _read_script_scores if self.rule.mode else _read_scores
+            scores, selected_epoch, trial.incomparable, trial.minimized = read(
                 run_dir / RECORD_FILE, trial.loss_column, self.rule
             )
             trial.until, trial.epoch = 0, int(status.get("epoch", 0)) if done or paused else max(scores, default=0)
             trial.unread = bool(trial.epoch) and not scores
-            rungs = self.rule.rungs(trial.epoch if done else min(trial.epoch + 1, trial.epochs))
+            rungs = self.rule.rungs(trial.epoch if done else min(trial.epoch + 1, trial.epochs or trial.epoch + 1))
             trial.scores = [scores.get(rung) for rung in rungs]
             if done:
                 trial.scores.append(None if status.get("ended_by") == "diverged" else scores.get(selected_epoch))
-            else:  # it may have died between its last epoch and its end
+            elif trial.epochs:  # it may have died between its last epoch and its end
                 trial.epoch = min(trial.epoch, trial.epochs - 1)
 
     def refresh_changed(self, states: Sequence[RunStatus]) -> None:
@@ -172,9 +174,10 @@ class HalvingState:
 def plan_halving(
     folder: SweepFolder,
     rule: Halving | None,
-    runs: Sequence[SweepRun],
+    runs: Sequence[Run],
     states: Sequence[RunStatus],
     missing: Sequence[str],
+    loss_columns: Mapping[str, str] | None = None,
 ) -> tuple[HalvingState | None, list[str]]:
     """Return the halving state after a submission (None if no run is under halving), and the runs that need a job.
 
@@ -184,18 +187,19 @@ def plan_halving(
         runs: the submission's runs.
         states: the states of all runs in the folder.
         missing: the submission's runs that have no job, and are neither done nor failed.
+        loss_columns: the loss by which each run is compared, if their losses differ.
     """
     halving, named = HalvingState.read(folder), {run.id for run in runs}
     if rule is not None:
         halving = halving or HalvingState(folder, rule)
-        halving.enroll(rule, runs, states)
+        halving.enroll(rule, runs, states, loss_columns)
         return halving, halving.claim_runs(states, missing)
     if halving is None or halving.trials.keys() <= named:
         return None, list(missing)
     halving.claim_runs(states, missing, promote=False)
     for trial in halving.trials.values():
         if trial.id in named and not (trial.done or trial.out):
-            trial.until = trial.epochs
+            trial.until = trial.epochs or _UNLIMITED_EPOCHS
     return halving, list(missing)
 
 
@@ -234,3 +238,23 @@ def _read_scores(record: Path, loss_column: str, rule: Halving) -> tuple[dict[in
             scores[epoch] = [value if math.isfinite(value) else 0.0, math.inf if math.isnan(loss) else loss]
             lacking |= math.isnan(loss) and (rule.metric == "valid_loss" or math.isnan(value))
     return scores, selected_epoch, lacking, mode == "min"
+
+
+def _read_script_scores(record: Path, loss_column: str, rule: Halving) -> tuple[dict[int, Score], int, bool, bool]:
+    """Return the same for a script, which may log no loss. A rung that it has skipped gets the next epoch's score."""
+    from structlearn.hpc.script.script_record import dataset_name
+
+    try:
+        with open_unlocked(record) as file:
+            names = ("epoch", dataset_name(rule.column), loss_column)
+            rows = list(zip(*(file["epochs"][name][()].tolist() for name in names), strict=True))
+            selected_epoch = int(file.attrs["answer_epoch"])
+    except (OSError, KeyError, ValueError, RuntimeError):
+        return {}, 0, False, rule.mode == "min"
+    scores: dict[int, Score] = {
+        epoch: [value, loss if math.isfinite(loss) else 0.0] if math.isfinite(value) else None
+        for epoch, value, loss in rows
+    }
+    for rung in rule.rungs(max(scores, default=0)):
+        scores[rung] = scores[min(epoch for epoch in scores if epoch >= rung)]
+    return scores, selected_epoch, False, rule.mode == "min"

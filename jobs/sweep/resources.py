@@ -48,9 +48,10 @@ class Resources:
     run that is not done by then saves a checkpoint and resumes in another job, as often as needed. With --cluster local
     there is no limit."""
     signal_s: Annotated[Count, IN_SECONDS] = 120
-    """SLURM only: seconds before its time limit, or before it is preempted, at which a run is signalled: enough for
+    """Seconds before SLURM's time limit, or before a preemption, at which a run is signalled: enough for
     a checkpoint and a step (several ranks take some ten steps to agree), and at most 65535. SLURM may send it up to
-    60 s earlier. `structlearn cancel` waits this long for a checkpoint, and a minute more."""
+    60 s earlier. `structlearn cancel` waits this long for a checkpoint, and a minute more. With --cluster
+    local it is the time that a [script](scripts.md) has to stop."""
     parallel: Count = 256
     """Maximum number of jobs of one array that run at the same time. Runs with other resources, and jobs beyond SLURM's
     largest array, are in arrays of their own. With --cluster local, all submissions together also use no more than this

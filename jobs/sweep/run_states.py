@@ -219,6 +219,7 @@ def derive_run_state(
         metrics=({monitor: status[monitor]} if monitor in status else {}) | metric_scores(status),
         latest=status.get("latest", {}),
         curves=status.get("curves", {}),
+        last_lines=tuple(status.get("last_lines", ())) if error else (),
     )
 
 

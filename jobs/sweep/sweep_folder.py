@@ -4,7 +4,7 @@ ID/                        one run folder per run, named by the run's id
 sweep/runs.json            the runs in order, with their labels and resources; replaced atomically
 sweep/submissions.jsonl    one line per submission: which jobs train which runs
 sweep/defaults.json        the number of the set of defaults that the sweep began with (see defaults.py)
-sweep/code.json            a checksum of each custom module (see code_changes.py)
+sweep/code.json            a checksum of each custom module or script (see code_changes.py)
 sweep/halving.json         the halving rule, and the runs' scores at its rungs (see halving_state.py)
 sweep/halted               exists while the whole sweep is cancelled: no run is promoted
 sweep/logs/                the output of the jobs, and submitit's files
@@ -23,8 +23,8 @@ from structlearn.hpc.locks.atomic_write import append_line, write_atomically
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.run_folder import LOCK_FILE
-from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.run_kind import Run
 
 METADATA_DIR: Final = "sweep"
 RUNS_FILE: Final = "runs.json"
@@ -139,7 +139,7 @@ class SweepFolder:
                 f"done stay done"
             ) from None
 
-    def add_runs(self, runs: Sequence[SweepRun]) -> None:
+    def add_runs(self, runs: Sequence[Run]) -> None:
         """Add runs to the list, and update the resources of those already in it."""
         known = self.runs() | {run.id: PlannedRun(run.id, run.label, run.resources) for run in runs}
         entries = {key: {"label": each.label, "resources": asdict(each.resources)} for key, each in known.items()}

@@ -103,7 +103,8 @@ def test_configurations_are_valid(values: dict[str, Any], tmp_path: Path, monkey
     if "sweep" not in values:
         validate_config(normalize_input(values))
         return
-    monkeypatch.setattr("structlearn.jobs.sweep.expansion.check_config", lambda *_: None)  # its data need not be here
+    monkeypatch.setattr("structlearn.jobs.sweep.training_runs.check_config", lambda *_: None)  # its data may be absent
+    monkeypatch.setattr("structlearn.jobs.sweep.script_runs.check_program", lambda *_, **__: None)
     (tmp_path / "sweep.yaml").write_text(yaml_io.dump_yaml(values))
     assert len(read_sweep(tmp_path / "sweep.yaml").runs) > 1
 

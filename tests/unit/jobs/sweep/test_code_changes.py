@@ -8,6 +8,7 @@ from structlearn.jobs.sweep.code_changes import find_edited_modules
 from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.training_runs import TrainingKind
 
 
 @pytest.fixture
@@ -23,7 +24,7 @@ def look(tmp_path, monkeypatch):
 
     def write(text, *, begun):
         (tmp_path / "net.py").write_text(text)
-        return find_edited_modules(folder, runs, begun=begun)
+        return find_edited_modules(folder, TrainingKind().source_checksums(runs), begun=begun)
 
     return write
 

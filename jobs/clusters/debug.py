@@ -1,0 +1,92 @@
+"""``--cluster debug``: one run in the foreground, with its output on the terminal. Failures are not restarted."""
+
+import codecs
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import IO
+
+from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
+from structlearn.hpc.console import SafeOutput, print_line
+from structlearn.hpc.errors import EXIT_STOPPED, RunError
+from structlearn.hpc.run_folder import CONFIG_FILE, LOGS_DIR
+from structlearn.hpc.stop_signals import StopRequest, end_with_parent
+from structlearn.jobs.clusters.launchers import launcher_of
+from structlearn.jobs.ranks.job_controller import classify_attempt, newest_checkpoint_name
+from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
+from structlearn.jobs.ranks.requeue_limit import limit_requeues
+from structlearn.jobs.scripts.launch_file import is_script_run
+from structlearn.jobs.sweep.attempts import Attempt, append_attempt
+from structlearn.jobs.sweep.log_tail import OUTPUT_LOG
+from structlearn.jobs.sweep.provenance import code_version
+from structlearn.jobs.sweep.resources import Resources
+
+
+def run_once(run_dir: Path, resources: Resources, job: str, rung: int) -> int:
+    """Run until the end or the rung, and return the exit code. A script that asks to be requeued starts again."""
+    start = _run_script if is_script_run(run_dir) else _run_training
+    while True:
+        began = time.time()
+        code, error_line = start(run_dir, resources, rung)
+        how, reason = classify_attempt(
+            run_dir, began, code, stop_requested=code == EXIT_STOPPED, last_output=error_line
+        )
+        attempt = Attempt(job, began, time.time(), code, how, reason, newest_checkpoint_name(run_dir), code_version())
+        attempt = limit_requeues(run_dir, attempt, lambda: False)
+        append_attempt(run_dir, attempt)
+        if attempt.how != "stopped" or not attempt.cause:
+            return attempt.code
+
+
+def _run_training(run_dir: Path, resources: Resources, rung: int) -> tuple[int, str]:
+    """Train a run, on one rank in this process; return (the exit code, the first line of an error)."""
+    from structlearn.jobs.ranks.start_training import run_training
+
+    os.environ[RUNG_VARIABLE] = str(rung)
+    try:
+        return run_training(
+            run_dir / CONFIG_FILE, ["--run_dir", str(run_dir)], ranks=resources.ranks if resources.ranks > 1 else None,
+            progress="auto", as_json=False, print_config=False, print_schema=False,
+        ), ""  # fmt: skip
+    except RunError as error:
+        print_line(f"structlearn: {error}", sys.stderr)
+        return error.exit_code, str(error).partition("\n")[0]
+    finally:
+        del os.environ[RUNG_VARIABLE]
+
+
+def _run_script(run_dir: Path, resources: Resources, rung: int) -> tuple[int, str]:
+    """Run a script's supervisor, which writes its own errors. The script reads this process's input, as pdb needs."""
+    here, line = os.getpid(), launcher_of(run_dir).local_command(run_dir, resources)
+    env = without_launcher_variables(os.environ) | {RUNG_VARIABLE: str(rung)}
+    with (
+        StopRequest() as stop,
+        (run_dir / LOGS_DIR / OUTPUT_LOG).open("ab", buffering=0) as log,
+        subprocess.Popen(
+            line, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True,
+            preexec_fn=lambda: end_with_parent(here),  # noqa: PLW1509 - needed for prctl
+        ) as child,
+    ):  # fmt: skip
+        copier = threading.Thread(target=_copy_output, args=(child.stdout, log), daemon=True)
+        copier.start()
+        while copier.is_alive() and not stop.requested:
+            copier.join(0.1)
+        if stop.requested:
+            child.send_signal(signal.SIGUSR1)
+        copier.join()
+        code = child.wait()
+    return EXIT_STOPPED if stop.requested else code if code >= 0 else 128 - code, ""
+
+
+def _copy_output(pipe: IO[bytes], log: IO[bytes]) -> None:
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")
+    while text := os.read(pipe.fileno(), 1 << 16):
+        with contextlib.suppress(OSError):  # a full disk must not block the script
+            log.write(text)
+        if sys.stdout is not None:
+            SafeOutput(sys.stdout).write(decoder.decode(text))

@@ -1,0 +1,84 @@
+"""Decide how an attempt of a script has ended, from the exits of its ranks and from what it has told its log."""
+
+import signal
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
+from structlearn.hpc.errors import EXIT_STOPPED
+from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, ScriptLog
+from structlearn.jobs.scripts.rank_exits import RankExit
+
+ENDED_BY_REQUEST: Final = "request"
+"""``ended_by`` of a script that has exited with code 75 of its own accord."""
+_OUT_OF_MEMORY_ADVICE: Final = "if it ran out of memory (dmesg or sacct shows that), raise resources.mem_gb"
+_MAX_QUOTED: Final = 200
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """How an attempt has ended.
+
+    Attributes:
+        state: the run's state.
+        code: the supervisor's exit code.
+        ended_by: why it is done or has stopped.
+        failure: for a failed one, its entries of the status.
+    """
+
+    state: Literal["done", "stopped", "failed"]
+    code: int
+    ended_by: str = ""
+    failure: dict[str, Any] = field(default_factory=dict)
+
+
+PAUSED: Final = Outcome("stopped", 0, ENDED_BY_RUNG)
+
+
+def failure(code: int, summary: str, detail: str = "", lines: Sequence[str] = ()) -> Outcome:
+    """Return the outcome of a failed attempt.
+
+    Jobs compare `reason` to notice that a run always fails alike. It has no output of the script, which may differ
+    each time.
+    """
+    error = f"{summary}: {detail[:_MAX_QUOTED]}" if detail else summary
+    entries = {"error": error, "reason": summary, "exit_code": code, "last_lines": list(lines)}
+    return Outcome("failed", code, failure=entries)
+
+
+def first_unusual_exit(exits: Sequence[RankExit]) -> RankExit | None:
+    """Return the first exit other than a normal end. Those after it are usually its consequences."""
+    return next((each for each in exits if each.code or each.interrupted), None)
+
+
+def decide_outcome(exits: Sequence[RankExit], expected: int, log: ScriptLog, *, stopping: bool) -> Outcome | None:
+    """Return the outcome of an attempt; None if processes have vanished without an exit.
+
+    Args:
+        exits: the exits, earliest first.
+        expected: the number of processes that were to start.
+        log: the script's log, read to its end.
+        stopping: whether the attempt was asked to stop.
+    """
+    first = first_unusual_exit(exits)
+    reason = log.stop_reason(first.code if first else 0)
+    if reason == ENDED_BY_RUNG:
+        return PAUSED
+    if first and not first.interrupted and not reason:
+        return _crash(first, expected)
+    if first and not first.interrupted and first.code == EXIT_STOPPED:
+        return Outcome("stopped", EXIT_STOPPED, ENDED_BY_REQUEST)
+    if first or reason or (stopping and len(exits) < expected):
+        return Outcome("stopped", EXIT_STOPPED, ENDED_BY_SIGNAL)
+    return Outcome("done", 0, "exit") if len(exits) == expected else None
+
+
+def _crash(first: RankExit, processes: int) -> Outcome:
+    who = f"rank {first.rank} of the script" if processes > 1 else "the script"
+    if first.code > 0:
+        return failure(
+            first.code, f"{who} exited with code {first.code}", "".join(first.lines[-1:]).strip(), first.lines
+        )
+    detail = _OUT_OF_MEMORY_ADVICE if -first.code == signal.SIGKILL else signal.strsignal(-first.code) or ""
+    return failure(128 - first.code, f"{who} was ended by signal {-first.code}", detail, first.lines)

@@ -1,0 +1,83 @@
+"""The interface between a sweep and its two kinds of runs: our own trainings, and the runs of a user's script."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+from structlearn.jobs.sweep.halving_rule import Halving
+from structlearn.jobs.sweep.resources import Resources
+
+
+class Run(Protocol):
+    """One run of a sweep."""
+
+    @property
+    def id(self) -> str:
+        """The name of its folder: a hash of its identity and its number of ranks."""
+
+    @property
+    def label(self) -> str:
+        """Its values of the keys that vary, such as "lr=0.1 seed=2"."""
+
+    @property
+    def config(self) -> Any:
+        """What its config.yaml holds."""
+
+    @property
+    def resources(self) -> Resources:
+        """What its job asks for."""
+
+    @property
+    def epochs(self) -> int:
+        """The planned number of epochs; 0 if it is not known."""
+
+    @property
+    def launcher(self) -> str:
+        """The `launcher` of a script; empty for our own ranks."""
+
+    def identity(self) -> dict[str, Any]:
+        """Return the values that decide its result, by dotted key."""
+
+    def with_resources(self, resources: Resources) -> "Run":
+        """Return a copy with other resources, but as many ranks."""
+
+    def describe(self) -> str:
+        """Return what ``--dry-run`` shows below its label; may be empty."""
+
+    def freeze(self) -> None:
+        """Create its folder with everything that its job needs. Raises RunError."""
+
+
+RunT = TypeVar("RunT", bound=Run)
+
+
+class RunKind(Protocol[RunT]):
+    """How the keys of a sweep file, other than `sweep` and `resources`, become runs. Methods raise ConfigError."""
+
+    def load_values(self, path: Path, overrides: Sequence[str]) -> tuple[Path | None, dict[str, Any]]:
+        """Return (the sweep's folder if it is given, the values of the file with its overrides)."""
+
+    def spell_keys(
+        self, parts: Sequence[Mapping[str, Any]], rules: Sequence[Mapping[str, Any]], values: Mapping[str, Any]
+    ) -> list[dict[str, Any]]:
+        """Return the parts (grid, zip, random search), then the rules of `exclude`, with one spelling for each key."""
+
+    def build_run(
+        self, values: Mapping[str, Any], chosen: Mapping[str, Any], label: str, resources: Resources, defaults: int
+    ) -> RunT:
+        """Return the run with the `chosen` values (None: the file's own), under a numbered set of defaults."""
+
+    def check_duplicate(self, run: RunT, earlier: RunT) -> None:
+        """Raise ConfigError if a run has the id of an earlier one, but the user means another run."""
+
+    def defaults_version(self, runs: Sequence[RunT], requested: int) -> int | None:
+        """Return the set of defaults that the sweep's folder stores for these runs; None if they have none."""
+
+    def apply_halving(self, rule: Halving, runs: Sequence[RunT]) -> tuple[Halving, Sequence[RunT]]:
+        """Check that the runs can be compared; return the rule with its metric, and the runs under that rule."""
+
+    def loss_columns(self, runs: Sequence[RunT]) -> dict[str, str] | None:
+        """Return the loss by which halving compares each run, by id; None if all have comparable `valid_loss`."""
+
+    def source_checksums(self, runs: Sequence[RunT]) -> dict[str, str]:
+        """Return a checksum of each file or module of the user's that the runs execute."""

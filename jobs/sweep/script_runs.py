@@ -1,0 +1,303 @@
+"""The runs of a sweep file with a ``command``: a user's own program, with the file's other keys as its arguments.
+
+Such keys and values are taken as they are typed. They have no aliases, no other spellings and no defaults.
+"""
+
+import difflib
+import functools
+import json
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, fields, replace
+from pathlib import Path
+from typing import Any, Final, Literal, Self
+
+from pydantic import TypeAdapter, ValidationError
+
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.dotted_keys import flatten_keys
+from structlearn.hpc.config.error_messages import SWEEP_SECTIONS, explain_validation_error
+from structlearn.hpc.config.identity import hash_identity
+from structlearn.hpc.config.loading import load_raw_values
+from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
+from structlearn.hpc.config.sections.loggers import LoggerConfig, logger_problems
+from structlearn.hpc.config.sections.metrics import Mode, mode_by_name
+from structlearn.hpc.config.source_checksums import source_checksum
+from structlearn.hpc.config.user_input import match_spelling, normalize_input
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, LOGS_DIR
+from structlearn.jobs.scripts.command_template import CommandTemplate
+from structlearn.jobs.scripts.launch_file import ScriptLaunch
+from structlearn.jobs.scripts.program_check import check_program, find_script, starts_own_ranks
+from structlearn.jobs.sweep.halving_rule import Halving
+from structlearn.jobs.sweep.resources import Resources
+from structlearn.methods.options import Natural, PathText, Text, section
+
+
+@section
+class ScriptMonitor:
+    """The logged score by which the runs of a script are compared."""
+
+    name: Text
+    mode: Mode | None = None
+
+
+@section
+class ScriptOptions:
+    """The keys of a script's sweep file that are for structlearn, and not for the script (docs/scripts.md)."""
+
+    run_dir: PathText
+    command: Any
+    launcher: Literal["auto", "srun", "mpiexec", "torchrun", "none"] = "auto"
+    monitor: ScriptMonitor | None = None
+    max_requeues: Natural | None = None
+    loggers: tuple[LoggerConfig, ...] = ()
+
+
+_OPTIONS: Final = tuple(each.name for each in fields(ScriptOptions))
+
+
+@dataclass(frozen=True)
+class ScriptRun:
+    """A run of a script. It implements :class:`~structlearn.jobs.sweep.run_kind.Run`.
+
+    Attributes:
+        id: twelve hexadecimal digits that hash the command's words, the values and the number of ranks.
+        label: the run's values of the keys that vary.
+        config: its folder, the command as it was typed, the values and the loggers.
+        resources: the run's resources.
+        template: the command's words.
+        values: the script's keys, nested.
+        launch: how the script starts.
+    """
+
+    id: str
+    label: str
+    config: Mapping[str, Any]
+    resources: Resources
+    template: CommandTemplate
+    values: Mapping[str, Any]
+    launch: ScriptLaunch
+
+    @property
+    def epochs(self) -> int:
+        """The value of the key `epochs`; 0 without it."""
+        return self.launch.epochs
+
+    @property
+    def launcher(self) -> str:
+        """What starts the ranks."""
+        return self.launch.launcher
+
+    def identity(self) -> dict[str, Any]:
+        """Return the values and the command's words."""
+        return _script_identity(self.template, self.values)
+
+    def with_resources(self, resources: Resources) -> Self:
+        """Return a copy with other resources."""
+        return replace(self, resources=resources)
+
+    def describe(self) -> str:
+        """Return the command with the run's values."""
+        return self.launch.command_line()
+
+    def freeze(self) -> None:
+        """Write config.yaml and launch.json."""
+        run_dir = Path(self.config["run_dir"])
+        try:
+            for name in (CHECKPOINTS_DIR, LOGS_DIR):
+                (run_dir / name).mkdir(parents=True, exist_ok=True)
+            self.launch.write(run_dir)
+            write_atomically(run_dir / CONFIG_FILE, yaml_io.dump_yaml(dict(self.config)))
+        except OSError as error:
+            raise RunError(
+                f"run_dir: {run_dir} cannot be written to ({error.strerror}); choose another run_dir"
+            ) from None
+
+
+class ScriptKind:
+    """Makes script runs of a sweep file. It implements :class:`~structlearn.jobs.sweep.run_kind.RunKind`."""
+
+    def load_values(self, path: Path, overrides: Sequence[str]) -> tuple[Path | None, dict[str, Any]]:
+        """Return the file's values, with its dotted keys nested."""
+        values: dict[str, Any] = {}
+        for key, value in load_raw_values(path).items():
+            _set_key(values, _spell_reserved(str(key)), value)
+        for word, value in parse_overrides(overrides):
+            key = _spell_reserved(word)
+            is_ours = key.partition(".")[0] in SWEEP_SECTIONS and not key.startswith(_VARIED_PREFIXES)
+            (set_dotted_key if is_ours else _set_key)(values, key, value)
+        return Path(_split_options(values)[0].run_dir) if "run_dir" in values else None, values
+
+    def spell_keys(
+        self, parts: Sequence[Mapping[str, Any]], rules: Sequence[Mapping[str, Any]], values: Mapping[str, Any]
+    ) -> list[dict[str, Any]]:
+        """Return the parts and the rules as they are typed."""
+        return [{_spell_reserved(key): value for key, value in each.items()} for each in (*parts, *rules)]
+
+    def build_run(
+        self, values: Mapping[str, Any], chosen: Mapping[str, Any], label: str, resources: Resources, defaults: int
+    ) -> ScriptRun:
+        """Fill the command with a run's values, and look for its program."""
+        merged = dict(values)
+        for key, value in chosen.items():
+            if value is not None or _look_up(merged, key) is _MISSING:
+                _set_key(merged, key, value)
+        options, script_values = _split_options(merged)
+        template = CommandTemplate.parse(options.command)
+        if problems := list(_key_problems(template.keys, script_values, varied=list(chosen))):
+            raise ConfigError(problems)
+        identifier = hash_identity({"script": _script_identity(template, script_values), "ranks": resources.ranks})
+        run_dir = Path(options.run_dir, identifier)
+        known = script_values | {"run_dir": str(run_dir.absolute())}
+        variables, words = template.fill({key: _look_up(known, key) for key in template.keys})
+        if not words or any("\0" in word for word in (*words, *variables.values())):
+            raise ConfigError(f"command: got {words!r}, but it needs a program, and no word can have a null character")
+        check_program(words, variables, installed_here=not resources.setup)
+        epochs = normalize_input(script_values.get("epochs"), int)
+        launch = ScriptLaunch(
+            words, str(Path.cwd()), variables, _choose_launcher(options.launcher, words),
+            epochs=epochs if type(epochs) is int and epochs > 0 else 0, max_requeues=options.max_requeues,
+        )  # fmt: skip
+        if options.monitor:
+            name = options.monitor.name
+            launch = replace(launch, monitor=name, mode=_direction(name, options.monitor.mode, "monitor"))
+        command = options.command if isinstance(options.command, str) else [*template.assignments, *template.words]
+        config = {"run_dir": str(run_dir), "command": command, **script_values}
+        config |= {"loggers": list(map(asdict, options.loggers))} if options.loggers else {}
+        return ScriptRun(identifier, label, config, resources, template, script_values, launch)
+
+    def check_duplicate(self, run: ScriptRun, earlier: ScriptRun) -> None:
+        """Accept it: the id hashes every value that the script receives."""
+
+    def defaults_version(self, runs: Sequence[ScriptRun], requested: int) -> None:
+        """Return None: a script has its own defaults."""
+
+    def apply_halving(self, rule: Halving, runs: Sequence[ScriptRun]) -> tuple[Halving, Sequence[ScriptRun]]:
+        """Give the rule a metric and a direction, and make that the monitor of the runs."""
+        monitors = {(run.launch.monitor, run.launch.mode) for run in runs}
+        monitor, mode = next(iter(monitors))
+        metric = rule.metric or monitor or "valid_loss"
+        if len(monitors) > 1 or (monitor and (monitor, mode) != (metric, rule.mode or mode)):
+            raise ConfigError("sweep.halving: it must compare runs by their monitor; leave monitor or its metric out")
+        if all(0 < run.epochs <= rule.from_epochs for run in runs):
+            raise ConfigError(rule.no_pause_message(max(run.epochs for run in runs)))
+        direction = _direction(metric, rule.mode or mode, "sweep.halving")
+        monitored = [replace(run, launch=replace(run.launch, monitor=metric, mode=direction)) for run in runs]
+        return replace(rule, metric=metric, mode=direction), monitored
+
+    def loss_columns(self, runs: Sequence[ScriptRun]) -> None:
+        """Return None: what a script logs is compared as it is."""
+
+    def source_checksums(self, runs: Sequence[ScriptRun]) -> dict[str, str]:
+        """Return the checksum of the file that the command runs, but not of those that it imports."""
+        files = {Path(find_script(run.launch.words)) for run in runs}
+        return {
+            str(file): source_checksum(file) for file in sorted(files) if file.is_file() and os.access(file, os.R_OK)
+        }
+
+
+def has_command(path: Path, overrides: Sequence[str]) -> bool:
+    """Return whether a sweep file or its overrides give a command, also as a key that varies. Raises ConfigError."""
+    values = load_raw_values(path)
+    keys = [*values, *(key for key, _ in parse_overrides(overrides))]
+    if isinstance(sweep := values.get("sweep"), Mapping):
+        keys += [key for part in sweep.values() if isinstance(part, Mapping) for key in part]
+    return any(_spell_reserved(str(key)) == "command" for key in keys)
+
+
+_MISSING: Final = object()
+_VARIED_PREFIXES: Final = ("sweep.grid.", "sweep.zip.", "sweep.random.")
+
+
+def _spell_reserved(key: str) -> str:
+    """Return a dotted key with the usual spelling of its first word, if that is one of structlearn's."""
+    first, dot, rest = key.partition(".")
+    return (match_spelling(first, (*_OPTIONS, *SWEEP_SECTIONS)) or first) + dot + rest
+
+
+def _set_key(values: dict[str, Any], key: str, value: Any) -> None:
+    """Set a dotted key in nested values. Sections on its path are copied: other runs share them."""
+    first, _, rest = key.partition(".")
+    if not rest or key in values:  # a grid has dotted keys
+        values[key] = value
+        return
+    inner = values.get(first)
+    if not isinstance(inner, Mapping | None):
+        raise ConfigError(f"{key}: {first} is {inner!r}, which has no keys below it; remove one of them")
+    values[first] = dict(inner or {})
+    _set_key(values[first], rest, value)
+
+
+def _look_up(values: Any, key: str) -> Any:
+    """Return the value of a dotted key in nested values; `_MISSING` if there is none."""
+    first, _, rest = key.partition(".")
+    if not isinstance(values, Mapping):
+        return _MISSING
+    return values.get(key, _MISSING) if not rest or key in values else _look_up(values.get(first), rest)
+
+
+@functools.cache
+def _options_adapter() -> TypeAdapter[ScriptOptions]:
+    return TypeAdapter(ScriptOptions)
+
+
+def _split_options(values: Mapping[str, Any]) -> tuple[ScriptOptions, dict[str, Any]]:
+    """Return (structlearn's own keys, validated; the script's keys, as plain values). Raises ConfigError."""
+    given = {"command": None} | {key: values[key] for key in _OPTIONS if key in values}
+    if isinstance(given.get("monitor"), str):
+        given["monitor"] = {"name": given["monitor"]}
+    try:
+        options = _options_adapter().validate_python(normalize_input(given, ScriptOptions))
+    except ValidationError as error:
+        raise ConfigError(explain_validation_error(error, ScriptOptions)) from None
+    if problems := list(logger_problems(options.loggers)):
+        raise ConfigError(problems)
+    plain = {}
+    for key in (key for key in values if key not in _OPTIONS and key not in SWEEP_SECTIONS):
+        try:
+            plain[key] = json.loads(json.dumps(values[key]))
+        except TypeError:
+            raise ConfigError(f"{key}: got {values[key]!r}; give a text, a number, a list or a mapping") from None
+    return options, plain
+
+
+def _script_identity(template: CommandTemplate, values: Mapping[str, Any]) -> dict[str, Any]:
+    return {**values, "command": [*template.assignments, *template.words]}
+
+
+def _key_problems(placeholders: Sequence[str], values: Mapping[str, Any], varied: Sequence[str]) -> Iterator[str]:
+    """Yield a message for each placeholder without a key, and for each key that would not reach the script."""
+    named = [f"{key}." for key in placeholders]
+    unused = [key for key in flatten_keys(values) if not f"{key}.".startswith(tuple(named))]
+    for key in placeholders:
+        if key in _OPTIONS and key != "run_dir":
+            yield f"command: {{{key}}}: {key} is a key of structlearn itself; give the script's key another name"
+        elif key != "run_dir" and _look_up(values, key) is _MISSING:
+            near = difflib.get_close_matches(key, unused, n=1)
+            advice = f"did you mean {{{near[0]}}}?" if near else f"add {key} to the file or to its sweep"
+            yield f"command: {{{key}}} has no key; {advice} (for the text itself, write {{{{{key}}}}})"
+    for key in unused:
+        if key != "epochs" or key in varied:
+            near = difflib.get_close_matches(key.partition(".")[0], (*_OPTIONS, *SWEEP_SECTIONS), n=1, cutoff=0.8)
+            advice = f"did you mean {near[0]}?" if near else f"add {{{key}}} to the command, or remove the key"
+            yield f"{key}: the command has no placeholder for it, so the script would not get it; {advice}"
+
+
+def _choose_launcher(launcher: str, words: Sequence[str]) -> str:
+    if not starts_own_ranks(words):
+        return launcher
+    if launcher not in {"auto", "none"}:
+        raise ConfigError(f"launcher: got {launcher}, but the command starts its ranks itself; leave one of them out")
+    return "none"
+
+
+def _direction(name: str, given: str | None, where: str) -> Mode:
+    """Return whether a logged score is minimized or maximized. Raises ConfigError if its name does not say."""
+    words = name.lower().replace("/", "_").replace("-", "_").split("_")
+    implied = {mode_by_name("accuracy" if word == "acc" else word) for word in words} - {None}
+    if given or len(implied) == 1:
+        return "min" if (given or implied.pop()) == "min" else "max"
+    example = f"monitor: {{name: {name}, mode: max}}" if where == "monitor" else "mode: max"
+    raise ConfigError(f"{where}.mode: missing; say whether {name} should be min or max, as in {example}")

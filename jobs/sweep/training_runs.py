@@ -1,0 +1,133 @@
+"""The runs of a sweep that structlearn trains itself, from a configuration."""
+
+import difflib
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field, fields, replace
+from pathlib import Path
+from typing import Any, Self
+
+from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
+from structlearn.hpc.config.frozen_config import freeze_config
+from structlearn.hpc.config.identity import hash_identity, run_identity
+from structlearn.hpc.config.loading import load_raw_values, resolve_config
+from structlearn.hpc.config.overrides import set_dotted_key
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.source_checksums import custom_source_checksums
+from structlearn.hpc.config.user_input import normalize_input
+from structlearn.hpc.errors import ConfigError
+from structlearn.jobs.sweep.defaults import keep_begun_defaults
+from structlearn.jobs.sweep.halving_rule import Halving, losses_differ
+from structlearn.jobs.sweep.key_spelling import normalize_section_names, resolve_aliases
+from structlearn.jobs.sweep.resources import Resources
+
+
+@dataclass(frozen=True)
+class SweepRun:
+    """A training of a sweep. It implements :class:`~structlearn.jobs.sweep.run_kind.Run`.
+
+    Attributes:
+        id: twelve hexadecimal digits that hash everything that affects the run's result, including the number of ranks.
+        label: the run's values of the keys that vary.
+        config: the resolved configuration, with the run's own run_dir.
+        resources: the run's resources.
+        values: the user's values, from which the configuration was resolved.
+    """
+
+    id: str
+    label: str
+    config: Config
+    resources: Resources
+    values: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
+    launcher = ""
+
+    @property
+    def epochs(self) -> int:
+        """The planned number of epochs."""
+        return self.config.epochs
+
+    def identity(self) -> dict[str, Any]:
+        """Return the identity of its configuration."""
+        return run_identity(self.config)
+
+    def with_resources(self, resources: Resources) -> Self:
+        """Return a copy with other resources."""
+        return replace(self, resources=resources)
+
+    def describe(self) -> str:
+        """Return nothing: all trainings start with the same command."""
+        return ""
+
+    def freeze(self) -> None:
+        """Write its configuration into its folder."""
+        freeze_config(keep_begun_defaults(self.config, self.values, Path(self.config.run_dir)))
+
+
+class TrainingKind:
+    """Makes trainings of a sweep file. It implements :class:`~structlearn.jobs.sweep.run_kind.RunKind`."""
+
+    def load_values(self, path: Path, overrides: Sequence[str]) -> tuple[Path | None, dict[str, Any]]:
+        """Return the values as typed, so that `optimizer.name: [adam]` undoes all that the file's `adamw` implies."""
+        typed = normalize_section_names(load_raw_values(path, overrides))
+        values = normalize_input(typed)
+        for key in values.keys() - {each.name for each in fields(Config)} - {*SWEEP_SECTIONS}:
+            if near := difflib.get_close_matches(key, [*SWEEP_SECTIONS, "command"], n=1):
+                raise ConfigError(f"{key}: unknown key; did you mean {near[0]}?")
+        return Path(str(values["run_dir"])) if "run_dir" in values else None, typed
+
+    def spell_keys(
+        self, parts: Sequence[Mapping[str, Any]], rules: Sequence[Mapping[str, Any]], values: Mapping[str, Any]
+    ) -> list[dict[str, Any]]:
+        """Return the parts and the rules with the released spelling of their keys and values."""
+        named = [normalize_section_names(each) for each in (*parts, *rules)]
+        everything = [normalize_input(values), *named[: len(parts)]]
+        return [resolve_aliases(each, everything) for each in named]
+
+    def build_run(
+        self, values: Mapping[str, Any], chosen: Mapping[str, Any], label: str, resources: Resources, defaults: int
+    ) -> SweepRun:
+        """Resolve a run's configuration, and check it as far as this machine can."""
+        run_values = deepcopy(dict(values))
+        for key, value in chosen.items():
+            if value is not None:
+                set_dotted_key(run_values, key, value)
+        config = resolve_config(run_values, defaults)
+        identifier = hash_identity(run_identity(config) | {"ranks": resources.ranks})
+        config = replace(config, run_dir=str(Path(config.run_dir) / identifier))
+        check_config(config, None, resources.ranks)
+        return SweepRun(identifier, label, config, resources, run_values)
+
+    def check_duplicate(self, run: SweepRun, earlier: SweepRun) -> None:
+        """Raise ConfigError if the runs read different folders, which their identities leave out."""
+        root, other = (getattr(each.config.data, "root", None) for each in (run, earlier))
+        if root != other:
+            raise ConfigError(
+                f"data.root: {other} and {root} count as copies of the same data, so their runs would coincide; make a "
+                f"sweep with a run_dir of its own for each"
+            )
+
+    def defaults_version(self, runs: Sequence[SweepRun], requested: int) -> int:
+        """Return the set that all runs use: the file may name its own."""
+        used = {run.config.defaults_version for run in runs}
+        return used.pop() if len(used) == 1 else requested
+
+    def apply_halving(self, rule: Halving, runs: Sequence[SweepRun]) -> tuple[Halving, Sequence[SweepRun]]:
+        """Check the runs' configurations against the rule. The runs do not depend on it."""
+        configs = [run.config for run in runs]
+        problems = list(rule.problems(configs))
+        if rule.mode:
+            problems.append("sweep.halving.mode: it is for scripts; leave it out, or give a custom metric its mode")
+        if problems:
+            raise ConfigError(problems)
+        return rule.for_runs(configs), runs
+
+    def loss_columns(self, runs: Sequence[SweepRun]) -> dict[str, str] | None:
+        """Return the task's own loss for the runs with another one, if the loss varies."""
+        if not losses_differ([run.config for run in runs]):
+            return None
+        return {run.id: "valid_task_loss" if run.config.loss else "valid_loss" for run in runs}
+
+    def source_checksums(self, runs: Sequence[SweepRun]) -> dict[str, str]:
+        """Return the checksums of the custom modules."""
+        return custom_source_checksums(run.config for run in runs)
