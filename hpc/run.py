@@ -48,13 +48,14 @@ from structlearn.hpc.methods.run_model import build_run_model
 from structlearn.hpc.recovery.abort import abort_all_ranks
 from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
 from structlearn.hpc.recovery.resume import reason_not_resumable, restore_checkpoint
-from structlearn.hpc.reporting.final_table import print_final_report
+from structlearn.hpc.reporting.final_table import print_final_report, print_final_tables
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
-from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, open_display
+from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, TeeDisplay, open_display
 from structlearn.hpc.run_folder import (
     CHECKPOINTS_DIR,
     RECORD_FILE,
     SAMPLES_FILE,
+    OutputLog,
     has_results,
     is_resumable,
     last_saved_epoch,
@@ -98,6 +99,7 @@ def train_run(
             display = _open_display(engine, progress, as_json)
         if engine.components.comm.rank == 0:
             print_final_report(summary, config, progress=progress, as_json=as_json)
+            print_final_tables(summary, config, OutputLog.unless_captured(Path(config.run_dir)))
     return EXIT_DONE if summary["state"] == "done" or summary["ended_by"] == ENDED_BY_RUNG else EXIT_STOPPED
 
 
@@ -116,6 +118,7 @@ def _start_engine(
     def notify(text: str) -> None:
         if comm.rank == 0:  # at once, for a copy of the data may take long; and even if progress is "none"
             print_line(f"structlearn: {text}", sys.stderr)
+            print_line(f"structlearn: {text}", OutputLog.unless_captured(Path(config.run_dir)))
 
     components = build_components(config, comm, stop, notify)
     engine = Engine(components)
@@ -159,10 +162,12 @@ def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDispl
     if components.comm.rank > 0:
         return SilentDisplay()
     epochs, steps = None if components.config.steps else components.length.total_epochs, components.length.total_steps
-    return open_display(
-        progress, epochs=epochs, steps=steps, first_step=engine.state.progress.step,
-        samples_per_step=components.samples_per_step, out=message_stream(as_json),
+    open_on = partial(
+        open_display, epochs=epochs, steps=steps, first_step=engine.state.progress.step,
+        samples_per_step=components.samples_per_step,
     )  # fmt: skip
+    log = OutputLog.unless_captured(Path(components.config.run_dir))
+    return TeeDisplay(open_on(progress, out=message_stream(as_json)), open_on("plain", out=log))
 
 
 def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: Callable[[str], None]) -> Components:

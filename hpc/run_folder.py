@@ -12,17 +12,18 @@ Only this module names the files of a run folder::
     checkpoints/    checkpoints to resume from, and the run's previous configurations (RUN_ID.yaml)
     masks/          the masks of a sparse run, one file for each level
     landscapes/     results of structlearn landscape, one folder each
-    logs/           one file for each rank: its last heartbeat, and its traceback if it failed; one for each logger
+    logs/           output.log; each rank's last heartbeat, and its traceback if it failed; a file for each logger
     tensorboard/    the files of that logger; likewise wandb/
 """
 
+import io
 import json
 import os
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TextIO, cast
 
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.lease import Lease, has_live_owner, watch_owner
@@ -44,7 +45,11 @@ STOP_FILE: Final = f"{LOGS_DIR}/stop"
 MESSAGES_DIR: Final = f"{LOGS_DIR}/messages"
 RESUME_DIR: Final = f"{LOGS_DIR}/resume"
 """These four are of a script run (`script/protocol.py`)."""
+OUTPUT_LOG: Final = "output.log"
+"""The file in ``logs/`` with the run's output from all attempts."""
 LOCK_FILE: Final = ".lock"
+CAPTURED_VARIABLE: Final = "STRUCTLEARN_CAPTURED_RUN"
+"""Environment variable with the name of the run folder into whose output log a job redirects this process's output."""
 
 
 def has_results(run_dir: Path) -> bool:
@@ -117,6 +122,28 @@ def write_final_status(run_dir: Path, state: str, error: str, exit_code: int) ->
     before = {key: value for key, value in read_status(run_dir).items() if key not in {"ended_by", "failed"}}
     status = {**before, **how}
     write_atomically(run_dir / STATUS_FILE, json.dumps(status, indent=1) + "\n")
+    if log := OutputLog.unless_captured(run_dir):
+        log.write(f"structlearn: {error}\n")
+
+
+class OutputLog(io.TextIOBase):
+    """Appends text to a run's output log. A failing write is ignored: it must not end the run."""
+
+    encoding = "utf-8"
+
+    def __init__(self, run_dir: Path) -> None:
+        self._path = run_dir / LOGS_DIR / OUTPUT_LOG
+
+    @classmethod
+    def unless_captured(cls, run_dir: Path) -> TextIO | None:
+        """Return the log; None if a job already redirects all output into it."""
+        return None if os.environ.get(CAPTURED_VARIABLE) == run_dir.name else cast("TextIO", cls(run_dir))
+
+    def write(self, text: str) -> int:
+        """Append a text. The file is closed each time, so that other machines see it at once."""
+        with suppress(OSError), self._path.open("a", encoding=self.encoding, errors="backslashreplace") as file:
+            file.write(text)
+        return len(text)
 
 
 def is_resumable(run_dir: Path) -> bool:

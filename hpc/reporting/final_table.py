@@ -30,8 +30,16 @@ _PHASES: Final = {"pruning": "pruning", "fine_tuning": "fine-tuning"}
 
 
 def print_final_report(summary: dict[str, Any], config: Config, *, progress: str, as_json: bool) -> None:
+    """Print a run's results for people, unless `progress` is "none", and with `as_json` for programs."""
+    if progress != "none":
+        print_final_tables(summary, config, message_stream(as_json))
+    if as_json:
+        print_line(json.dumps(summary), sys.stdout)
+
+
+def print_final_tables(summary: dict[str, Any], config: Config, out: TextIO | None) -> None:
     """Print a run's results, and advice if it has not learned anything."""
-    if progress != "none" and (out := message_stream(as_json)) is not None:
+    if out is not None:
         from rich.console import Console  # not before the first step
 
         width = None if out.isatty() else 120
@@ -41,8 +49,6 @@ def print_final_report(summary: dict[str, Any], config: Config, *, progress: str
             console.print(build_sizes_table(summary))
         if text := learning_failure_advice(summary.get("failed", ""), summary["epochs"], config.optimizer):
             console.print(text)
-    if as_json:
-        print_line(json.dumps(summary), sys.stdout)
 
 
 def build_final_table(summary: dict[str, Any]) -> "Table":

@@ -78,6 +78,38 @@ class SilentDisplay:
         """Do nothing."""
 
 
+class TeeDisplay:
+    """Shows everything on several displays, each at its own pace."""
+
+    def __init__(self, *displays: ProgressDisplay) -> None:
+        self._displays = displays
+
+    def due(self) -> bool:
+        """Return whether any display is due."""
+        return any(display.due() for display in self._displays)
+
+    def step(self, epoch: int, step: int, loss: float) -> None:
+        """Show a step on the displays that are due."""
+        for display in self._displays:
+            if display.due():
+                display.step(epoch, step, loss)
+
+    def epoch(self, line: str, epoch: int, step: int) -> None:
+        """Show an epoch's line."""
+        for display in self._displays:
+            display.epoch(line, epoch, step)
+
+    def message(self, text: str) -> None:
+        """Show a message."""
+        for display in self._displays:
+            display.message(text)
+
+    def close(self) -> None:
+        """Close the displays."""
+        for display in self._displays:
+            display.close()
+
+
 class RateEstimator:
     """Estimates samples per second since the last reading, and the time left; nan until there are enough steps.
 

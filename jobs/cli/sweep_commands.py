@@ -31,11 +31,14 @@ def status(
     folder: Annotated[Path, typer.Argument(help="The folder of a sweep or of a run: its run_dir.")],
     everything: Annotated[bool, typer.Option("--all", help="Show every run.")] = False,
     as_json: JsonFlag = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep a live table with curves until all runs end.")
+    ] = False,
 ) -> None:
-    """Show the state and progress of a run, or of the runs of a sweep."""
+    """Show the state, progress and latest scores of a run, or of the runs of a sweep."""
     from structlearn.jobs.commands.status import print_status
 
-    raise typer.Exit(print_status(folder, everything=everything, as_json=as_json))
+    raise typer.Exit(print_status(folder, everything=everything, as_json=as_json, follow=follow))
 
 
 def retry(
@@ -62,11 +65,11 @@ def cancel(
 
 
 def logs(
-    folder: Annotated[Path, typer.Argument(help="The sweep's folder: its run_dir.")],
-    run: Annotated[str, typer.Argument(help="A run id, or a prefix of it.")],
+    folder: Annotated[Path, typer.Argument(help="The folder of a run or of a sweep: its run_dir.")],
+    run: Annotated[str | None, typer.Argument(help="In a sweep's folder: a run id, or a prefix of it.")] = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing until the run ends.")] = False,
 ) -> None:
-    """Print the output of a run of a sweep."""
+    """Print the output of a run."""
     from structlearn.jobs.commands.logs import print_logs
 
     raise typer.Exit(print_logs(folder, run, follow=follow))

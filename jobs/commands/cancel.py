@@ -22,6 +22,7 @@ from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.run_folder import process_state, read_status
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
+from structlearn.jobs.clusters.run_watcher import SLURM_POLL_S
 from structlearn.jobs.sweep.attempts import CANCELLED, append_mark, read_attempts
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.run_states import RunStatus, newest_jobs
@@ -31,8 +32,6 @@ MARK_DELAY_S: Final = 60.0
 """Maximum delay in seconds until another node sees a mark: NFS's default cache time for directories (nfs(5))."""
 POLL_S: Final = 1.0
 """Seconds between two polls of the folders of stopping runs."""
-SLURM_POLL_S: Final = 30.0
-"""Seconds between two SLURM queries about their jobs: a killed job leaves no trace in a run folder."""
 
 
 def cancel_sweep(path: Path, runs: Sequence[str]) -> int:

@@ -1,4 +1,4 @@
-"""``structlearn logs``: print or follow the output of a run of a sweep."""
+"""``structlearn logs``: print or follow the output of a run."""
 
 import os
 import time
@@ -6,11 +6,9 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.run_folder import LOGS_DIR
-from structlearn.jobs.clusters.backends import query_run_states
-from structlearn.jobs.commands.cancel import SLURM_POLL_S
-from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.log_tail import OUTPUT_LOG
+from structlearn.hpc.run_folder import LOGS_DIR, OUTPUT_LOG, STATUS_FILE
+from structlearn.jobs.clusters.run_watcher import RunWatcher, SweepWatcher, is_run_folder, open_watcher
+from structlearn.jobs.commands.status_follow import watching_reader
 from structlearn.jobs.sweep.run_states import find_job_log, newest_jobs
 from structlearn.jobs.sweep.sweep_folder import SweepFolder, resolve_run_id
 
@@ -18,36 +16,64 @@ FOLLOW_POLL_S: Final = 1.0
 """Seconds between two polls of a followed log."""
 
 
-def print_logs(path: Path, run: str, *, follow: bool) -> int:
-    """Print the output of a run's ranks from all its attempts; with `follow`, keep printing until the run ends.
+def print_logs(path: Path, run: str | None = None, *, follow: bool) -> int:
+    """Print a run's output from all its attempts; with `follow`, keep printing until the run ends.
+
+    Args:
+        path: the folder of a run, or of a sweep.
+        run: in a sweep, a run's id or a prefix of it.
+        follow: also wait for a run that has not started.
 
     Raises:
-        ConfigError: the folder contains no sweep, or not this run, or the run has no output yet.
+        ConfigError: there is no such run, or it has no output.
     """
+    run_dir, watcher = _find_run(path, run)
+    output, offset = run_dir / LOGS_DIR / OUTPUT_LOG, 0
+    with watching_reader() as reader_left:
+        while follow and not watcher.poll().ended:
+            offset = _print_from(output, offset)
+            if reader_left():
+                return 0
+            time.sleep(FOLLOW_POLL_S)
+    if not output.exists():
+        output = _job_output(watcher.sweep, run_dir) or output
+    if not output.exists() and not follow:
+        why = "has kept no output" if (run_dir / STATUS_FILE).exists() else "has not started"
+        raise ConfigError(f"{output}: not there yet; the run {why} (structlearn status {path})")
+    _print_from(output, offset)
+    return 0
+
+
+def _find_run(path: Path, run: str | None) -> tuple[Path, RunWatcher]:
+    if is_run_folder(path):
+        if run is not None:
+            raise ConfigError(f"{run}: {path} is the folder of a single run; leave the id out")
+        return path, open_watcher(path)
     folder = SweepFolder.existing(path)
     known = folder.runs()
-    run_dir = folder.run_dir(resolve_run_id(known, run))
-    output = run_dir / LOGS_DIR / OUTPUT_LOG
-    if not output.exists() and not follow:
-        _, job = newest_jobs(folder.submissions()).get(run_dir.name, ("", ""))
-        output = find_job_log(folder, job) or output  # its job ended before the run began
-    if not output.exists() and not follow:
-        raise ConfigError(f"{output}: not there yet; the run has not started (structlearn status {path})")
-    offset, finished = 0, not follow
-    pause, due, seen_attempts = FOLLOW_POLL_S, 0.0, 0
-    while True:
-        if output.exists():
-            with output.open("rb") as file:
-                file.seek(offset)
-                while text := file.read(1 << 16):
-                    os.write(1, text)
-                    offset += len(text)
-        if finished:
-            return 0
-        time.sleep(FOLLOW_POLL_S)
-        if (attempts := len(read_attempts(run_dir))) != seen_attempts:  # an attempt has ended, so its job may end soon
-            pause, due, seen_attempts = FOLLOW_POLL_S, 0.0, attempts
-        if time.monotonic() >= due:  # back off: squeue's manual warns against polling
-            states = {state.id: state.kind for state in query_run_states(folder)}
-            finished = states.get(run_dir.name) not in {"pending", "running"}  # then read the last output once more
-            pause, due = min(2 * pause, SLURM_POLL_S), time.monotonic() + pause
+    if run is None and len(known) > 1:
+        raise ConfigError(
+            f"{path}: is a sweep of {len(known):,} runs; add the id of one, such as {next(iter(known))} "
+            f"(structlearn status {path} lists them)"
+        )
+    name = resolve_run_id(known, run or "")
+    return folder.run_dir(name), SweepWatcher(folder, name)
+
+
+def _job_output(sweep: SweepFolder | None, run_dir: Path) -> Path | None:
+    """Return the output of the run's job, which tells why it ended before the run began."""
+    if sweep is None:
+        return None
+    _, job = newest_jobs(sweep.submissions()).get(run_dir.resolve().name, ("", ""))
+    return find_job_log(sweep, job)
+
+
+def _print_from(output: Path, offset: int) -> int:
+    """Print what a file holds after an offset, if it exists; return the new offset."""
+    if output.exists():
+        with output.open("rb") as file:
+            file.seek(offset)
+            while text := file.read(1 << 16):
+                os.write(1, text)
+                offset += len(text)
+    return offset

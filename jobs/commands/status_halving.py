@@ -10,6 +10,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from structlearn.jobs.commands.status_table import printable
 from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, Rung, mean_score
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.run_states import RunStatus
@@ -72,13 +73,16 @@ def render_halving(about: Mapping[str, Any]) -> Group:
     table.add_column("", overflow="fold")
     for rung in about["rungs"]:
         promoted = "" if rung is about["rungs"][-1] else f"{rung['promoted']:,}"
-        cells = (_format_score(rung["best"]), Text(rung["best"]["label"])) if rung["best"] else ()
+        cells = (Text(_format_score(rung["best"])), Text(printable(rung["best"]["label"]))) if rung["best"] else ()
         table.add_row(f"{rung['epochs']:,}", f"{rung['reached']:,}", promoted, *cells)
+    return Group(Text(head), table, *([Text(describe_best(about))] if about["best"] else []))
+
+
+def describe_best(about: Mapping[str, Any]) -> str:
+    """Return a line about the best setting in the result of :func:`summarize_halving`; empty if there is none yet."""
     if not (best := about["best"]):
-        return Group(Text(head), table)
-    return Group(
-        Text(head), table, Text(f"best so far: {_format_score(best)}  {best['label']}  ({', '.join(best['runs'])})")
-    )
+        return ""
+    return printable(f"best so far: {_format_score(best)}  {best['label']}  ({', '.join(best['runs'])})")
 
 
 def _format_score(best: Mapping[str, Any]) -> str:

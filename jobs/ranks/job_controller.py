@@ -14,7 +14,9 @@ from typing import Final
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE, paused_epoch
 from structlearn.hpc.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RunError
 from structlearn.hpc.run_folder import (
+    CAPTURED_VARIABLE,
     LOGS_DIR,
+    OUTPUT_LOG,
     complete_checkpoints,
     is_locked,
     is_resumable,
@@ -26,7 +28,7 @@ from structlearn.jobs.ranks import fork_server
 from structlearn.jobs.ranks.requeue_limit import limit_requeues
 from structlearn.jobs.scripts.outcome import ENDED_BY_REQUEST
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt, has_given_up, is_cancelled, read_attempts
-from structlearn.jobs.sweep.log_tail import OUTPUT_LOG, read_last_line
+from structlearn.jobs.sweep.log_tail import read_last_line
 from structlearn.jobs.sweep.provenance import code_version
 from structlearn.jobs.sweep.run_queue import RunQueue
 
@@ -153,7 +155,11 @@ class JobController:
         """Launch a run once, and return the outcome; None if the scheduler was down and started no ranks."""
         began, output = time.time(), run_dir / LOGS_DIR / OUTPUT_LOG
         before = output.stat().st_size if output.exists() else 0
-        env = {**(os.environ if self._env is None else self._env), RUNG_VARIABLE: str(rung)}
+        env = {
+            **(os.environ if self._env is None else self._env),
+            RUNG_VARIABLE: str(rung),
+            CAPTURED_VARIABLE: run_dir.name,
+        }
         step = RunProcess(run_dir, began, self._command(run_dir), env)
         code = step.wait(stop, self._is_out_of_time)
         stop_requested, last_output = step.stop_sent or stop.requested, read_last_line(output, before)

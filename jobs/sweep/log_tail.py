@@ -4,8 +4,6 @@ import re
 from pathlib import Path
 from typing import Final
 
-OUTPUT_LOG: Final = "output.log"
-"""File in a run's logs/ with the output of its ranks from all attempts."""
 _TAIL_BYTES: Final = 8192
 
 

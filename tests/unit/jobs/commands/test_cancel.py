@@ -50,8 +50,8 @@ class Scene:
 @pytest.fixture
 def scene(pair, monkeypatch) -> Scene:
     made = Scene(pair)
-    for name in ("cancel", "logs"):
-        monkeypatch.setattr(f"structlearn.jobs.commands.{name}.time", made)
+    for name in ("commands.cancel", "commands.logs", "clusters.run_watcher"):
+        monkeypatch.setattr(f"structlearn.jobs.{name}.time", made)
     monkeypatch.setattr("structlearn.jobs.clusters.slurm.cancel_jobs", made.cancel)
     monkeypatch.setattr("structlearn.jobs.clusters.slurm.query_job_states", made.job_states)
     return made
@@ -88,7 +88,7 @@ def test_a_pack_ends_only_with_all_its_runs_and_after_the_one_that_trains(scene,
 def test_following_a_run_asks_rarely_and_ends_with_it(scene) -> None:
     scene.events = {599: lambda: scene.say("done"), 600: scene.note}
     assert print_logs(scene.folder.path, "a", follow=True) == 0
-    assert (scene.now, scene.asked) == (600, 25)
+    assert (scene.now, scene.asked) == (600, 21)
 
 
 def test_a_requeued_run_is_cancelled_while_another_cluster_is_away(scene, monkeypatch) -> None:
