@@ -1,7 +1,8 @@
 """The ``structlearn`` command: registers the subcommands, and turns errors into messages and exit codes."""
 
 import sys
-from typing import Annotated, Any
+from functools import partial
+from typing import Annotated
 
 import typer
 
@@ -12,14 +13,11 @@ from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.resource_errors import explain_disk_error, explain_memory_error
 from structlearn.jobs.cli import analysis_commands, run_commands, sweep_commands
 from structlearn.jobs.cli.data_commands import data, data_info, data_pack, data_sets, data_verify
+from structlearn.jobs.cli.override_command import OverrideCommand
 from structlearn.jobs.cli.path_expansion import PathExpandingTyper
-from structlearn.jobs.cli.shared_options import Cluster, Progress
+from structlearn.jobs.cli.shared_options import Cluster, Progress, UsageError
 
 __all__ = ["Cluster", "Progress", "app", "data", "data_info", "data_pack", "data_sets", "data_verify", "main"]
-
-# The base class of Typer's errors for a wrong command line. It is click's class, or that of the copy of click that
-# newer versions of Typer include; no public name works for both.
-_UsageError: Any = typer.BadParameter.__bases__[0]
 
 app = PathExpandingTyper(
     name="structlearn",
@@ -32,27 +30,32 @@ app = PathExpandingTyper(
 )
 
 _UNKNOWN_FILE = "a file or the output"
-_ACCEPT_OVERRIDES = {"allow_extra_args": True, "ignore_unknown_options": True}
 
-train = app.command(context_settings=_ACCEPT_OVERRIDES)(run_commands.train)
-submit = app.command(context_settings=_ACCEPT_OVERRIDES)(sweep_commands.submit)
-status = app.command()(sweep_commands.status)
-retry = app.command()(sweep_commands.retry)
-cancel = app.command()(sweep_commands.cancel)
-logs = app.command()(sweep_commands.logs)
-collect = app.command()(sweep_commands.collect)
-clean = app.command()(sweep_commands.clean)
-report = app.command()(analysis_commands.report)
-export = app.command()(run_commands.export)
-evaluate = app.command(context_settings=_ACCEPT_OVERRIDES)(run_commands.evaluate)
-predict = app.command()(run_commands.predict)
-models = app.command()(run_commands.models)
-signal = app.command(context_settings=_ACCEPT_OVERRIDES)(analysis_commands.signal)
-landscape = app.command()(analysis_commands.landscape)
-app.command()(analysis_commands.spectrum)  # not bound to a name: `cli.spectrum` is a released module path
-doctor = app.command(context_settings=_ACCEPT_OVERRIDES)(sweep_commands.doctor)
-forecast = app.command()(analysis_commands.forecast)
-app.add_typer(data, name="data")
+# The groups of --help, and the commands in each, appear in this order.
+_start = partial(app.command, rich_help_panel="Get started")
+_runs = partial(app.command, rich_help_panel="Train and watch")
+_results = partial(app.command, rich_help_panel="Use the results")
+_diagnostics = partial(app.command, rich_help_panel="Diagnostics")
+
+doctor = _start(cls=OverrideCommand)(sweep_commands.doctor)
+models = _start()(run_commands.models)
+app.add_typer(data, name="data", rich_help_panel="Get started")
+train = _runs(cls=OverrideCommand)(run_commands.train)
+submit = _runs(cls=OverrideCommand)(sweep_commands.submit)
+status = _runs()(sweep_commands.status)
+logs = _runs()(sweep_commands.logs)
+retry = _runs()(sweep_commands.retry)
+cancel = _runs()(sweep_commands.cancel)
+clean = _runs()(sweep_commands.clean)
+report = _results()(analysis_commands.report)
+collect = _results()(sweep_commands.collect)
+evaluate = _results(cls=OverrideCommand)(run_commands.evaluate)
+predict = _results()(run_commands.predict)
+export = _results()(run_commands.export)
+signal = _diagnostics(cls=OverrideCommand)(analysis_commands.signal)
+landscape = _diagnostics()(analysis_commands.landscape)
+_diagnostics()(analysis_commands.spectrum)  # not bound to a name: `cli.spectrum` is a released module path
+forecast = _diagnostics()(analysis_commands.forecast)
 
 
 def _print_version(wanted: bool) -> None:
@@ -81,7 +84,7 @@ def main() -> None:
         sys.exit(code if arguments else 2)
     except typer.Abort:
         sys.exit(130)
-    except _UsageError as error:
+    except UsageError as error:
         where = error.ctx.command_path if error.ctx else "structlearn"
         message = " ".join(error.format_message().replace("Value error, ", "").split())
         _print_error(f"{message.rstrip('.')} (see {where} --help)")

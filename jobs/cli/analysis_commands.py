@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.jobs.cli.shared_options import JsonFlag, config_and_overrides
+from structlearn.jobs.cli.shared_options import JsonFlag, override_args
 
 
 def can_plot() -> bool:
@@ -163,7 +163,7 @@ def signal(
     if out is None and can_plot():
         out = Path("signal.png")
     kind = "" if out is None else figure_format(out)
-    measured = command.run_signal(*config_and_overrides(context, config))
+    measured = command.run_signal(config, override_args(context, context.args))
     if out is not None:
         from structlearn.analysis.plots.signal_propagation import propagation_figure
 

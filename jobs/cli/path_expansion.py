@@ -33,5 +33,4 @@ class PathExpandingTyper(typer.Typer):
 def _expand_paths(value: Any) -> Any:
     if isinstance(value, list):
         return [_expand_paths(each) for each in value]
-    is_path = isinstance(value, Path) and not str(value).startswith("--")  # Typer may take an override for a file
-    return expand_user_path(value) if is_path else value
+    return expand_user_path(value) if isinstance(value, Path) else value

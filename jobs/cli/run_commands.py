@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from structlearn.jobs.cli.shared_options import JsonFlag, Progress, config_and_overrides, override_args
+from structlearn.jobs.cli.shared_options import JsonFlag, Progress, override_args
 from structlearn.jobs.commands.export import ExportFormat, export_command
 
 SizeOption = Annotated[
@@ -33,7 +33,8 @@ def train(
     from structlearn.jobs.ranks.start_training import run_training
 
     code = run_training(
-        *config_and_overrides(context, config),
+        config,
+        override_args(context, context.args),
         ranks=ranks,
         progress=progress,
         as_json=as_json,

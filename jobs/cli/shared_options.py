@@ -2,8 +2,7 @@
 
 from collections.abc import Sequence
 from difflib import get_close_matches
-from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -13,6 +12,10 @@ from structlearn.hpc.errors import ConfigError
 # load the whole configuration schema, and --help would take a second.
 Cluster = Literal["slurm", "local", "debug"]
 Progress = Literal["auto", "bar", "plain", "none"]
+
+# The base class of Typer's errors for a wrong command line. It is click's class, or that of the copy of click that
+# newer versions of Typer include; no public name works for both.
+UsageError: Any = typer.BadParameter.__bases__[0]
 
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 
@@ -38,10 +41,3 @@ def override_args(context: typer.Context, words: Sequence[str], *keys: str) -> l
         if near and near[0] in options - known:
             raise ConfigError(f"{name}: no such option; did you mean {near[0]}? (see {context.command_path} --help)")
     return list(words)
-
-
-def config_and_overrides(context: typer.Context, config: Path | None) -> tuple[Path | None, list[str]]:
-    """Return the configuration file (None if it was omitted) and the arguments that override its keys."""
-    if config is not None and str(config).startswith("--"):  # no file: Typer took the first override for one
-        return None, override_args(context, [str(config), *context.args])
-    return config, override_args(context, context.args)

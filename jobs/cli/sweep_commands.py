@@ -1,5 +1,6 @@
 """Arguments of the commands for sweeps and clusters: ``submit``, ``status``, ``retry``, ``doctor`` and others."""
 
+import contextlib
 from pathlib import Path
 from typing import Annotated
 
@@ -21,10 +22,13 @@ def submit(
     Resubmitting a sweep starts only the missing runs; a finished run is never trained again.
     """
     from structlearn.jobs.commands.submit import submit_sweep
+    from structlearn.jobs.sweep.script_runs import has_command
 
-    raise typer.Exit(
-        submit_sweep(sweep, override_args(context, context.args), cluster, dry_run=dry_run, as_json=as_json)
-    )
+    is_script = False
+    with contextlib.suppress(ConfigError):  # reported below
+        is_script = has_command(sweep, context.args)
+    overrides = context.args if is_script else override_args(context, context.args)  # a script may have --clusters
+    raise typer.Exit(submit_sweep(sweep, overrides, cluster, dry_run=dry_run, as_json=as_json))
 
 
 def status(

@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from structlearn.jobs.commands.status_table import printable
-from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, Rung, mean_score
+from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, Halving, Rung, mean_score
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.run_states import RunStatus
 
@@ -28,9 +28,7 @@ def summarize_halving(halving: HalvingState, states: Sequence[RunStatus]) -> dic
             "epochs": rung.epochs,
             "reached": len(rung.ranked),
             "promoted": len(rung.promoted),
-            "best": _best_setting(halving.rule.metric or halving.rule.column, rung, level, labels)
-            if comparable
-            else None,
+            "best": _best_setting(halving.rule, rung, level, labels) if comparable else None,
         }
         for level, rung in enumerate(standing.rungs)
     ]
@@ -43,13 +41,14 @@ def summarize_halving(halving: HalvingState, states: Sequence[RunStatus]) -> dic
     }
 
 
-def _best_setting(metric: str, rung: Rung, level: int, labels: Mapping[str, str]) -> dict[str, Any] | None:
+def _best_setting(rule: Halving, rung: Rung, level: int, labels: Mapping[str, str]) -> dict[str, Any] | None:
     setting = rung.ranked[0] if rung.ranked else []
     lost, value, loss = mean_score(setting, level)
     if lost >= 1:
         return None
     label = labels.get(setting[0].id, "")
-    if metric == "valid_accuracy" and not value:  # custom data may turn out to be a regression
+    metric = rule.metric or rule.column
+    if metric == "valid_accuracy" and not value and rule.mode is None:  # custom data may turn out to be a regression
         metric = "valid_loss"
     return {
         "label": re.sub(r"(^| )seed=\d+", "", label).strip() if len(setting) > 1 else label,
@@ -62,9 +61,10 @@ def _best_setting(metric: str, rung: Rung, level: int, labels: Mapping[str, str]
 
 def render_halving(about: Mapping[str, Any]) -> Group:
     """Render the result of :func:`summarize_halving` for the terminal."""
-    head = (
+    planned = f" of {about['epochs_without']:,}" if about["epochs_without"] else ""  # a script need not say
+    head = printable(
         f"halving by {about['metric']}: 1 in {about['factor']} settings is promoted; "
-        f"{about['epochs_trained']:,} of {about['epochs_without']:,} epochs trained"
+        f"{about['epochs_trained']:,}{planned} epochs trained"
     )
     head += f"\n{about['note']}" if "note" in about else ""
     table = Table(box=box.SIMPLE, pad_edge=False, padding=(0, 1, 0, 0))
