@@ -14,7 +14,7 @@ from typing import IO
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
 from structlearn.hpc.console import SafeOutput, print_line
 from structlearn.hpc.errors import EXIT_STOPPED, RunError
-from structlearn.hpc.run_folder import CONFIG_FILE, LOGS_DIR
+from structlearn.hpc.run_folder import CONFIG_FILE, LOGS_DIR, OUTPUT_LOG
 from structlearn.hpc.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.clusters.launchers import launcher_of
 from structlearn.jobs.ranks.job_controller import classify_attempt, newest_checkpoint_name
@@ -22,7 +22,6 @@ from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
 from structlearn.jobs.ranks.requeue_limit import limit_requeues
 from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt
-from structlearn.jobs.sweep.log_tail import OUTPUT_LOG
 from structlearn.jobs.sweep.provenance import code_version
 from structlearn.jobs.sweep.resources import Resources
 
