@@ -6,8 +6,8 @@ prompt, print or install a signal handler in a rank. Rejected: a thread, which c
 
 The messages are lines of JSON on the logger's standard input:
 
-1. its options and paths, the epoch that this attempt resumes from, and which record is left from an earlier attempt;
-2. ``{"saved_epoch": N}``, whenever a checkpoint covers more epochs;
+1. its options and paths, the position that this attempt resumes from, and which record an earlier attempt has left;
+2. ``{"saved": POSITION}``, whenever a checkpoint covers more of the run;
 3. ``{"ended": BOOL}``, false after an error, and then the end of the file.
 
 It answers with ``{"notice": TEXT}`` for the user, and with ``{"error": TEXT}`` before it fails. This module imports
@@ -40,6 +40,9 @@ _POLL_S: Final = 0.1
 _CHECKPOINT_POLL_S: Final = 2.0
 _COMMAND: Final = (sys.executable, "-P", "-m", "structlearn.analysis.exports.follow")
 
+Position = dict[str, int]
+"""The last `epoch` of a part of a run, and its last `step` unless that is the epoch's last."""
+
 
 class RunLoggers:
     """The loggers of one attempt of a run. Leaving the context waits for them, for a limited time, and never raises.
@@ -47,7 +50,7 @@ class RunLoggers:
     Args:
         loggers: the section ``loggers``.
         run_dir: the run's folder.
-        saved_epoch: returns the number of epochs that no later attempt will repeat. It is called from other threads.
+        saved: returns the position up to which no later attempt will repeat the run. Other threads call it.
         is_stopping: returns whether the run was asked to stop.
         timeout_s: a further limit of the wait at the end, for example because other ranks wait meanwhile.
     """
@@ -56,24 +59,29 @@ class RunLoggers:
         self,
         loggers: Sequence[Logger],
         run_dir: Path,
-        saved_epoch: Callable[[], int],
+        saved: Callable[[], Position],
         is_stopping: Callable[[], bool],
         timeout_s: float = FINISH_TIMEOUT_S,
     ) -> None:
         self._waiting, self._run_dir = tuple(loggers), run_dir.absolute()
-        self._saved_epoch, self._is_stopping = saved_epoch, is_stopping
+        self._saved, self._is_stopping = saved, is_stopping
         self._timeout_s = min(timeout_s, FINISH_TIMEOUT_S)
         self._processes: list[_LoggerProcess] = []
 
-    def start(self, epoch: int) -> None:
-        """Start the loggers, unless they run already, before the attempt writes its first record after `epoch`."""
+    def start(self, resumed_at: Position) -> None:
+        """Start the loggers, unless they run already, before the attempt writes its first record."""
         loggers, self._waiting = self._waiting, ()
         missing = missing_library_warnings(loggers)
         for logger in loggers:
             if logger.name in missing:
                 _warn(missing[logger.name])
             else:
-                self._processes.append(_LoggerProcess(logger, self._run_dir, epoch, self._saved_epoch))
+                self._processes.append(_LoggerProcess(logger, self._run_dir, resumed_at, self._saved))
+
+    @property
+    def pids(self) -> set[int]:
+        """The ids of the loggers' processes."""
+        return {each.process.pid for each in self._processes if each.process is not None}
 
     def __enter__(self) -> Self:
         return self
@@ -92,25 +100,37 @@ class RunLoggers:
 
 
 class _LoggerProcess:
-    """One logger's process, and the thread that starts it and talks to it."""
+    """One logger's process, and the thread that talks to it."""
 
-    def __init__(self, logger: Logger, run_dir: Path, epoch: int, saved_epoch: Callable[[], int]) -> None:
-        self._name, self._run_dir, self._saved_epoch = logger.name, run_dir, saved_epoch
+    def __init__(self, logger: Logger, run_dir: Path, resumed_at: Position, saved: Callable[[], Position]) -> None:
+        self._name, self._saved = logger.name, saved
         self._log_file = run_dir / LOGS_DIR / f"{logger.name}.log"
         self._header: dict[str, Any] = {
             "options": asdict(logger),
             "record": str(run_dir / RECORD_FILE),
             "folder": str(run_dir / logger.name),
-            "saved_epoch": epoch,
+            "saved": resumed_at,
             "stale_mtime_ns": None,
         }
         with suppress(OSError):
             self._header["stale_mtime_ns"] = (run_dir / RECORD_FILE).stat().st_mtime_ns
-        self._process: subprocess.Popen[bytes] | None = None
+        self.process: subprocess.Popen[bytes] | None = None
         self._last_message: dict[str, bool] | None = None
         self._has_reported = False
         self._thread = threading.Thread(target=self._run, name=f"logger {logger.name}", daemon=True)
-        self._thread.start()
+        # The process inherits this mask: a signal to the whole job must not end it before it has the last epoch.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        try:
+            with self._log_file.open("ab") as log:
+                self.process = subprocess.Popen(
+                    _COMMAND, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
+                    start_new_session=True,
+                )  # fmt: skip
+            self._thread.start()
+        except (OSError, RuntimeError) as error:  # no room for a file, a process or a thread
+            self._report_failure(f"cannot start ({error})")
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     @property
     def is_alive(self) -> bool:
@@ -120,25 +140,20 @@ class _LoggerProcess:
         self._last_message = {"ended": ended}
 
     def kill_if_alive(self, waited_s: float) -> None:
+        if self.process is not None:
+            if self.is_alive:
+                self._report_failure(f"did not finish within {waited_s:.0f} s")
+            self.process.kill()
         if self.is_alive:
-            self._report_failure(f"did not finish within {waited_s:.0f} s")
-            if self._process is not None:
-                self._process.kill()
             self._thread.join(1.0)
 
     def _run(self) -> None:
-        # The process inherits this mask: a signal to the whole job must not end it before it has the last epoch.
-        signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        assert self.process is not None
         try:
-            with self._log_file.open("ab") as log:
-                self._process = subprocess.Popen(
-                    _COMMAND, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
-                    start_new_session=True,
-                )  # fmt: skip
-            with self._process as process:
-                last_line = self._converse(process)
-            if process.returncode:
-                self._report_failure(f"failed ({last_line or f'exit code {process.returncode}'})")
+            with self.process:
+                reason = self._converse(self.process)
+            if self.process.returncode or reason:
+                self._report_failure(f"failed ({reason or f'exit code {self.process.returncode}'})")
         except Exception as error:  # noqa: BLE001 - whatever it is, training continues
             self._report_failure(f"failed ({error})")
 
@@ -146,7 +161,7 @@ class _LoggerProcess:
         """Send the messages, and show the logger's notices, until it exits. Return its error, if it names one."""
         assert process.stdin is not None
         assert process.stdout is not None
-        requests, saved, next_poll, error = process.stdin, self._header["saved_epoch"], 0.0, ""
+        requests, saved, next_poll, error = process.stdin, self._header["saved"], 0.0, ""
 
         def send(message: dict[str, Any]) -> None:
             with suppress(BrokenPipeError):  # its exit code says why
@@ -156,9 +171,9 @@ class _LoggerProcess:
         while True:
             last_message = self._last_message
             if not requests.closed and (last_message or time.monotonic() >= next_poll):
-                next_poll, before, saved = time.monotonic() + _CHECKPOINT_POLL_S, saved, self._saved_epoch()
+                next_poll, before, saved = time.monotonic() + _CHECKPOINT_POLL_S, saved, self._saved()
                 if saved != before:
-                    send({"saved_epoch": saved})
+                    send({"saved": saved})
                 if last_message:
                     send(last_message)
                     requests.close()

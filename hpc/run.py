@@ -85,13 +85,15 @@ def train_run(
     """
     engine, display = _start_engine(config, comm, stop, progress, as_json)
     fault_tolerance = FaultTolerantRun(engine, _rebuild_for_survivors)
-    run_dir, timeout_s = Path(config.run_dir), config.compute.deadline_s / 2  # the other ranks wait meanwhile
-    saved_epoch = partial(last_saved_epoch, run_dir.absolute())
-    loggers = RunLoggers(config.loggers, run_dir, saved_epoch, lambda: stop.requested, timeout_s)
+    run_dir = Path(config.run_dir).absolute()
+    timeout_s = config.compute.deadline_s / 2  # the other ranks wait for rank 0 meanwhile
+    loggers = RunLoggers(
+        config.loggers, run_dir, lambda: {"epoch": last_saved_epoch(run_dir)}, lambda: stop.requested, timeout_s
+    )
     with closing(fault_tolerance), loggers:
         while True:
             if engine.components.comm.rank == 0:  # another process, if rank 0 was lost
-                loggers.start(engine.state.progress.epoch)
+                loggers.start({"epoch": engine.state.progress.epoch})
             with closing(display):
                 if (summary := fault_tolerance.attempt(display)) is not None:
                     break

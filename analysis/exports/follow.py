@@ -39,13 +39,13 @@ class _Attempt:
 
     def __init__(self, messages: TextIO) -> None:
         self.header: dict[str, Any] = json.loads(messages.readline())
-        self.saved_epoch: int = self.header["saved_epoch"]
+        self.saved: dict[str, int] = self.header["saved"]
         self.ended_well, self.is_over = False, threading.Event()
         threading.Thread(target=self._listen, args=(messages,), daemon=True).start()
 
     def _listen(self, messages: TextIO) -> None:
         for message in map(json.loads, messages):
-            self.saved_epoch = message.get("saved_epoch", self.saved_epoch)
+            self.saved = message.get("saved", self.saved)
             self.ended_well = message.get("ended", False)
         signal.alarm(_EXIT_TIMEOUT_S if self.ended_well else _ORPHAN_TIMEOUT_S)
         self.is_over.set()
@@ -57,7 +57,7 @@ def _follow_record(attempt: _Attempt, live: LiveRun) -> None:
     run, updated_for, pause_s = None, None, _POLL_S
     while True:
         # In this order: the record is then at least as new as both.
-        is_last, saved_epoch = attempt.is_over.is_set(), attempt.saved_epoch
+        is_last, saved = attempt.is_over.is_set(), attempt.saved
         try:
             if (mtime := file.stat().st_mtime_ns) != read_mtime or (is_last and run):
                 began = time.process_time()
@@ -68,9 +68,9 @@ def _follow_record(attempt: _Attempt, live: LiveRun) -> None:
         except (OSError, RecordError):  # on a network file system, reading fails while the file is replaced
             if is_last:
                 raise
-        if run is not None and (is_last or updated_for != (read_mtime, saved_epoch)):
-            live.update(run, saved_epoch)
-            updated_for = read_mtime, saved_epoch
+        if run is not None and (is_last or updated_for != (read_mtime, saved)):
+            live.update(run, saved)
+            updated_for = read_mtime, saved
         if is_last:
             live.finish(run if attempt.ended_well else None)
             return
@@ -98,7 +98,7 @@ def main() -> None:
     header = attempt.header
     try:
         folder = Path(header["folder"])
-        live = open_live_run(header["options"], folder, header["saved_epoch"], lambda text: reply("notice", text))
+        live = open_live_run(header["options"], folder, header["saved"], lambda text: reply("notice", text))
         _follow_record(attempt, live)
     except Exception as error:
         reply("error", f"{type(error).__name__}: {error}")

@@ -78,10 +78,11 @@ def iter_histories(records: Records) -> Iterator[RunHistory]:
         )
 
 
-def points_until(run: RunHistory, epoch: int) -> list[HistoryPoint]:
-    """Return the points of a run's first epochs."""
-    ends = [values.get("epochs/step", 0) for _, axis, at, values in run.points if axis == "epoch" and at <= epoch]
-    last = {"epoch": epoch, "step": max(_monotonic_steps(np.array(ends)), default=0)}
+def points_until(run: RunHistory, position: dict[str, int]) -> list[HistoryPoint]:
+    """Return a run's points up to an `epoch` and a `step`. By default, that step is the last of the epoch."""
+    epochs = [values for _, axis, at, values in run.points if axis == "epoch" and at <= position["epoch"]]
+    ends = _monotonic_steps(np.array([values.get("epochs/step", 0) for values in epochs]))
+    last = {"step": max(ends, default=0)} | position
     return [point for point in run.points if point.at <= last[point.axis]]
 
 

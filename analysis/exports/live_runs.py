@@ -35,8 +35,8 @@ class LiveRun(ABC):
         self._written: dict[tuple[str, int], dict[str, float]] = {}
 
     @abstractmethod
-    def update(self, run: RunHistory, saved_epoch: int) -> None:
-        """Write what is new in a history, of whose epochs a checkpoint covers the first `saved_epoch`."""
+    def update(self, run: RunHistory, saved: dict[str, int]) -> None:
+        """Write what is new in a history, which a checkpoint covers up to the position `saved`."""
 
     def finish(self, run: RunHistory | None) -> None:
         """End the copy, with the run's results; without, if `run` is None because the attempt has crashed."""
@@ -61,7 +61,7 @@ class LocalRun(LiveRun):
         super().__init__()
         self._create = create
 
-    def update(self, run: RunHistory, saved_epoch: int) -> None:
+    def update(self, run: RunHistory, saved: dict[str, int]) -> None:
         """Append the new points, or write all of them again if an earlier one has changed."""
         current = {(point.axis, point.at): point.values for point in run.points}
         if self._writer is None or any(
@@ -75,27 +75,30 @@ class LocalRun(LiveRun):
 class OnlineRun(LiveRun):
     """A copy on W&B's server, which earlier attempts may have begun."""
 
-    def __init__(self, folder: Path, options: dict[str, Any], saved_epoch: int) -> None:
+    def __init__(self, folder: Path, options: dict[str, Any], saved: dict[str, int]) -> None:
         super().__init__()
         self._folder = folder
         options = options | {"resume": "allow", "settings": {"init_timeout": _CONNECT_TIMEOUT_S}}
         self.wandb_run = WandbRun(folder.parent, id=_wandb_id(folder), **options)
-        if self.wandb_run.last_positions()["epoch"] > saved_epoch:  # these epochs will be trained again
+        sent = self.wandb_run.last_positions()
+        if any(sent[axis] > saved[axis] for axis in saved):  # the run starts over: continuing would mix two curves
             self.wandb_run.finish(None)
             (folder / _ID_FILE).unlink()
             self.wandb_run = WandbRun(folder.parent, id=_wandb_id(folder), **options)
         self._writer, self._sent_before = self.wandb_run, self.wandb_run.last_positions()
 
-    def update(self, run: RunHistory, saved_epoch: int) -> None:
+    def update(self, run: RunHistory, saved: dict[str, int]) -> None:
         """Send the points that the server lacks, and that no later attempt will replace."""
         if not self._written:
             self.wandb_run.set_config(run.settings)
             _remove_offline_runs(self._folder)
-        points = run.points if run.state == "done" else points_until(run, saved_epoch)
+        points = run.points if run.state == "done" else points_until(run, saved)
         self._write_new((each for each in points if each.at > self._sent_before[each.axis]), time.time() - run.seconds)
 
 
-def open_live_run(options: dict[str, Any], folder: Path, saved_epoch: int, notify: Callable[[str], None]) -> LiveRun:
+def open_live_run(
+    options: dict[str, Any], folder: Path, saved: dict[str, int], notify: Callable[[str], None]
+) -> LiveRun:
     """Return the copy for an entry of the section `loggers`, with its files in `folder`, in the run's folder."""
     folder.mkdir(exist_ok=True)
     if options["name"] == "tensorboard":
@@ -108,7 +111,7 @@ def open_live_run(options: dict[str, Any], folder: Path, saved_epoch: int, notif
     options = options | {"name": name, "project": project, "mode": options["mode"] or settings.mode}
     if options["mode"] not in {"offline", "dryrun", "disabled"}:
         try:
-            online = OnlineRun(folder, options, saved_epoch)
+            online = OnlineRun(folder, options, saved)
         except wandb.Error as error:
             notify(f"cannot connect, and writes an offline run for wandb sync into {folder} ({error})")
             options["mode"] = "offline"

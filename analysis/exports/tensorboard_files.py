@@ -30,7 +30,10 @@ class EventFile:
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
         for file in list(folder.glob(FILE_PATTERN)):
-            file.unlink()
+            if file.stat().st_size:
+                file.write_bytes(b"")  # an open TensorBoard would wait forever for a deleted file
+            else:
+                file.unlink()
         self._writer = EventFileWriter(str(folder), max_queue_size=1000, filename_suffix=".structlearn")
         # A TensorBoard that has read an earlier file drops its points at this event.
         self._add_event(wall_time=start, step=0, session_log={"status": "START"})
@@ -63,8 +66,8 @@ class EventFile:
 def export_files(records: Records) -> Iterator[tuple[str, bytes]]:
     """Yield the name and content of each run's file. Records hold no date, so all runs end at the present time."""
     now = time.time()
-    with tempfile.TemporaryDirectory() as scratch:  # the library puts the host into a file's name
-        for run in iter_histories(records):
+    for run in iter_histories(records):
+        with tempfile.TemporaryDirectory() as scratch:  # the library puts the host into a file's name
             events = EventFile(Path(scratch), run.name, run.settings | {"state": run.state}, now - run.seconds)
             events.add_points(run.points, now - run.seconds)
             events.finish(run)

@@ -49,19 +49,28 @@ def curves_of_tensorboard(run_dir):
 
 
 @pytest.mark.slow
-def test_a_preempted_run_on_two_ranks_continues_the_curves_of_both_loggers(train, tmp_path):
+def test_a_preempted_run_on_two_ranks_continues_the_curves_of_both_loggers(ranks, tmp_path, monkeypatch):
     (tmp_path / "preemption.py").write_text(PREEMPTION)
     (tmp_path / "preempt").touch()
-    given = ("--epochs=3", "--ranks=2", "--callbacks=[preemption:Preempt]", "--metrics=[f1]")
+    monkeypatch.chdir(tmp_path)
+    given = (
+        "-m",
+        "structlearn.jobs",
+        "train",
+        *RUN,
+        "--epochs=3",
+        "--callbacks=[preemption:Preempt]",
+        "--metrics=[f1]",
+    )
     given += ("--loggers=[tensorboard, {name: wandb, project: mine, tags: [a]}]",)
     with serving(tmp_path) as server:
-        stopped, done = (train(*RUN, *given, env=server.env) for _ in range(2))
+        stopped, done = (ranks(2, *given, env=server.env) for _ in range(2))
     assert (stopped.returncode, done.returncode) == (75, 0), stopped.stderr + done.stderr
     assert [json.loads(each.stdout)["epochs"] for each in (stopped, done)] == [1, 3]
     assert done.stderr.count("loggers:") == done.stderr.count("loggers: wandb writes to http://127.0.0.1") == 1
     (sent,), events = server.runs.values(), curves_of_tensorboard(tmp_path / "run")
     expected = curves_of_record(tmp_path / "run")
-    assert {"epochs/valid_f1", "steps/loss"} <= expected.keys()
+    assert {"epochs/valid_loss", "steps/loss"} <= expected.keys()
     for tag, points in expected.items():
         assert [number for point in events[tag] for number in point] == pytest.approx(sum(points, ()), rel=1e-6)
         if tag != "profile/checkpoint":  # a checkpoint does not hold its own duration
@@ -96,9 +105,9 @@ def attempt(tmp_path, capsys):
     """Start and end an attempt with one logger; return the lines that the user gets."""
 
     def run(logger, stopping=False, timeout_s=60.0):
-        with RunLoggers([logger], tmp_path, lambda: 0, lambda: stopping, timeout_s) as started:
-            started.start(0)
-            started.start(0)
+        with RunLoggers([logger], tmp_path, lambda: {"epoch": 0}, lambda: stopping, timeout_s) as started:
+            started.start({"epoch": 0})
+            started.start({"epoch": 0})
         out, err = capsys.readouterr()
         assert not out
         return err.splitlines()
@@ -117,7 +126,7 @@ def test_a_logger_that_cannot_write_is_reported_once(attempt, tmp_path):
 def test_a_logger_that_cannot_start_is_reported_once(attempt, tmp_path):
     (tmp_path / "logs").rmdir()
     (line,) = attempt(TensorBoardLogger())
-    assert "loggers: tensorboard failed ([Errno 2]" in line
+    assert "loggers: tensorboard cannot start ([Errno 2]" in line
 
 
 @pytest.mark.parametrize("limits", [{"stopping": True}, {"timeout_s": 0.5}])
