@@ -21,13 +21,12 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, Self
 
-from structlearn.hpc.config.sections.loggers import Logger, missing_library_warnings
+from structlearn.hpc.config.sections.loggers import missing_library_warnings
 from structlearn.hpc.console import print_line
 from structlearn.hpc.run_folder import LOGS_DIR, RECORD_FILE
 from structlearn.hpc.stop_signals import STOP_SIGNALS
@@ -48,7 +47,7 @@ class RunLoggers:
     """The loggers of one attempt of a run. Leaving the context waits for them, for a limited time, and never raises.
 
     Args:
-        loggers: the section ``loggers``.
+        loggers: the entries of the section ``loggers``, as plain values.
         run_dir: the run's folder.
         saved: returns the position up to which no later attempt will repeat the run. Other threads call it.
         is_stopping: returns whether the run was asked to stop.
@@ -57,7 +56,7 @@ class RunLoggers:
 
     def __init__(
         self,
-        loggers: Sequence[Logger],
+        loggers: Iterable[dict[str, Any]],
         run_dir: Path,
         saved: Callable[[], Position],
         is_stopping: Callable[[], bool],
@@ -71,10 +70,10 @@ class RunLoggers:
     def start(self, resumed_at: Position) -> None:
         """Start the loggers, unless they run already, before the attempt writes its first record."""
         loggers, self._waiting = self._waiting, ()
-        missing = missing_library_warnings(loggers)
+        missing = missing_library_warnings(logger["name"] for logger in loggers)
         for logger in loggers:
-            if logger.name in missing:
-                _warn(missing[logger.name])
+            if warning := missing.get(logger["name"]):
+                _warn(warning)
             else:
                 self._processes.append(_LoggerProcess(logger, self._run_dir, resumed_at, self._saved))
 
@@ -102,13 +101,15 @@ class RunLoggers:
 class _LoggerProcess:
     """One logger's process, and the thread that talks to it."""
 
-    def __init__(self, logger: Logger, run_dir: Path, resumed_at: Position, saved: Callable[[], Position]) -> None:
-        self._name, self._saved = logger.name, saved
-        self._log_file = run_dir / LOGS_DIR / f"{logger.name}.log"
+    def __init__(
+        self, options: dict[str, Any], run_dir: Path, resumed_at: Position, saved: Callable[[], Position]
+    ) -> None:
+        self._name, self._saved = options["name"], saved
+        self._log_file = run_dir / LOGS_DIR / f"{self._name}.log"
         self._header: dict[str, Any] = {
-            "options": asdict(logger),
+            "options": options,
             "record": str(run_dir / RECORD_FILE),
-            "folder": str(run_dir / logger.name),
+            "folder": str(run_dir / self._name),
             "saved": resumed_at,
             "stale_mtime_ns": None,
         }
@@ -117,7 +118,7 @@ class _LoggerProcess:
         self.process: subprocess.Popen[bytes] | None = None
         self._last_message: dict[str, bool] | None = None
         self._has_reported = False
-        self._thread = threading.Thread(target=self._run, name=f"logger {logger.name}", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=f"logger {self._name}", daemon=True)
         # The process inherits this mask: a signal to the whole job must not end it before it has the last epoch.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         try:

@@ -4,7 +4,7 @@ import json
 import sys
 from collections.abc import Callable
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
@@ -88,7 +88,11 @@ def train_run(
     run_dir = Path(config.run_dir).absolute()
     timeout_s = config.compute.deadline_s / 2  # the other ranks wait for rank 0 meanwhile
     loggers = RunLoggers(
-        config.loggers, run_dir, lambda: {"epoch": last_saved_epoch(run_dir)}, lambda: stop.requested, timeout_s
+        map(asdict, config.loggers),
+        run_dir,
+        lambda: {"epoch": last_saved_epoch(run_dir)},
+        lambda: stop.requested,
+        timeout_s,
     )
     with closing(fault_tolerance), loggers:
         while True:

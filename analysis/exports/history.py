@@ -116,7 +116,10 @@ def _iter_curves(frame: str, columns: dict[str, np.ndarray], axis: str) -> Itera
         for name in dict.fromkeys(names.tolist()):
             yield str(name), columns[axis][names == name], values[names == name]
     else:
-        yield from ((name, columns[axis], column) for name, column in columns.items() if name != axis)
+        for name, column in columns.items():
+            is_unknown = name in {"step", "parameters"} and not column.any()  # a script has not logged it
+            if name != axis and not is_unknown:
+                yield name, columns[axis], column
 
 
 def _monotonic_steps(steps: np.ndarray) -> list[int]:

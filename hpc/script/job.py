@@ -176,6 +176,8 @@ class Job:
         own = {"rng": get_rng_states(), "log": self._rows.state_dict() if self.rank == 0 else None}
         states = {name: get_state(item) for name, item in state.items()}
         save_checkpoint(self.run_dir, self._ranks, self._rows.epoch, states | {_OWN: own})
+        if self.rank == 0:
+            self._rows.write_event("saved")
 
     def load(self, **state: Any) -> dict[str, Any]:
         """Restore the last checkpoint, with the global random number generators. Call it right before the loop.

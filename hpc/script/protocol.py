@@ -14,6 +14,7 @@ Each line of the log is a JSON object, either a row or an event::
     {"step": 130, "seconds": 8.9, "values": {"loss": 0.4}}                  a row of a step
     {"event": "start"}                          a new attempt; its rows replace those from the same epoch or step on
     {"event": "resume", "size": 812}            it has loaded a checkpoint; only the log's first 812 bytes hold rows
+    {"event": "saved"}                          a checkpoint covers the rows so far
     {"event": "listening"}                      it asks whether to stop
     {"event": "from_zero"}                      it counts epochs from 0; rows always count from 1
     {"event": "told", "reason": "rung"}         it was told to stop
@@ -39,6 +40,7 @@ ENDED_BY_SIGNAL: Final = "signal"
 """The reason for every stop but that at a rung: preemption, a time limit, a cancellation."""
 
 Row = dict[str, Any]
+_BEFORE_ALL_ROWS: Final = {"epoch": 0, "step": -1}
 
 
 def begin_attempt(run_dir: Path, rung: int = 0) -> dict[str, str]:
@@ -79,6 +81,8 @@ class ScriptLog:
     Attributes:
         listening: whether the current attempt asks if it should stop.
         counts_from_zero: whether the script's first epoch is number 0.
+        position: the `epoch` and the `step` of the current attempt's latest rows.
+        saved_position: the same for the rows that the newest checkpoint covers; None if there is none.
     """
 
     def __init__(self, run_dir: Path) -> None:
@@ -87,6 +91,8 @@ class ScriptLog:
         """The offset in the file, the number of the attempt, and the row."""
         self._attempt, self._told, self._exited = 0, "", ""
         self.listening = self.counts_from_zero = False
+        self.position = _BEFORE_ALL_ROWS
+        self.saved_position: dict[str, int] | None = None
         self.update()
 
     def update(self) -> bool:
@@ -112,9 +118,13 @@ class ScriptLog:
         match entry:
             case {"values": dict()}:
                 self._rows.append((self._size, self._attempt, entry))
+                self.position = {axis: entry.get(axis, at) for axis, at in self.position.items()}
+            case {"event": "saved"}:
+                self.saved_position = self.position
             case {"event": "start"}:
                 self._attempt += 1
                 self._told, self._exited, self.listening = "", "", False
+                self.position = self.saved_position or _BEFORE_ALL_ROWS
             case {"event": "resume", "size": int(size)}:  # the rows that stay become this attempt's own
                 self._rows = [(offset, self._attempt, row) for offset, row in self._current_rows(size)]
             case {"event": "listening"}:

@@ -4,7 +4,7 @@ import json
 import shlex
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
 from structlearn.hpc.locks.atomic_write import write_atomically
 
@@ -24,6 +24,7 @@ class ScriptLaunch:
         monitor: the logged name by which runs are compared; empty if there is none.
         mode: min or max, for the monitor.
         max_requeues: how often in a row it is requeued without a new checkpoint; None: the default.
+        loggers: the entries of the key `loggers`.
     """
 
     words: list[str]
@@ -34,6 +35,7 @@ class ScriptLaunch:
     monitor: str = ""
     mode: str = ""
     max_requeues: int | None = None
+    loggers: list[dict[str, Any]] = field(default_factory=list)
 
     @classmethod
     def read(cls, run_dir: Path) -> Self:

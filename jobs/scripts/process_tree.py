@@ -10,6 +10,7 @@ import signal
 import sys
 import time
 from collections import defaultdict
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
@@ -51,12 +52,16 @@ def terminate(pid: int, signalled: set[int]) -> None:
         terminate(child, signalled)
 
 
-def kill_descendants() -> None:
-    """Kill all descendants, and wait until they have exited. Call :func:`adopt_orphans` before starting any."""
+def kill_descendants(spare: Collection[int] = ()) -> None:
+    """Kill all descendants, and wait until they have exited. Call :func:`adopt_orphans` before starting any.
+
+    Args:
+        spare: children that are left alone, with their own descendants.
+    """
     until = time.monotonic() + _KILL_TIMEOUT_S
     while time.monotonic() < until:
         children = live_children()
-        found = list(children[os.getpid()])
+        found = [pid for pid in children[os.getpid()] if pid not in spare]
         if not found:
             return
         for pid in found:  # parents first, so that none replaces a killed child

@@ -24,6 +24,7 @@ from structlearn.hpc.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.files.heartbeat import HEARTBEAT_EVERY_S, Heartbeat
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
+from structlearn.hpc.loggers import RunLoggers
 from structlearn.hpc.run_folder import STOP_FILE, read_status, try_lock_folder
 from structlearn.hpc.script.protocol import ScriptLog, begin_attempt, request_stop
 from structlearn.hpc.script.script_record import ScriptRecord
@@ -79,18 +80,22 @@ class Supervisor:
         self._next_read = self._next_status = self._next_record = 0.0
         self._stop_at = self._kill_at = math.inf
         self._stop_sent = False
+        self._saved_in_file = self._log.position
+        self._loggers = RunLoggers(self._launch.loggers, run_dir, lambda: self._saved_in_file, self._is_stopping)
 
     def run(self, launcher: Sequence[str]) -> int:
         """Run the attempt, write how it has ended, and return the exit code."""
         self._write_status("running")
         print_line(f"structlearn: starting {self._launch.command_line()}", sys.stdout)
-        try:
-            with reserve_master_address(self._layout.nodes) as address:
-                code = self._run_launcher(launcher, os.environ | self._variables | address)
-            outcome = self._decide(launcher, code)
-        except (OSError, RunError) as error:
-            outcome = failure(1, "the script was not started", str(error))
-        return self._finish(outcome)
+        with self._loggers:
+            self._loggers.start(self._log.position)
+            try:
+                with reserve_master_address(self._layout.nodes) as address:
+                    code = self._run_launcher(launcher, os.environ | self._variables | address)
+                outcome = self._decide(launcher, code)
+            except (OSError, RunError) as error:
+                outcome = failure(1, "the script was not started", str(error))
+            return self._finish(outcome)
 
     def _run_launcher(self, words: Sequence[str], env: Mapping[str, str]) -> int:
         """Start the launcher, follow the run until it exits, and return its exit code."""
@@ -112,7 +117,7 @@ class Supervisor:
                     child.wait(KILL_DELAY_S)
             return -signal.SIGKILL
         finally:
-            kill_descendants()
+            kill_descendants(spare=self._loggers.pids)
             child.kill()
             child.poll()
 
@@ -183,6 +188,7 @@ class Supervisor:
         self._entries = self._record.status_entries()
         if self._under_halving and (outcome is PAUSED or outcome.state == "done"):
             outcome = self._lacking_metric() or outcome
+        self._unread = False
         self._write_record(outcome.state, outcome.ended_by)
         ending: dict[str, Any] = {"ended_by": outcome.ended_by} if outcome.ended_by else dict(outcome.failure)
         if outcome.state == "done" and not self._record.epochs:
@@ -211,6 +217,8 @@ class Supervisor:
         run_dir = self._run_dir
         self._record.write(run_dir, run_id=run_dir.name, world_size=self._layout.ranks, state=state, ended_by=ended_by)
         self._unwritten = False
+        if not self._unread:  # loggers need not wait for the checkpoints of a script that writes none
+            self._saved_in_file = self._log.saved_position or self._log.position
 
 
 def _exit_if_replaced(run_dir: Path, lease: Lease) -> None:

@@ -35,6 +35,10 @@ class Run(Protocol):
     def launcher(self) -> str:
         """The `launcher` of a script; empty for our own ranks."""
 
+    @property
+    def logger_names(self) -> list[str]:
+        """The names of its `loggers`."""
+
     def identity(self) -> dict[str, Any]:
         """Return the values that decide its result, by dotted key."""
 

@@ -90,6 +90,11 @@ class ScriptRun:
         """What starts the ranks."""
         return self.launch.launcher
 
+    @property
+    def logger_names(self) -> list[str]:
+        """The names of its loggers."""
+        return [logger["name"] for logger in self.launch.loggers]
+
     def identity(self) -> dict[str, Any]:
         """Return the values and the command's words."""
         return _script_identity(self.template, self.values)
@@ -159,13 +164,14 @@ class ScriptKind:
         launch = ScriptLaunch(
             words, str(Path.cwd()), variables, _choose_launcher(options.launcher, words),
             epochs=epochs if type(epochs) is int and epochs > 0 else 0, max_requeues=options.max_requeues,
+            loggers=list(map(asdict, options.loggers)),
         )  # fmt: skip
         if options.monitor:
             name = options.monitor.name
             launch = replace(launch, monitor=name, mode=_direction(name, options.monitor.mode, "monitor"))
         command = options.command if isinstance(options.command, str) else [*template.assignments, *template.words]
         config = {"run_dir": str(run_dir), "command": command, **script_values}
-        config |= {"loggers": list(map(asdict, options.loggers))} if options.loggers else {}
+        config |= {"loggers": launch.loggers} if launch.loggers else {}
         return ScriptRun(identifier, label, config, resources, template, script_values, launch)
 
     def check_duplicate(self, run: ScriptRun, earlier: ScriptRun) -> None:

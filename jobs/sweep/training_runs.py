@@ -47,6 +47,11 @@ class SweepRun:
         """The planned number of epochs."""
         return self.config.epochs
 
+    @property
+    def logger_names(self) -> list[str]:
+        """The names of its loggers."""
+        return [logger.name for logger in self.config.loggers]
+
     def identity(self) -> dict[str, Any]:
         """Return the identity of its configuration."""
         return run_identity(self.config)

@@ -65,10 +65,10 @@ def logger_problems(loggers: Sequence[Logger]) -> Iterator[str]:
             )
 
 
-def missing_library_warnings(loggers: Iterable[Logger]) -> dict[str, str]:
+def missing_library_warnings(names: Iterable[str]) -> dict[str, str]:
     """Return a warning for each logger, by name, that needs a package which is not installed."""
     warnings = {}
-    for name in dict.fromkeys(logger.name for logger in loggers):
+    for name in dict.fromkeys(names):
         if missing := [package for package in (name, "pandas") if not _is_installed(package)]:
             warnings[name] = (
                 f"loggers: {name} is skipped where the package {missing[0]} is missing, as it is here; "

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from dataclasses import asdict
 
 import psutil
 import pytest
@@ -105,7 +106,7 @@ def attempt(tmp_path, capsys):
     """Start and end an attempt with one logger; return the lines that the user gets."""
 
     def run(logger, stopping=False, timeout_s=60.0):
-        with RunLoggers([logger], tmp_path, lambda: {"epoch": 0}, lambda: stopping, timeout_s) as started:
+        with RunLoggers([asdict(logger)], tmp_path, lambda: {"epoch": 0}, lambda: stopping, timeout_s) as started:
             started.start({"epoch": 0})
             started.start({"epoch": 0})
         out, err = capsys.readouterr()

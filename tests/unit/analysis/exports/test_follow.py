@@ -1,6 +1,7 @@
 """Loggers while a record grows, and after a kill has left it with epochs that no checkpoint covers."""
 
 import time
+from dataclasses import asdict
 
 import pytest
 from wandb_stand_in import HISTORY, serving
@@ -53,7 +54,7 @@ def test_the_server_gets_no_point_twice_and_none_that_is_trained_again(tmp_path,
     (run_dir / "logs").mkdir(parents=True)
 
     def attempt(resumed_at, saved, **record):
-        with RunLoggers([WandbLogger()], run_dir, lambda: {"epoch": saved}, lambda: False) as loggers:
+        with RunLoggers([asdict(WandbLogger())], run_dir, lambda: {"epoch": saved}, lambda: False) as loggers:
             loggers.start({"epoch": resumed_at})
             write_run(tmp_path / f"{resumed_at}-{saved}", **record).replace(run_dir / "record.h5")
         return [[(row["epoch"], row["epochs/valid_loss"]) for row in run[HISTORY]] for run in server.runs.values()]
@@ -74,7 +75,7 @@ def test_the_server_gets_no_point_twice_and_none_that_is_trained_again(tmp_path,
 def test_points_appear_before_the_run_ends(tmp_path, write_run):
     pytest.importorskip("tensorboard")
     (tmp_path / "logs").mkdir()
-    with RunLoggers([TensorBoardLogger()], tmp_path, lambda: {"epoch": 0}, lambda: False) as loggers:
+    with RunLoggers([asdict(TensorBoardLogger())], tmp_path, lambda: {"epoch": 0}, lambda: False) as loggers:
         loggers.start({"epoch": 0})
         write_run(tmp_path / "new", state="running").replace(tmp_path / "record.h5")
         until = time.monotonic() + 120
