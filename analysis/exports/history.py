@@ -63,7 +63,7 @@ def iter_histories(records: Records) -> Iterator[RunHistory]:
     seen: dict[str, dict[str, dict[str, int]]] = {key: {} for key in keys}
     for run in records.runs.to_dict("records"):
         settings = {
-            key.removeprefix("config."): _anonymize_setting(run[key], seen[key])
+            key.removeprefix("config."): _anonymize_setting(run[key], seen[key], is_command=key == "config.command")
             for key in keys
             if not _is_nan(run[key])
         }
@@ -132,11 +132,14 @@ def _is_nan(value: object) -> bool:
     return isinstance(value, float) and math.isnan(value)
 
 
-def _anonymize_setting(value: object, seen: dict[str, dict[str, int]]) -> bool | int | float | str | None:
+def _anonymize_setting(
+    value: object, seen: dict[str, dict[str, int]], *, is_command: bool
+) -> bool | int | float | str | None:
     """Strip the folders from a config value. Values of a key that then collide are numbered, using `seen`."""
     if value is None or isinstance(value, int | float):
         return value
-    short = _FOLDER_PREFIX.sub("", str(value))
+    words = re.split(r"([\s=']+)", str(value)) if is_command else [str(value)]
+    short = "".join(_FOLDER_PREFIX.sub("", word) for word in words)
     alike = seen.setdefault(short, {})
     number = alike.setdefault(str(value), len(alike) + 1)
     return short if number == 1 else f"{short} ({number})"

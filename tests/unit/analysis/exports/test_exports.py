@@ -99,6 +99,8 @@ def test_settings_keep_the_last_part_of_a_path(records):
     assert (settings["data.root"], settings["data.files"]) == ("images/", '["a.csv", "own/b.csv"]')
     records.runs["config.weights"] = ["/a/net.pt", "/b/net.pt", "/a/net.pt"]
     assert [run.settings["weights"] for run in iter_histories(records)] == ["net.pt", "net.pt (2)", "net.pt"]
+    records.runs["config.command"] = "/opt/bin/python own/train.py --data=/home/somebody/x {lr}"
+    assert next(iter_histories(records)).settings["command"] == "python own/train.py --data=x {lr}"
 
 
 @pytest.mark.parametrize("kind", ["tensorboard", "wandb"])
