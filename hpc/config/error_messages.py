@@ -90,8 +90,6 @@ def _format_problem(problem: Any, key: str, owner: Any, leaf: str) -> str:
 def _unknown_key_advice(owner: Any, leaf: str, known: list[str]) -> str:
     if owner is Config and leaf in SWEEP_SECTIONS:
         return "; it belongs to a sweep, which structlearn submit takes"
-    if owner is Config and leaf == "command":
-        return "; this file runs a script, which only structlearn submit starts (with --cluster debug: right here)"
     if owner is Auto and leaf == "lr":
         return "; auto chooses the learning rate itself, so leave lr out, or take optimizer.name: schedule_free"
     if owner is NoPruning and leaf in {*MEASURES, "sizes"}:

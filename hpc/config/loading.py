@@ -55,6 +55,11 @@ def resolve_config(values: Mapping[str, Any], defaults_version: int | None = Non
     Raises:
         ConfigError: one message for each problem found, each with its key.
     """
+    if "command" in values:
+        raise ConfigError(
+            "command: this is the file of a script run, not a configuration that structlearn trains; start its sweep "
+            "with structlearn submit (--cluster debug runs it right here), or resume it with structlearn retry"
+        )
     values = {VERSION_KEY: defaults_version or latest_defaults_version(), **normalize_input(values)}
     config, given = validate_config(values), flatten_keys(values, into_lists=True)
     frozen = EVERY_STEPS_KEY in given and given.get("epochs") == config.epochs  # a run's config.yaml has both keys

@@ -22,9 +22,13 @@ def limit_requeues(run_dir: Path, attempt: Attempt, reached_time_limit: Callable
 
     Preemptions do not count: they are no sign that the script needs more time than it has.
     """
-    if attempt.how != "stopped" or not is_script_run(run_dir):
+    if not is_script_run(run_dir):
         return attempt
     status = read_status(run_dir)
+    if not status.get("resumes"):  # checkpoints that are never loaded are no progress, also between failures
+        attempt = replace(attempt, place="")
+    if attempt.how != "stopped":
+        return attempt
     requested = status.get("ended_by") == ENDED_BY_REQUEST
     attempt = replace(attempt, cause=ENDED_BY_REQUEST if requested else TIME_LIMIT if reached_time_limit() else "")
     limit = ScriptLaunch.read(run_dir).max_requeues

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.halving_rung import requested_rung
+from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.files.heartbeat import HEARTBEAT_EVERY_S, Heartbeat
@@ -70,6 +70,7 @@ class Supervisor:
         self._under_halving = self._rung > 0
         if self._rung >= self._launch.epochs > 0:
             self._rung = 0
+        self._has_listened = bool(read_status(run_dir).get("resumes"))
         clear_exits(run_dir)
         self._variables = begin_attempt(run_dir, self._rung)
         self._log = ScriptLog(run_dir)
@@ -125,7 +126,10 @@ class Supervisor:
         """Return whether the script has to be stopped. If a rank has failed, schedule the end of the others."""
         now = time.monotonic()
         if (first := first_unusual_exit(read_exits(self._run_dir))) and not first.interrupted:
-            if first.code == EXIT_STOPPED or self._log.stop_reason(first.code):  # the others may still be saving
+            reason = self._log.stop_reason(first.code)
+            if reason == ENDED_BY_RUNG and not self._log.listening:  # rank 0 has left on its own
+                self._stop_at = now
+            elif reason:  # the others may still be saving
                 self._stop_at = min(self._stop_at, now + self._layout.signal_s / 2)
             else:
                 self._kill_at = min(self._kill_at, now + KILL_DELAY_S)
@@ -152,7 +156,7 @@ class Supervisor:
         changed = self._unread and began >= self._next_read
         if changed:
             self._record, self._unread, self._unwritten = self._read_record(), False, True
-            self._entries = self._record.status_entries()
+            self._entries = self._record.status_entries() | self._estimate_time_left()
         with contextlib.suppress(OSError):  # a briefly full disk must not end the script
             if changed or began >= self._next_status:
                 self._next_status = began + HEARTBEAT_EVERY_S
@@ -162,6 +166,13 @@ class Supervisor:
                 self._write_record("running")
         if changed:
             self._next_read = began + (time.monotonic() - began) / _WRITING_SHARE
+
+    def _estimate_time_left(self) -> dict[str, float]:
+        """Return `seconds_left` of the status, from the time that the script has logged for its epochs so far."""
+        last = self._record.epochs[-1] if self._record.epochs else {}
+        if not 0 < last.get("epoch", 0) <= self._launch.epochs:
+            return {}
+        return {"seconds_left": last.get("seconds", 0.0) * (self._launch.epochs / last["epoch"] - 1)}
 
     def _decide(self, launcher: Sequence[str], code: int) -> Outcome:
         exits = self._wait_for_exits(EXIT_DELAY_S if code == 0 and self._layout.nodes > 1 else 0.0)
@@ -211,7 +222,8 @@ class Supervisor:
         return failure(ConfigError.exit_code, summary, advice)
 
     def _write_status(self, state: str, **more: Any) -> None:
-        self._heartbeat.write_status(state, **{"heartbeat": time.time(), "epoch": 0} | self._entries | more)
+        known = {"heartbeat": time.time(), "epoch": 0, "resumes": self._has_listened or self._log.listening}
+        self._heartbeat.write_status(state, **known | self._entries | more)
 
     def _write_record(self, state: str, ended_by: str = "") -> None:
         run_dir = self._run_dir
