@@ -62,7 +62,7 @@ def test_the_id_hashes_words_values_and_ranks_only(expand):
     def run_id(*overrides):
         return expand("command: python train.py {lr}\nlr: 1", *overrides).runs[0].id
 
-    assert run_id() == "PINNED"
+    assert run_id() == "417abca3f05a"  # stored sweeps depend on it
     same = (
         ["--command", "[python, train.py, {lr}]"],
         ["--run_dir", "b"],
