@@ -14,6 +14,7 @@ from typing import IO
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
 from structlearn.hpc.console import SafeOutput, print_line
 from structlearn.hpc.errors import EXIT_STOPPED, RunError
+from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.run_folder import CONFIG_FILE, LOGS_DIR, OUTPUT_LOG
 from structlearn.hpc.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.clusters.launchers import launcher_of
@@ -63,6 +64,8 @@ def _run_script(run_dir: Path, resources: Resources, rung: int) -> tuple[int, st
     """Run a script's supervisor, which writes its own errors. The script reads this process's input, as pdb needs."""
     here, line = os.getpid(), launcher_of(run_dir).local_command(run_dir, resources)
     env = without_launcher_variables(os.environ) | {RUNG_VARIABLE: str(rung)}
+    if resources.ranks > 1:
+        env.setdefault("OMP_NUM_THREADS", str(max(1, count_cpu_cores() // resources.ranks)))
     with (
         StopRequest() as stop,
         (run_dir / LOGS_DIR / OUTPUT_LOG).open("ab", buffering=0) as log,

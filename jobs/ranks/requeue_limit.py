@@ -48,11 +48,11 @@ def limit_requeues(run_dir: Path, attempt: Attempt, reached_time_limit: Callable
 
 
 def _stops_without_progress(attempts: Sequence[Attempt]) -> int:
-    """Return how many of the latest attempts had a `cause` to stop, since the last new checkpoint or retry."""
+    """Return how many of the latest attempts had a `cause` to stop, since the last new checkpoint, rung or retry."""
     count = 0
     for index, attempt in reversed(list(enumerate(attempts))):
         before = next((each.place for each in reversed(attempts[:index]) if each.job), "")
-        if attempt.how == RETRIED or (attempt.job and attempt.place != before):
+        if attempt.how in {RETRIED, "paused"} or (attempt.job and attempt.place != before):
             break
         count += bool(attempt.cause)
     return count
