@@ -145,6 +145,8 @@ _REPORT_COLUMN_FORMATS = {
     "between": ColumnFormat("95 % interval", format_number),
 }
 KNOWN_COLUMNS = (*_COLUMN_FORMATS, *_REPORT_COLUMN_FORMATS)
+REPORT_TEXT_COLUMNS = re.compile(r"verdict|epoch \d+")
+"""The report's other columns of text. Any further column in its tables is a value that a script has logged."""
 
 
 def column_format(name: str, names: SettingLabels | None = None) -> ColumnFormat:
@@ -157,6 +159,8 @@ def column_format(name: str, names: SettingLabels | None = None) -> ColumnFormat
         return _COLUMN_FORMATS[name]
     if (score := re.fullmatch(r"(valid|test)_(\w+)", name)) and names:  # a metric of the runs
         return ColumnFormat(f"{score[1]} {score[2]}", format_loss)
+    if names and not name.startswith("config.") and not REPORT_TEXT_COLUMNS.fullmatch(name):
+        return ColumnFormat(name, format_loss)
     # The key `epochs` is the number that a run was asked for, the column `epochs` the number that it made.
     heading = column_title(name)
     return ColumnFormat(f"{heading} (config)" if heading in _COLUMN_FORMATS else heading)

@@ -16,9 +16,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
+from structlearn.analysis.logged_values import add_logged_values
 from structlearn.analysis.records.config_columns import config_columns
 from structlearn.analysis.records.discovery import expand_path, find_runs, is_collection, iter_prefetched
 from structlearn.analysis.records.record_schema import (
+    LOGGED,
     METRICS,
     MONITOR,
     OPTIONAL_COLUMNS,
@@ -75,10 +77,11 @@ class Records:
             If any run has metrics or a monitor, there are also `valid_NAME` and `test_NAME` for each metric, `metrics`
             (their directions, as JSON) and `monitor`. If `exchange.name: auto` has chosen in any run, `chosen_exchange`
             says what, and `exchange_reason` why; they are empty for other runs.
-        epochs: One row for each run and epoch, with the columns of all metrics that any run has.
+            The run of a script has the last value of each name that it has logged, and in `logged` their directions.
+        epochs: One row for each run and epoch, with the columns of all metrics that any run has, or has logged.
         exchange: One row for each run and rank.
         profile: One row for each run and epoch: seconds by phase.
-        steps: One row for each recorded step.
+        steps: One row for each recorded step, with the columns that scripts have logged by step.
         consensus: One row for each time the distance between ranks was measured.
         ranks: One row for each run and rank: the scores of the rank's own final model.
         resized: One row for each time a run was resumed with another number of ranks.
@@ -205,15 +208,18 @@ def _read_once(location: RunLocation, seen: dict[str, RunRecord]) -> RunRecord:
 
 def _build_records(root: Path, found: dict[str, RunRecord], problems: list[RecordError]) -> Records:
     """Build the frames of all runs."""
-    outcomes = pd.DataFrame([summarize_run(name, _relative_folder(run.file, root), run) for name, run in found.items()])
-    if MONITOR in outcomes:
-        outcomes[[METRICS, MONITOR]] = outcomes[[METRICS, MONITOR]].fillna("")
+    rows = [summarize_run(name, _relative_folder(run.file, root), run) for name, run in found.items()]
+    found = add_logged_values(found, rows)
+    outcomes = pd.DataFrame(rows).fillna(dict.fromkeys((METRICS, MONITOR, LOGGED), ""))
     if "chosen_exchange" in outcomes:
         outcomes = outcomes.fillna({"chosen_exchange": "", "exchange_reason": ""})
     scores = {
         f"{part}_{name}": "float64" for run in found.values() for name in run.metrics for part in ("valid", "test")
     }
     frames = _FRAME_DTYPES | {"epochs": _FRAME_DTYPES["epochs"] | scores}
+    for table in ("epochs", "steps"):
+        logged = {name: "float64" for run in found.values() if run.logged for name in run.groups.get(table, ())}
+        frames[table] = frames[table] | logged | frames[table]
     added_keys = (run.attributes["added_keys"] for run in found.values())
     settings = config_columns([run.config for run in found.values()], added_keys)
     return Records(

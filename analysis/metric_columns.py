@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from structlearn.analysis.records.record_schema import METRICS, MONITOR
+from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -23,25 +23,37 @@ class Ranking(NamedTuple):
 
 def metric_modes(runs: pd.DataFrame) -> dict[str, str]:
     """Return the direction of each metric of some runs, by its name: min, max, or empty if it is unknown."""
+    return _merge_modes(runs, METRICS)
+
+
+def logged_modes(runs: pd.DataFrame) -> dict[str, str]:
+    """Return the direction of each value that scripts have logged, by its column; scores come first."""
+    return _merge_modes(runs, LOGGED)
+
+
+def _merge_modes(runs: pd.DataFrame, column: str) -> dict[str, str]:
     modes: dict[str, str] = {}
-    for text in dict.fromkeys(runs.get(METRICS, ())):
+    for text in dict.fromkeys(runs.get(column, ())):
         for name, mode in json.loads(text or "{}").items():
             modes[name] = modes.get(name) or mode
     return modes
 
 
 def metric_columns(runs: pd.DataFrame) -> list[str]:
-    """Return the test and validation columns of the metrics that have values, with those of the monitor first."""
+    """Return the test and validation columns of metrics, and logged ones, that have values; the monitor first."""
     modes, ranking = metric_modes(runs), monitored(runs)
     # In a table of means, `NAME_std` is the deviation of NAME over the seeds.
     names = [name for name in modes if not (name.endswith("_std") and f"valid_{name[:-4]}" in runs)]
     names.sort(key=lambda name: ranking is None or ranking.column != f"valid_{name}")
     columns = [f"{part}_{name}" for name in names for part in ("test", "valid")]
-    return [name for name in columns if name in runs and runs[name].notna().any()]
+    columns += sorted(logged_modes(runs), key=lambda name: ranking is None or ranking.column != name)
+    return [name for name in dict.fromkeys(columns) if name in runs and runs[name].notna().any()]
 
 
 def higher_is_better(runs: pd.DataFrame, column: str) -> bool:
     """Return whether higher values of a score are better."""
+    if mode := logged_modes(runs).get(column):
+        return mode == "max"
     name = column.partition("_")[2]
     return name in {"accuracy", "top5_accuracy"} or metric_modes(runs).get(name) == "max"
 
@@ -56,5 +68,6 @@ def monitored(runs: pd.DataFrame) -> Ranking | None:
 
 
 def counterpart_on_test(column: str) -> str:
-    """Return the test column of a score."""
-    return f"test_{column.partition('_')[2]}"
+    """Return the test column of a validation score; any other column itself."""
+    part, _, name = column.partition("_")
+    return f"test_{name}" if part in {"valid", "val", "eval"} else column

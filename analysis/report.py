@@ -17,7 +17,7 @@ from structlearn.analysis.html_report.report_options import read_options
 from structlearn.analysis.html_report.run_selection import arrange_records, select_records
 from structlearn.analysis.load import load
 from structlearn.analysis.records.discovery import expand_path
-from structlearn.analysis.records.record_schema import RecordError
+from structlearn.analysis.records.record_schema import LOGGED, RecordError
 from structlearn.analysis.style import save
 from structlearn.analysis.table_writers import csv_text, write_table
 
@@ -152,6 +152,8 @@ def _write_tables(study: ReportData, out: Path) -> None:
         write_table(frame, out, name, names=study.names)
     text = csv_text(records.epochs)
     (out / "epochs.csv").write_text(text, encoding="utf-8", newline="\n")
+    if LOGGED in runs:
+        (out / "steps.csv").write_text(csv_text(records.steps), encoding="utf-8", newline="\n")
     if len(records.structure):
         text = csv_text(records.structure)
         (out / "widths.csv").write_text(text, encoding="utf-8", newline="\n")

@@ -53,7 +53,7 @@ def run_table(runs: pd.DataFrame) -> pd.DataFrame:
         results.append(ranking.column)
     ended = ["state", "ended_by", *(["failed"] if (frame["failed"] != "").any() else [])]
     columns = [*first, *ended, "epochs", *results, *(["test_epoch"] if late else []), *last]
-    return frame[columns]
+    return frame[list(dict.fromkeys(columns))]
 
 
 def group_table(runs: pd.DataFrame) -> pd.DataFrame:

@@ -70,7 +70,7 @@ class ComparableRuns:
     @property
     def score_name(self) -> str:
         """The score without its split, for titles: accuracy, loss, or the name of a metric."""
-        name = self.chosen_by.partition("_")[2]
+        name = self.chosen_by.removeprefix("valid_").removeprefix("test_")
         return "loss" if name == "task_loss" else name
 
 

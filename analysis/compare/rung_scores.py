@@ -23,10 +23,11 @@ def scores_at_epoch(runs: pd.DataFrame, epochs: pd.DataFrame, measure: str, epoc
     """
     if measure in {"valid_task_loss", "test_task_loss"}:  # runs without a custom loss have it as their loss
         epochs = epochs.assign(**{measure: epochs[measure].fillna(epochs[measure.replace("task_", "")])})
-    last = epochs[epochs["epoch"] <= epoch].groupby("run")[measure].last()
+    reached = epochs[epochs["epoch"] <= epoch].reindex(columns=["run", measure])  # a script may log it only by step
+    last = reached.groupby("run")[measure].last()
     scores = runs["run"].map(last).astype("float64")
     scores = scores.where(runs["epochs"] >= epoch, runs[measure].where(runs["state"] == "done"))
-    return scores.mask(has_diverged(runs) & (runs["epochs"] <= epoch))
+    return scores.mask((has_diverged(runs) | runs[measure].isna()) & (runs["epochs"] <= epoch))
 
 
 def rung_table(task: ComparableRuns, epochs: pd.DataFrame) -> pd.DataFrame:

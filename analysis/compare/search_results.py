@@ -111,7 +111,7 @@ def effect_figure(found: SearchResults, title: str, width: float = PAGE_WIDTH) -
         rows = add_panel_grid(figure, len(keys), 3 if width > 5 else 2, 1.7, parts[1])
         parts.set_height_ratios([0.5 + height, 1.7 * len(rows)])
         for row in rows:
-            row[0].set_ylabel(metric_title(found.measure))
+            row[0].set_ylabel(escape_math(metric_title(found.measure)))
             for axes in row:
                 axes.sharey(rows[0][0])
                 axes.tick_params(labelleft=axes is row[0])

@@ -16,10 +16,10 @@ from structlearn.analysis.compare.rung_scores import format_rung_table, rung_tab
 from structlearn.analysis.compare.search_results import SearchResults, collect_search_results, effect_figure
 from structlearn.analysis.html_report.report_options import FIGURE_NAMES, OptionError, unknown_value_error
 from structlearn.analysis.html_report.run_selection import match_conditions
-from structlearn.analysis.metric_columns import metric_columns
+from structlearn.analysis.metric_columns import logged_modes, metric_columns
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths
-from structlearn.analysis.plots.learning_curves import learning_curves, measured
+from structlearn.analysis.plots.learning_curves import learning_curves, measured, step_curves
 from structlearn.analysis.plots.smoothness_bands import MAX_BANDS, smoothness_figure
 from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, level_table
 from structlearn.analysis.plots.time_profile import folds, time_profile
@@ -89,7 +89,8 @@ def build_sections(study: ReportData) -> dict[str, Section]:
         OptionError: If a requested figure, panel or baseline is not available for these runs.
     """
     options = study.options
-    known = measured(study.records.epochs)
+    records = study.records
+    known = [*measured(records.epochs, records.runs), *measured(records.steps, records.runs)]
     for panel in options.panel:
         if panel not in known:
             raise unknown_value_error(
@@ -211,26 +212,21 @@ def _latency_sections(study: ReportData, task: ComparableRuns, cost: str) -> Ite
 
 
 def _curve_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
-    epochs = _rows_of_task(study.records.epochs, task)
-    known, surplus = measured(epochs), metric_columns(task.runs)[_MAX_METRIC_PANELS:]
-    panels = [
-        name for name in study.options.panel or known if name in known and (study.options.panel or name not in surplus)
-    ]
-    if not panels:
-        return
-    title, ranked = f"{task.name}: learning curves", list(task.ranked.index)
-    names = _labels_in_color_order(study, task)
-    draw = partial(
-        learning_curves,
-        epochs,
-        task.runs,
-        names=names,
-        panels=panels,
-        ranked=ranked,
-        title=title,
-        width=study.width,
-    )
-    yield Section(title, curves_caption(task.runs), draw)
+    """Yield the curves by epoch, and those that scripts have logged by step."""
+    asked, surplus = study.options.panel, metric_columns(task.runs)[_MAX_METRIC_PANELS:]
+    tables: list[tuple[str, str, pd.DataFrame, Callable[..., Figure]]]
+    tables = [("", "epoch", study.records.epochs, learning_curves)]
+    tables += [(" by step", "logged step", study.records.steps, step_curves)] if logged_modes(task.runs) else []
+    for suffix, unit, frame, plot in tables:
+        rows = _rows_of_task(frame, task)
+        known = measured(rows, task.runs)
+        if panels := [name for name in asked or known if name in known and (asked or name not in surplus)]:
+            title, ranked = f"{task.name}: learning curves{suffix}", list(task.ranked.index)
+            names = _labels_in_color_order(study, task)
+            draw = partial(
+                plot, rows, task.runs, names=names, panels=panels, ranked=ranked, title=title, width=study.width
+            )
+            yield Section(title, curves_caption(task.runs, unit), draw)
 
 
 def _labels_in_color_order(study: ReportData, task: ComparableRuns) -> SettingLabels:
@@ -242,9 +238,9 @@ def _labels_in_color_order(study: ReportData, task: ComparableRuns) -> SettingLa
     return replace(names, keys=keys)
 
 
-def curves_caption(runs: pd.DataFrame) -> str:
+def curves_caption(runs: pd.DataFrame, unit: str = "epoch") -> str:
     """Return the caption for the learning curves of these runs."""
-    text = "Values after each epoch."
+    text = f"Values after each {unit}."
     frame = grouping.group_runs(runs)
     if frame.loc[grouping.is_averaged(frame), "group"].duplicated().any():
         text += " Finished runs that differ in the seed only are averaged; other runs are thin lines of their own."

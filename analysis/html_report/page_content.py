@@ -19,8 +19,9 @@ from structlearn.analysis.grouping import (
     run_outcomes,
 )
 from structlearn.analysis.html_report.provenance import tool_versions
-from structlearn.analysis.metric_columns import metric_columns, monitored
+from structlearn.analysis.metric_columns import logged_modes, metric_columns, monitored
 from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.records.record_schema import LOGGED
 from structlearn.analysis.setting_labels import SettingLabels
 
 if TYPE_CHECKING:
@@ -103,7 +104,8 @@ def _surplus_metrics(runs: pd.DataFrame) -> list[str]:
     """Return the columns of metrics that the page has no room for. It shows the monitor, and a few test scores."""
     columns, ranking = metric_columns(runs), monitored(runs)
     tested = [name for name in columns if name.startswith("test_")] or columns
-    shown = [*tested[:_MAX_METRICS], *([ranking.column] if ranking else [])]
+    logged = [name for name in columns if name in logged_modes(runs)][: _MAX_METRICS + 1]
+    shown = [*tested[:_MAX_METRICS], *logged, *([ranking.column] if ranking else [])]
     return [name for name in columns if name not in shown]
 
 
@@ -112,7 +114,7 @@ def _drop_wide_columns(settings: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFra
     dropped = ["runs", "finished", "epochs", "epochs_std"]
     surplus, ranking = _surplus_metrics(runs), monitored(runs)
     if ranking:
-        surplus += {"valid_loss", "valid_accuracy"} - {ranking.column}
+        surplus += {"valid_loss", "valid_accuracy"} - {ranking.column, *logged_modes(runs)}
     elif settings["valid_accuracy"].notna().any():
         surplus.append("valid_loss")
     dropped += [f"{name}{ending}" for name in surplus for ending in ("", "_std")]
@@ -174,6 +176,7 @@ def template_context(records: Records, names: SettingLabels | None = None) -> di
         **_settings_tables(runs, found, names),
         "failed": sorted(set(runs["failed"]) - {""}),
         "all_averaged": bool(runs.loc[runs["failed"] != "", "averaged"].all()),
+        "only_scripts": LOGGED in runs and bool((runs[LOGGED] != "").all()),
         "exchange": make_page_table(exchange, "exchange"),
         "sums": make_page_table(tables.exchange_sums(exchange, runs), "exchange_sums"),
         "choices": make_page_table(tables.exchange_choices(runs), "exchange_choices"),

@@ -98,7 +98,7 @@ def _validate_option(name: str, value: Any) -> Any:
         return _as_arguments(value)
     words = [part.strip() for word in _as_arguments(value) for part in word.split(",")]
     for word in words:
-        if word not in allowed and not (name == "panel" and word.startswith(("valid_", "test_"))):  # or a metric
+        if word not in allowed and name != "panel":  # metrics and logged names are known once the runs are loaded
             raise unknown_value_error(f"--{name}", word, allowed)
     return list(dict.fromkeys(words))
 

@@ -18,8 +18,8 @@ import pandas as pd
 from structlearn.analysis import formatting, grouping, tables
 from structlearn.analysis.grouping import column_title, sorted_unique, value_text
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
-from structlearn.analysis.metric_columns import metric_columns, metric_modes
-from structlearn.analysis.records.record_schema import METRICS, MONITOR
+from structlearn.analysis.metric_columns import logged_modes, metric_columns, metric_modes
+from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.spellings import ALIASES, KeyAlias, value_aliases
 
@@ -132,11 +132,18 @@ def arrange_records(records: Records, options: ReportOptions) -> tuple[Records, 
 def _rank_by(runs: pd.DataFrame, metric: str) -> pd.DataFrame:
     """Return the runs with `NAME` or `NAME=MODE` as their monitor. Raises OptionError."""
     given, _, mode = (part.strip() for part in metric.partition("="))
+    if given in (logged := logged_modes(runs)):
+        logged[given] = mode or logged[given]
+        if logged[given] not in {"min", "max"}:
+            raise OptionError(f"--metric: is a lower or a higher {given} better? Give {given}=min or {given}=max")
+        return runs.assign(**{LOGGED: json.dumps(logged), MONITOR: given})
     name, modes = given.removeprefix("valid_"), metric_modes(runs)
     columns = ["valid_loss", "valid_accuracy", *metric_columns(runs)]
     known = [each for each in columns if each.startswith("valid_") and runs[each].notna().any()]
     if f"valid_{name}" not in known:
-        raise unknown_value_error("--metric: settings are ranked by a validation score", given, known or ["none"])
+        raise unknown_value_error(
+            "--metric: settings are ranked by a validation score", given, [*known, *logged] or ["none"]
+        )
     if name in modes:
         modes[name] = mode or modes[name]
         if modes[name] not in {"min", "max"}:
@@ -191,7 +198,7 @@ def _sort_positions(runs: pd.DataFrame, name: str, first: str | None = None) -> 
 
 def _resolve_column(runs: pd.DataFrame, key: str, flag: str) -> str:
     """Return the column of `runs` that a key names. A section stands for its name, `lr` for `optimizer.lr`."""
-    for alias in ALIASES:
+    for alias in () if f"config.{key}" in runs else ALIASES:  # a script's keys have no other spellings
         if isinstance(alias, KeyAlias) and key in {alias.alias, f"{alias.key.rpartition('.')[0]}.{alias.alias}"}:
             key = alias.key
     ranks = ["world_size"] if key in ("ranks", "world", "resources.ranks") else []

@@ -35,9 +35,10 @@ LINE_HEIGHT = 0.125
 
 
 def metric_title(measure: str) -> str:
-    """Return the title of a column of scores: "validation f1" for `valid_f1`."""
+    """Return the title of a column of scores: "validation f1" for `valid_f1`. A logged name stays as it is."""
     part, _, name = measure.partition("_")
-    return METRIC_TITLES.get(measure) or f"{'validation' if part == 'valid' else part} {name}"
+    split = {"valid": "validation", "test": "test"}.get(part) if name else None
+    return METRIC_TITLES.get(measure) or (f"{split} {name}" if split else measure)
 
 
 def metric_name(measure: str) -> str:
@@ -96,7 +97,7 @@ def draw_curve_collection(axes: Axes, metric: str, lines: Sequence[tuple[Curve, 
 
 def needs_log_scale(scores: pd.DataFrame) -> bool:
     """Return whether columns that share a y axis are positive losses with a wide range."""
-    values, is_loss = _finite_values(scores), str(scores.columns[0]).endswith(("_loss", "perplexity"))
+    values, is_loss = _finite_values(scores), str(scores.columns[0]).endswith(("loss", "perplexity"))
     return bool(is_loss and values.size and values.min() > 0 and values.max() / values.min() > _LOG_SCALE_RATIO)
 
 

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from structlearn.analysis.formatting import describe_seeds, describe_spread
 from structlearn.analysis.grouping import group_runs, has_failed, is_averaged, is_paused_at_rung, rung_epochs
+from structlearn.analysis.metric_columns import logged_modes
 from structlearn.analysis.plots.drawing import (
     ACCURACY_TITLES,
     LOSS_TITLES,
     draw_curve,
     draw_curve_collection,
     draw_legend,
+    escape_math,
     format_epoch_axes,
     metric_title,
     needs_log_scale,
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.plots.mean_curves import LegendStyles
     from structlearn.analysis.setting_labels import SettingLabels
 
-__all__ = ["BARS", "folds", "learning_curves", "measured", "time_profile"]
+__all__ = ["BARS", "folds", "learning_curves", "measured", "step_curves", "time_profile"]
 
 _SPLIT_LABELS = {"train": "training", "valid": "validation", "test": "test", "parameters": "parameters"}
 _MAX_SEPARATE_LINES = 200  # more thin lines in a panel are drawn as one object
@@ -48,15 +50,28 @@ class _SharedScale(NamedTuple):
     explodes: bool
 
 
-def measured(epochs: pd.DataFrame) -> list[str]:
-    """Return the metrics that have a curve: recorded scores, and the parameter count if it changes."""
-    sizes = epochs.groupby("run")["parameters"]
+def measured(epochs: pd.DataFrame, runs: pd.DataFrame | None = None) -> list[str]:
+    """Return the metrics that have a curve: recorded scores, and the parameter count if it changes.
+
+    With `Records.runs`, also all else that scripts have logged.
+    """
     further = [
         name for name in epochs if str(name).startswith(("valid_", "test_")) and name not in OPTIONAL_COLUMNS["epochs"]
     ]
-    names = dict.fromkeys(map(str, (*LOSS_TITLES, *ACCURACY_TITLES, *further)))
-    scores = [name for name in names if np.isfinite(epochs[name]).any()]
+    logged = [] if runs is None else [name for name in logged_modes(runs) if name != "parameters"]
+    names = dict.fromkeys(map(str, (*LOSS_TITLES, *ACCURACY_TITLES, *further, *logged)))
+    scores = [name for name in names if name in epochs and np.isfinite(epochs[name]).any()]
+    sizes = epochs.reindex(columns=["run", "parameters"]).groupby("run")["parameters"]
     return [*scores, "parameters"] if (sizes.min() < sizes.max()).any() else scores
+
+
+def step_curves(steps: pd.DataFrame, runs: pd.DataFrame, **options: Any) -> Figure:
+    """Plot what scripts have logged by step. It takes `Records.steps`, and the options of `learning_curves`."""
+    figure = learning_curves(steps.rename(columns={"step": "epoch"}), runs, rung_axis=False, **options)
+    for axes in figure.axes:
+        if axes.get_xlabel() == "epoch":
+            axes.xaxis.label.set_text("step")
+    return figure
 
 
 def learning_curves(
@@ -68,6 +83,7 @@ def learning_curves(
     ranked: Sequence[str] = (),
     title: str = "",
     width: float = PAGE_WIDTH,
+    rung_axis: bool = True,
 ) -> Figure:
     """Plot loss, accuracy and metrics against the epoch, for the training, validation and test splits.
 
@@ -84,9 +100,10 @@ def learning_curves(
         ranked: Settings from best to worst. With many settings, the best of each legend entry is highlighted.
         title: The text above the panels.
         width: Figure width in inches.
+        rung_axis: Whether to put the rungs of halving on a logarithmic axis, if runs are paused.
     """
     drawn = group_runs(runs[runs["run"].isin(epochs["run"])])
-    metrics = list(panels or measured(epochs))
+    metrics = list(panels or measured(epochs, runs))
     with figure_style():
         if not metrics:
             return placeholder_figure("no epoch has finished")
@@ -103,7 +120,7 @@ def learning_curves(
         for axes, metric in zip(cells, metrics, strict=True):
             _draw_metric_panel(axes, epochs, drawn, metric, appearance, best, log=metric in on_log_axis)
         _share_y_scales(dict(zip(metrics, cells, strict=True)), scales, epochs["epoch"])
-        if ticks := rung_epochs(drawn):
+        if rung_axis and (ticks := rung_epochs(drawn)):
             for axes in cells:
                 _rung_axis(axes, sorted({*ticks, epochs["epoch"].max()}))
         draw_legend(figure, None, appearance, cells)
@@ -120,12 +137,13 @@ def _single_run_figure(
     for axes, (title, metrics) in zip(cells, panels.items(), strict=True):
         for metric in metrics:
             part = metric.split("_")[0]
+            part = part if part in _SPLIT_LABELS else "train"  # a logged name has a panel to itself
             curve_style = line_style(list(_SPLIT_LABELS).index(part))
             for curve in setting_curves(epochs, run, metric):
                 draw_curve(axes, metric, curve, curve_style, _SPLIT_LABELS[part], thin=False, band=False)
-        axes.set_title(title, loc="left")
+        axes.set_title(escape_math(title), loc="left")
         format_epoch_axes(axes, epochs, metrics)
-        if title != "parameters":
+        if title != metric_title(metrics[0]):
             axes.legend(loc="best")
     return figure
 
@@ -134,7 +152,8 @@ def _group_metrics_by_kind(metrics: list[str]) -> dict[str, list[str]]:
     """Group metrics by kind: loss, accuracy, parameters, or the name of a metric."""
     found: dict[str, list[str]] = {}
     for metric in metrics:
-        found.setdefault(metric_title(metric).split(" ", 1)[-1], []).append(metric)
+        title = metric_title(metric)
+        found.setdefault(title if title == metric else title.split(" ", 1)[-1], []).append(metric)
     return found
 
 
@@ -172,7 +191,7 @@ def _shared_scales(names: list[str], epochs: pd.DataFrame, runs: pd.DataFrame) -
             continue
         values = epochs[metrics].where(np.isfinite(epochs[metrics]))
         ceiling = 10 * values[sound].max(axis=1).groupby(epochs["run"]).max().median()
-        explodes = metrics[0] in LOSS_TITLES and values.min().min() > 0 and values.max().max() > ceiling
+        explodes = metrics[0].endswith("loss") and values.min().min() > 0 and values.max().max() > ceiling
         scales.append(_SharedScale(metrics, values.where(values <= ceiling) if explodes else values, explodes))
     return scales
 
@@ -229,4 +248,4 @@ def _draw_metric_panel(
         if label in best:
             draw_curve(axes, metric, curve, best[label], "_", thin=False, band=False)
             axes.lines[-1].set(linewidth=1.8, zorder=5)
-    axes.set_title(metric_title(metric), loc="left")
+    axes.set_title(escape_math(metric_title(metric)), loc="left")

@@ -9,6 +9,7 @@ import re
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 import h5py
 import numpy as np
@@ -17,6 +18,7 @@ import yaml
 from structlearn.analysis.records.record_schema import (
     DTYPES,
     EXCHANGE_CHOICE,
+    LOGGED,
     METRICS,
     OPTIONAL_ATTRIBUTES,
     OPTIONAL_COLUMNS,
@@ -55,6 +57,8 @@ class RunRecord:
         inference: The content of the run's `inference.json`; empty if there is none.
         metrics: The direction of each metric beside loss and accuracy, by name.
         exchange_choice: What `exchange.name: auto` has chosen; empty for other runs.
+        logged: What a script has logged, by table (`epochs`, `steps`) and name; None for other runs.
+        logged_last: The last value of each of these names.
     """
 
     file: Path
@@ -68,6 +72,8 @@ class RunRecord:
     inference: dict[str, Any] = field(default_factory=dict)
     metrics: dict[str, str] = field(default_factory=dict)
     exchange_choice: dict[str, Any] = field(default_factory=dict)
+    logged: dict[str, Columns] | None = None
+    logged_last: dict[str, float] = field(default_factory=dict)
 
 
 def read_record(file: Path) -> RunRecord:
@@ -105,6 +111,8 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
     record = handle if isinstance(handle, PackedRecord) else Hdf5Record(handle)
     attributes = _read_attributes(file, record)
     metrics = _parse_metrics(file, attributes[METRICS])
+    groups = _read_groups(file, record, metrics)
+    logged, logged_last = _read_logged(file, record, attributes[LOGGED], groups) if attributes[LOGGED] else (None, {})
     return RunRecord(
         file=file,
         sha256=sha256,
@@ -114,7 +122,9 @@ def parse_record(file: Path, handle: h5py.Group | PackedRecord, sha256: str, siz
         if isinstance(record.config, dict)
         else _parse_mapping(file, "config", attributes["config"]),
         versions=_parse_mapping(file, "versions", attributes["versions"]),
-        groups=_read_groups(file, record, metrics),
+        groups=groups,
+        logged=logged,
+        logged_last=logged_last,
         metrics=metrics,
         exchange_choice=_parse_mapping(file, EXCHANGE_CHOICE, chosen)
         if (chosen := attributes[EXCHANGE_CHOICE])
@@ -225,6 +235,23 @@ def _read_groups(file: Path, record: StoredRecord, metrics: dict[str, str]) -> d
     if "alrao" in record:
         groups["alrao"], groups["heads_and_units"], groups["rates"] = _read_alrao(file, record)
     return groups
+
+
+def _read_logged(
+    file: Path, record: StoredRecord, text: str, groups: dict[str, Columns]
+) -> tuple[dict[str, Columns], dict[str, float]]:
+    """Return the columns that a script has logged, by table and name, and the last value of each name."""
+    listed = _parse_mapping(file, LOGGED, text)
+    tables: dict[str, Columns] = {}
+    for table in ("epochs", "steps"):
+        for name in map(str, listed[table]):
+            dataset = quote(name, safe="") if name.strip(".") else name.replace(".", "%2E")
+            values = record.array(f"{table}/{dataset}")
+            if values is None or values.shape != groups[table]["step"].shape:
+                raise _corrupt_record_error(file, f"/{table}/{dataset} is missing or cut", "a value for each row")
+            tables.setdefault(table, {})[name] = values.astype("float64")
+    last = {name: listed["last"][name] for columns in tables.values() for name in columns}
+    return tables, {name: np.nan if value is None else float(value) for name, value in last.items()}
 
 
 def _read_required_group(file: Path, record: StoredRecord, group: str, kinds: dict[str, ColumnKind]) -> Columns:

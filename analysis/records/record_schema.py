@@ -45,6 +45,11 @@ MONITOR: Final = "monitor"
 """The attribute with the column of /epochs that selected the model; empty for the default rule."""
 EXCHANGE_CHOICE: Final = "exchange_choice"
 """The attribute with what `exchange.name: auto` has chosen, as JSON; `label` and `reason` say it in words."""
+LOGGED: Final = "logged"
+"""The attribute of a script's run, as JSON: the names that it has logged in `epochs` and in `steps`, and the `last`
+value of each. A name's dataset in that group is percent-encoded."""
+MONITOR_MODE: Final = "monitor_mode"
+"""The attribute with the direction of a script's monitor: min, max or empty."""
 OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     SELECTED_EPOCH: 0,
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
@@ -53,6 +58,8 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     METRICS: "",
     MONITOR: "",
     EXCHANGE_CHOICE: "",
+    LOGGED: "",
+    MONITOR_MODE: "",
 }
 """Attributes that older records lack, with their defaults."""
 

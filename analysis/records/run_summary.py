@@ -24,8 +24,9 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
     parts = {part: _last_scores(epochs, part, until) for part in ("valid", "test")}
     valid, test = parts.values()
     batch = run.config.get("data", {}).get("batch_size") if isinstance(run.config.get("data"), dict) else None
-    batches = last["step"] * run.config.get("accumulate", 1) * run.attributes["world_size"]
-    samples = batches * batch if isinstance(batch, int) else np.nan
+    accumulate = run.config.get("accumulate", 1)
+    known = isinstance(batch, int) and isinstance(accumulate, int)  # a script's keys may hold anything
+    samples = last["step"] * accumulate * run.attributes["world_size"] * batch if known else np.nan
     state, error = _state_and_error(run)
     failed = _failure_reason(run) if state == "done" else ""
     promoted = run.attributes["ended_by"] == "rung" and (state != "stopped" or error)  # since its last record
@@ -100,14 +101,21 @@ def _last_scores(epochs: Columns, part: str, rows: int) -> dict[str, float]:
 
 
 def _best_epoch(run: RunRecord) -> float:
-    """Return the best epoch by the monitor, else by validation accuracy, else by loss. Ties go to the lowest loss."""
+    """Return the best epoch by the monitor, else by validation accuracy, else by loss."""
     epochs, modes = run.groups["epochs"], {"accuracy": "max", "top5_accuracy": "max"} | run.metrics
     for column in filter(epochs.__contains__, (run.attributes[MONITOR], "valid_accuracy", "valid_loss")):
-        values = epochs[column] if modes.get(column.removeprefix("valid_")) == "max" else -epochs[column]
-        if len(finite := values[np.isfinite(values)]):
-            best = values == finite.max()
-            return float(epochs["epoch"][best][epochs["valid_loss"][best].argsort(kind="stable")[0]])
-    return float("nan")
+        if not math.isnan(best := best_epoch(epochs, column, high=modes.get(column.removeprefix("valid_")) == "max")):
+            return best
+    return math.nan
+
+
+def best_epoch(epochs: Columns, column: str, *, high: bool) -> float:
+    """Return the epoch with the best value in a column; NaN if none is finite. Ties go to the lowest loss."""
+    values = epochs[column] if high else -epochs[column]
+    if not len(finite := values[np.isfinite(values)]):
+        return math.nan
+    best = values == finite.max()
+    return float(epochs["epoch"][best][epochs["valid_loss"][best].argsort(kind="stable")[0]])
 
 
 def _state_and_error(run: RunRecord) -> tuple[str, str]:

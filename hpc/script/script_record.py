@@ -1,7 +1,8 @@
 """Turns a script's log into `record.h5`, and into entries of `status.json`. Imports neither torch nor MPI.
 
 The record has schema 1. Its fixed columns are nan, or 0 for integers, unless the script has logged them. Every other
-name is a further column of `/epochs` or `/steps`, and the attribute `logged` lists all that were logged.
+name is a further column of `/epochs` or `/steps`, and the attribute `logged` lists all that were logged, with their
+last values: a column cannot tell a logged nan from a gap.
 """
 
 import json
@@ -58,7 +59,7 @@ class ScriptRecord:
     def status_entries(self) -> dict[str, Any]:
         """Return the progress and the scores for `status.json`. A script's result is the last value of each name."""
         last, series = self.epochs[-1:] + self.steps[-1:], self.series()
-        scores = {name: values[-1] if math.isfinite(values[-1]) else None for name, values in series.items()}
+        scores = _last_values(series)
         return {
             **{key: max(row.get(key, 0) for row in last) for key in _POSITION if any(key in row for row in last)},
             **{name: score for name, score in scores.items() if name.startswith(("valid_", "test_"))},
@@ -69,6 +70,8 @@ class ScriptRecord:
         """Replace the run's record, also if nothing was logged. Raises OSError; the old record then stays."""
         scored = [row["epoch"] for row in self.epochs if self._monitor in row] or [row["epoch"] for row in self.epochs]
         logged = {"epochs": _logged_names(self.epochs), "steps": _logged_names(self.steps)}
+        last = _last_values(self.series())
+        diverged = any(last[name] is None for name in last if name == self._monitor or name.lower().endswith("loss"))
         attributes = {
             "schema_version": SCHEMA_VERSION,
             "run_id": run_id,
@@ -78,7 +81,8 @@ class ScriptRecord:
             "state": state,
             "ended_by": ended_by,
             "answer_epoch": max(scored, default=0),
-            "logged": json.dumps(logged),
+            "logged": json.dumps(logged | {"last": last}),
+            "failed": "diverged" if diverged and state == "done" else "",
             "monitor": self._monitor,
             "monitor_mode": self._mode,
         }
@@ -87,6 +91,10 @@ class ScriptRecord:
         if self.steps:
             groups["steps"] = _to_columns(self.steps, COLUMNS["steps"] | {"seconds": float}, logged["steps"])
         RecordContents(attributes, groups).write(run_dir / RECORD_FILE)
+
+
+def _last_values(series: Mapping[str, Sequence[float]]) -> dict[str, float | None]:
+    return {name: values[-1] if math.isfinite(values[-1]) else None for name, values in series.items()}
 
 
 def _logged_names(rows: Sequence[Row]) -> list[str]:

@@ -1,0 +1,101 @@
+"""The values that scripts have logged, as columns of the frames: their names, their directions, and the monitor."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from structlearn.analysis.formatting import KNOWN_COLUMNS, REPORT_TEXT_COLUMNS
+from structlearn.analysis.metric_columns import ACCURACIES
+from structlearn.analysis.records.config_columns import flatten_config
+from structlearn.analysis.records.record_schema import (
+    LOGGED,
+    MONITOR,
+    MONITOR_MODE,
+    OPTIONAL_COLUMNS,
+    REQUIRED_GROUPS,
+)
+from structlearn.analysis.records.run_summary import best_epoch
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from structlearn.analysis.records.reader import RunRecord
+
+_STANDARD: Final = frozenset({*REQUIRED_GROUPS["epochs"], *OPTIONAL_COLUMNS["epochs"]}) - {"lr"}
+"""Columns that mean the same when a script logs them."""
+_MODES: Final = {
+    "min": re.compile(r"loss|error|perplexity|(?<![a-z])(err|ppl|r?mse|mae|nll|[wc]er|fid)(?![a-z])", re.IGNORECASE),
+    "max": re.compile(
+        r"acc|auroc|precision|recall|reward|bleu|(?<![a-z])(f1|auc|m?iou|r2|dice)(?![a-z])", re.IGNORECASE
+    ),
+}
+_VALIDATION: Final = re.compile(r"(?<![a-z])(e?val(id(ation)?)?|dev)(?![a-z])", re.IGNORECASE)
+
+
+def implied_mode(name: str) -> str:
+    """Return the direction that a name implies: min for a loss or an error, max for an accuracy; else empty."""
+    return next((mode for mode, pattern in _MODES.items() if pattern.search(name)), "")
+
+
+def add_logged_values(found: dict[str, RunRecord], rows: list[dict[str, Any]]) -> dict[str, RunRecord]:
+    """Add what scripts have logged to their rows of `Records.runs`; return the records with the same columns.
+
+    A column has the name that was logged, with three exceptions. A name that is a key of the configuration, or
+    that the report uses for something else, gets the prefix `logged_`. An accuracy in percent gets the
+    suffix ` (%)`, since ours are fractions. `NAME_std` becomes `NAME std`.
+
+    Args:
+        found: The records.
+        rows: The `summarize_run` of each. They are changed in place.
+    """
+    scripts = [run for run in found.values() if run.logged is not None]
+    names = list({name: None for run in scripts for name in run.logged_last})
+    taken = {*KNOWN_COLUMNS, *(key for row in rows for key in row), "arranged", "label", "score", LOGGED, MONITOR}
+    taken |= {key for run in scripts for key in flatten_config(run.config)}  # in tables, a key is its column's heading
+    columns = {name: _column_name(name, taken, scripts) for name in names}
+    default = min(filter(implied_mode, names), key=_monitor_order, default="")
+    renamed = dict(found)
+    for (key, run), row in zip(found.items(), rows, strict=True):
+        if run.logged is not None:
+            renamed[key] = _add_run(run, row, columns, run.attributes[MONITOR] or default)
+    return renamed
+
+
+def _add_run(run: RunRecord, row: dict[str, Any], columns: dict[str, str], monitor: str) -> RunRecord:
+    """Complete a script's row, and return its record with the logged columns in `epochs` and `steps`."""
+    assert run.logged is not None
+    groups = {name: dict(group) for name, group in run.groups.items()}
+    for table, logged in run.logged.items():
+        for name, values in logged.items():
+            if columns[name] != name and name in ACCURACIES:
+                groups[table][name], row[name] = values * math.nan, math.nan
+            groups[table][columns[name]] = values
+    modes = {columns[name]: implied_mode(name) for name in sorted(run.logged_last, key=_monitor_order)}
+    monitor = columns.get(monitor, "")
+    if monitor:
+        modes[monitor] = run.attributes[MONITOR_MODE] or implied_mode(monitor) or "max"
+    row |= {"parameters": math.nan, "test_epoch": math.nan, "samples_per_second": math.nan}
+    row |= {columns[name]: value for name, value in run.logged_last.items()}
+    row |= {LOGGED: json.dumps(modes), MONITOR: monitor}
+    if monitor in groups["epochs"]:
+        row["best_epoch"] = best_epoch(groups["epochs"], monitor, high=modes[monitor] == "max")
+    return replace(run, groups=groups)
+
+
+def _column_name(name: str, taken: Collection[str], scripts: list[RunRecord]) -> str:
+    if name in ACCURACIES and any(run.logged_last.get(name, 0) > 1 for run in scripts):
+        return f"{name} (%)"
+    if name.endswith("_std"):  # in a table of means, that is the deviation over the seeds
+        return f"{name.removesuffix('_std')} std"
+    is_taken = name in taken or name.startswith("config.") or REPORT_TEXT_COLUMNS.fullmatch(name)
+    return f"logged_{name}" if is_taken and name not in _STANDARD else name
+
+
+def _monitor_order(name: str) -> tuple[bool, bool, bool, bool]:
+    """Sort key: scores before other values; validation, training, then test; accuracies before losses."""
+    mode = implied_mode(name)
+    return not mode, not _VALIDATION.search(name), "test" in name.lower(), mode != "max"

@@ -1,0 +1,107 @@
+"""The runs of scripts in `load`, in a collected file and in the report."""
+
+import math
+import re
+
+import pandas as pd
+import pytest
+import yaml
+from script_attempts import attempt, make_run
+
+import structlearn
+from structlearn.analysis import load
+from structlearn.analysis.html_report.report_options import OptionError
+from structlearn.analysis.logged_values import implied_mode
+from structlearn.analysis.report import report
+from structlearn.hpc.script.protocol import ScriptLog
+from structlearn.hpc.script.script_record import ScriptRecord
+
+
+def script_run(run_dir, config, rows, *, rung=0, monitor="", mode=""):
+    """Log some rows, and write the record as the supervisor does."""
+    make_run(run_dir, yaml.safe_dump({"command": "python train.py", "run_dir": str(run_dir), **config}))
+    paused = attempt(run_dir, lambda: [structlearn.job().log(row) for row in rows], rung) == "rung"
+    ScriptRecord(ScriptLog(run_dir), monitor, mode, rung if paused else 0).write(
+        run_dir, run_id=run_dir.name, world_size=1, state="stopped" if paused else "done", ended_by="rung" * paused
+    )
+
+
+def search(folder, count=12):
+    """Write a search with halving, in which the highest `lr` is the best and `width` has no effect."""
+    for index in range(count):
+        lr, rows = 0.01 * (index + 1), []
+        for epoch in range(1, 10):
+            rows.append({"step": 10 * epoch, "loss": 1 / (lr * epoch)})
+            rows.append({"epoch": epoch, "val/acc": 1 - math.exp(-5 * lr * epoch), "val/loss": 1 / (1 + lr * epoch)})
+        rung = 0 if index >= count - 2 else 3 if index >= count - 4 else 1
+        config = {"lr": lr, "width": 7 * index % count}
+        script_run(folder / f"run{index}", config, rows, rung=rung, monitor="val/acc", mode="max")
+
+
+def headings(page):
+    return re.findall(r"<h2>(?:all runs: )?(.*?)</h2>", page)
+
+
+def test_logged_names_are_columns_and_the_report_ranks_by_the_monitor(tmp_path):
+    search(tmp_path / "runs")
+    records = load(tmp_path / "runs")
+    best = records.runs.set_index("run").loc["run11"]
+    assert (best["config.lr"], best["val/acc"], best["loss"]) == pytest.approx((0.12, 1 - math.exp(-5.4), 1 / 1.08))
+    assert (best["monitor"], best["best_epoch"], math.isnan(best["parameters"])) == ("val/acc", 9, True)
+    assert records.epochs.groupby("run")["val/loss"].count().value_counts().to_dict() == {1: 8, 3: 2, 9: 2}
+    assert records.steps.query("run == 'run11'")["step"].tolist() == list(range(10, 100, 10))
+
+    page = report(tmp_path / "runs", tmp_path / "out").read_text()
+    assert "2 done, 10 paused. Best val/acc: 0.9955 (lr 0.12, width 5; 1 seed). Run: run11." in page
+    assert headings(page) == [
+        "Settings", "at the rungs of halving", "which key matters", "learning curves", "learning curves by step",
+        "Runs", "Configuration",
+    ]  # fmt: skip
+    assert not re.search("parameters|samples/s|test acc", re.sub("base64,[^>]*", "", page))
+    assert pd.read_csv(tmp_path / "out" / "effects.csv")["key"][0] == "lr"
+    assert pd.read_csv(tmp_path / "out" / "rungs.csv").groupby("epoch").size().to_dict() == {1: 12, 3: 4, 9: 2}
+
+
+def test_options_take_logged_names_and_a_scripts_keys(tmp_path):
+    for lr in (1, 2, 3):
+        script_run(tmp_path / "runs" / str(lr), {"lr": lr}, [{"epoch": 1, "gap": lr, "other": 0}])
+    page = report(tmp_path / "runs", tmp_path / "out", only="lr<3", metric="gap=max", panel="gap").read_text()
+    assert "Best gap: 2.0000 (lr 2" in page
+    with pytest.raises(OptionError, match="Give gap=min or gap=max"):
+        report(tmp_path / "runs", tmp_path / "out", metric="gap")
+    with pytest.raises(OptionError, match="allowed: gap, other; did you mean gap"):
+        report(tmp_path / "runs", tmp_path / "out", panel="gaps")
+
+
+def test_a_script_that_logged_nothing_is_listed_without_scores(tmp_path):
+    for lr in range(10):
+        script_run(tmp_path / "runs" / str(lr), {"lr": lr / 7, "decay": lr / 9, "accumulate": "yes"}, [])
+    page = report(tmp_path / "runs", tmp_path / "out").read_text()
+    assert "10 runs of 10 settings: 10 done.</p>" in page
+    assert headings(page) == ["Settings", "Runs", "Configuration"]
+
+
+def test_any_name_stays_text_and_replaces_no_column(tmp_path):
+    names = ["state", "total", "lr", "a.b c", ".", "$x^$<i>", "é%2F", "gap_std", "valid_accuracy", "parameters"]
+    script_run(
+        tmp_path / "run", {"lr": 0.5}, [{"epoch": epoch, **dict.fromkeys(names, 90 + epoch)} for epoch in (0, 1)]
+    )
+    run = load(tmp_path / "run").runs.iloc[0]
+    columns = ["logged_state", "logged_total", "logged_lr", *names[3:7], "gap std", "valid_accuracy (%)", "parameters"]
+    assert (run["state"], run["config.lr"], run["epochs"], set(run[columns])) == ("done", 0.5, 2, {91})
+    page = report(tmp_path / "run", tmp_path / "out", metric="$x^$<i>=min").read_text()
+    assert "<i>" not in page
+
+
+def test_a_last_loss_that_is_not_finite_is_a_divergence_and_steps_alone_are_scores(tmp_path):
+    for name, losses in {"a": [1, 0.5], "b": [0.1, math.nan], "c": [1, 0.7]}.items():
+        rows = [{"step": step, "eval_loss": loss} for step, loss in enumerate(losses)]
+        script_run(tmp_path / "runs" / name, {"kind": name}, rows)
+    page = report(tmp_path / "runs", tmp_path / "out").read_text()
+    assert "2 done, 1 diverged. Best eval_loss: 0.5000 (kind a" in page
+    assert headings(page) == ["Settings", "learning curves by step", "Runs", "Configuration"]
+
+
+def test_names_imply_their_directions():
+    names = ["val_loss", "val/rmse", "top1_err", "Val Acc", "eval_f1", "answer", "confidence"]
+    assert list(map(implied_mode, names)) == ["min", "min", "min", "max", "max", "", ""]
