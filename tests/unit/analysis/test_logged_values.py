@@ -26,10 +26,10 @@ def script_run(run_dir, config, rows, *, rung=0, monitor="", mode=""):
     )
 
 
-def search(folder, count=12):
+def search(folder, count=24):
     """Write a search with halving, in which the highest `lr` is the best and `width` has no effect."""
     for index in range(count):
-        lr, rows = 0.01 * (index + 1), []
+        lr, rows = 0.005 * (index + 1), []
         for epoch in range(1, 10):
             rows.append({"step": 10 * epoch, "loss": 1 / (lr * epoch)})
             rows.append({"epoch": epoch, "val/acc": 1 - math.exp(-5 * lr * epoch), "val/loss": 1 / (1 + lr * epoch)})
@@ -45,21 +45,21 @@ def headings(page):
 def test_logged_names_are_columns_and_the_report_ranks_by_the_monitor(tmp_path):
     search(tmp_path / "runs")
     records = load(tmp_path / "runs")
-    best = records.runs.set_index("run").loc["run11"]
+    best = records.runs.set_index("run").loc["run23"]
     assert (best["config.lr"], best["val/acc"], best["loss"]) == pytest.approx((0.12, 1 - math.exp(-5.4), 1 / 1.08))
     assert (best["monitor"], best["best_epoch"], math.isnan(best["parameters"])) == ("val/acc", 9, True)
-    assert records.epochs.groupby("run")["val/loss"].count().value_counts().to_dict() == {1: 8, 3: 2, 9: 2}
-    assert records.steps.query("run == 'run11'")["step"].tolist() == list(range(10, 100, 10))
+    assert records.epochs.groupby("run")["val/loss"].count().value_counts().to_dict() == {1: 20, 3: 2, 9: 2}
+    assert records.steps.query("run == 'run23'")["step"].tolist() == list(range(10, 100, 10))
 
     page = report(tmp_path / "runs", tmp_path / "out").read_text()
-    assert "2 done, 10 paused. Best val/acc: 0.9955 (lr 0.12, width 5; 1 seed). Run: run11." in page
+    assert "2 done, 22 paused. Best val/acc: 0.9955 (lr 0.12, width 17; 1 seed). Run: run23." in page
     assert headings(page) == [
         "Settings", "at the rungs of halving", "which key matters", "learning curves", "learning curves by step",
         "Runs", "Configuration",
     ]  # fmt: skip
     assert not re.search("parameters|samples/s|test acc", re.sub("base64,[^>]*", "", page))
     assert pd.read_csv(tmp_path / "out" / "effects.csv")["key"][0] == "lr"
-    assert pd.read_csv(tmp_path / "out" / "rungs.csv").groupby("epoch").size().to_dict() == {1: 12, 3: 4, 9: 2}
+    assert pd.read_csv(tmp_path / "out" / "rungs.csv").groupby("epoch").size().to_dict() == {1: 24, 3: 4, 9: 2}
 
 
 def test_options_take_logged_names_and_a_scripts_keys(tmp_path):
