@@ -26,6 +26,7 @@ from structlearn.hpc.run_folder import (
 from structlearn.hpc.stop_signals import StopRequest
 from structlearn.jobs.ranks import fork_server
 from structlearn.jobs.ranks.requeue_limit import limit_requeues
+from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.scripts.outcome import ENDED_BY_REQUEST
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt, has_given_up, is_cancelled, read_attempts
 from structlearn.jobs.sweep.log_tail import read_last_line
@@ -272,7 +273,9 @@ def classify_attempt(
             write_final_status(run_dir, "stopped", "stopped while the ranks were starting", EXIT_STOPPED)
         return "stopped", ""
     reason = f"the ranks ended with code {code}: {last_output or 'they were killed, or ran out of memory'}"
-    if code == 128 + signal.SIGKILL or re.search(r"oom.kill|out.of.memory", last_output, re.IGNORECASE):
+    if is_script_run(run_dir):
+        reason = f"the script's supervisor ended with code {code}: {'it was killed' if code > 128 else last_output}"
+    elif code == 128 + signal.SIGKILL or re.search(r"oom.kill|out.of.memory", last_output, re.IGNORECASE):
         reason += f". {OUT_OF_MEMORY_ADVICE}"
     if not taken:
         write_final_status(run_dir, "stopped" if is_resumable(run_dir) else "failed", reason, code or FAILED)

@@ -11,7 +11,7 @@ from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, ScriptLog
 from structlearn.jobs.scripts.rank_exits import RankExit
 
 ENDED_BY_REQUEST: Final = "request"
-"""``ended_by`` of a script that has exited with code 75 of its own accord."""
+"""``ended_by`` of a script that has asked to be requeued, by exit code 75 or ``job.exit()``."""
 _OUT_OF_MEMORY_ADVICE: Final = "if it ran out of memory (dmesg or sacct shows that), raise resources.mem_gb"
 _MAX_QUOTED: Final = 200
 
@@ -67,7 +67,7 @@ def decide_outcome(exits: Sequence[RankExit], expected: int, log: ScriptLog, *, 
         return PAUSED
     if first and not first.interrupted and not reason:
         return _crash(first, expected)
-    if first and not first.interrupted and first.code == EXIT_STOPPED:
+    if reason and not (first.interrupted if first else stopping):
         return Outcome("stopped", EXIT_STOPPED, ENDED_BY_REQUEST)
     if first or reason or (stopping and len(exits) < expected):
         return Outcome("stopped", EXIT_STOPPED, ENDED_BY_SIGNAL)
