@@ -23,7 +23,7 @@ from structlearn.analysis.grouping import (
     varied_columns,
 )
 from structlearn.analysis.metric_columns import ACCURACIES, Ranking, metric_columns, monitored
-from structlearn.analysis.records.record_schema import PHASES
+from structlearn.analysis.records.record_schema import LOGGED, PHASES
 from structlearn.analysis.seed_statistics import mean_and_std
 
 _SCORE_COLUMNS = ("test_accuracy", "test_loss", "valid_accuracy", "valid_loss")
@@ -52,7 +52,15 @@ def run_table(runs: pd.DataFrame) -> pd.DataFrame:
     if (ranking := monitored(frame)) and ranking.column not in results:
         results.append(ranking.column)
     ended = ["state", "ended_by", *(["failed"] if (frame["failed"] != "").any() else [])]
-    columns = [*first, *ended, "epochs", *results, *(["test_epoch"] if late else []), *last]
+    has_no_epochs = LOGGED in frame and not frame["epochs"].any()  # scripts that log none
+    columns = [
+        *first,
+        *ended,
+        *([] if has_no_epochs else ["epochs"]),
+        *results,
+        *(["test_epoch"] if late else []),
+        *last,
+    ]
     return frame[list(dict.fromkeys(columns))]
 
 

@@ -211,7 +211,7 @@ def format_writer_versions(versions: str) -> str:
 
 def _merge_state_columns(frame: pd.DataFrame) -> pd.DataFrame:
     """Merge how each run ended into the cell of its state."""
-    ended = frame["ended_by"].replace({"epochs": "", "steps": "", "early_stopping": "stopped early"})
+    ended = frame["ended_by"].replace({"epochs": "", "steps": "", "exit": "", "early_stopping": "stopped early"})
     state = frame["state"].where(ended == "", frame["state"] + " · " + ended).mask(is_paused_at_rung(frame), "paused")
     if "failed" in frame:
         state = state.where(frame["failed"] == "", run_outcomes(frame))

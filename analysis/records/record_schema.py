@@ -24,7 +24,7 @@ COLLECTED_ATTRIBUTE: Final = "collected_version"
 """The attribute that identifies a file with the records of many runs; its values are COLLECTED_VERSIONS."""
 COLLECTED_VERSIONS: Final = (1,)
 STATES: Final = ("running", "done", "stopped", "failed")
-ENDINGS: Final = ("", "epochs", "steps", "callback", "early_stopping", "diverged", "pruned", "signal", "rung")
+ENDINGS: Final = ("", "epochs", "steps", "callback", "early_stopping", "diverged", "pruned", "signal", "rung", "exit")
 PHASES: Final = ("data", "forward", "backward", "optimizer", "exchange", "evaluate", "checkpoint")
 
 REQUIRED_ATTRIBUTES: Final[dict[str, type[int | str]]] = {

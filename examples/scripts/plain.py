@@ -1,7 +1,7 @@
 """A plain PyTorch script on scikit-learn's digits. The marked lines make it a run of a sweep.
 
-python examples/scripts/plain.py --lr 0.05           # as before
-structlearn submit examples/scripts/plain.yaml       # a random search with halving
+python examples/scripts/plain.py --lr 0.05
+structlearn submit examples/scripts/plain.yaml --cluster local
 """
 
 import argparse

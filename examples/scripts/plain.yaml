@@ -1,7 +1,7 @@
 # A random search over plain.py, with successive halving. From the repository's root:
-#     structlearn submit examples/scripts/plain.yaml
+#     structlearn submit examples/scripts/plain.yaml --cluster local
 #     structlearn status runs/plain
-#     structlearn report runs/plain
+#     structlearn report runs/plain --out report
 run_dir: runs/plain
 command: python examples/scripts/plain.py --lr {lr} --dropout {dropout} --epochs {epochs} --seed {seed}
 epochs: 9

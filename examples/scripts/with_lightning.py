@@ -1,7 +1,7 @@
 """A Lightning script on scikit-learn's digits. The marked lines make it a run of a sweep.
 
-python examples/scripts/with_lightning.py --lr 0.05          # as before
-structlearn submit examples/scripts/with_lightning.yaml      # a random search with halving
+python examples/scripts/with_lightning.py --lr 0.05
+structlearn submit examples/scripts/with_lightning.yaml --cluster local
 """
 
 import argparse

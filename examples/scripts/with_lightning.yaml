@@ -1,7 +1,7 @@
 # A random search over with_lightning.py, with successive halving. From the repository's root:
-#     structlearn submit examples/scripts/with_lightning.yaml
+#     structlearn submit examples/scripts/with_lightning.yaml --cluster local
 #     structlearn status runs/with_lightning
-#     structlearn report runs/with_lightning
+#     structlearn report runs/with_lightning --out report
 run_dir: runs/with_lightning
 command: python examples/scripts/with_lightning.py --lr {lr} --dropout {dropout} --epochs {epochs} --seed {seed}
 epochs: 9

@@ -19,8 +19,8 @@ from structlearn.hpc.script.ranks import ScriptRanks
 from structlearn.hpc.script.row_writer import RowWriter, check_position, check_values
 
 _WARNING_SIGNALS: Final = (signal.SIGUSR1, signal.SIGUSR2)
-_SWEEP_KEYS: Final = frozenset({"command", "launcher", "ranks", "run_dir"})
-"""Keys of a run's configuration that say how the script is started."""
+_SWEEP_KEYS: Final = frozenset({"command", "loggers", "run_dir"})
+"""Keys of a run's configuration that are not values for the script."""
 _OWN: Final = "structlearn job"
 """The entry of a checkpoint with the generators and the position in the log."""
 

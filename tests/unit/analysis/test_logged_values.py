@@ -79,6 +79,7 @@ def test_a_script_that_logged_nothing_is_listed_without_scores(tmp_path):
     page = report(tmp_path / "runs", tmp_path / "out").read_text()
     assert "10 runs of 10 settings: 10 done.</p>" in page
     assert headings(page) == ["Settings", "Runs", "Configuration"]
+    assert ">epochs</th>" not in page
 
 
 def test_any_name_stays_text_and_replaces_no_column(tmp_path):
