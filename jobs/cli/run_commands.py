@@ -1,4 +1,4 @@
-"""Arguments of the commands for a single run: ``train``, ``export``, ``evaluate``, ``predict`` and ``models``."""
+"""Arguments of the commands for a single run: ``init``, ``train``, ``evaluate``, ``predict`` and others."""
 
 from pathlib import Path
 from typing import Annotated
@@ -11,6 +11,23 @@ from structlearn.jobs.commands.export import ExportFormat, export_command
 SizeOption = Annotated[
     str | None, typer.Option(help="One of the run's pruning.sizes, such as 0.25; default: the last.")
 ]
+
+
+def init(
+    context: typer.Context,
+    path: Annotated[
+        Path | None, typer.Argument(help="A folder of images, a table, a text or a script; default: embedded digits.")
+    ] = None,
+    out: Annotated[Path | None, typer.Option(help="The YAML file to write; default: named after PATH.")] = None,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite that file if it exists.")] = False,
+) -> None:
+    """Write a commented starting file for your data or your script.
+
+    Correct a guess with --data.KEY VALUE, such as --data.target Price or --data.name text. A script is read, never run.
+    """
+    from structlearn.jobs.commands.init import write_starter_file
+
+    raise typer.Exit(write_starter_file(path, out, override_args(context, context.args, "data"), force=force))
 
 
 def train(

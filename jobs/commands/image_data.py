@@ -134,7 +134,7 @@ def verify_command(path: Path, *, imagenet: bool, as_json: bool, columns: ImageC
 
 
 def _read_table(path: Path) -> dict[str, list[str]]:
-    from structlearn.hpc.data.tables.table_file import read_text_columns  # it loads pandas and torch
+    from structlearn.hpc.data.tables.table_file import read_text_columns  # it loads pandas
 
     return read_text_columns(path)
 

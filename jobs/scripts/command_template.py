@@ -70,6 +70,11 @@ class CommandTemplate:
         return variables, [filled for word in self.words for filled in _fill_word(word, values)]
 
 
+def escape_placeholders(text: str) -> str:
+    """Return what a command must hold to stand for exactly this text."""
+    return _PLACEHOLDER.sub(lambda match: f"{{{match[0]}}}", text)
+
+
 def format_value(value: Any) -> str:
     """Return a value as an argument: a string as it is, anything else as JSON (0.001, true, null, [64,64])."""
     return str(value) if isinstance(value, str) else json.dumps(value, separators=(",", ":"), ensure_ascii=False)

@@ -49,7 +49,10 @@ def read_dataset_metadata(config: DataConfig, files: Mapping[str, Path]) -> Data
             case ImageFolders() | CustomData():  # to count files takes as long as the run's own start
                 return DatasetMetadata(image=(config.size, config.size) if isinstance(config, ImageFolders) else None)
             case TextFiles():
-                counts = {part: (_count_characters(path) - 1) // config.length for part, path in files.items()}
+                sizes = {part: _count_characters(path) for part, path in files.items()}
+                if "all" in sizes:
+                    sizes = {part: len(span) for part, span in split_text(sizes["all"]).items()}
+                counts = {part: (size - 1) // config.length for part, size in sizes.items()}
                 return DatasetMetadata(_nonempty_counts(counts["train"], counts["valid"], counts["test"]))
             case Tabular():
                 shapes = {part: _npz_shape(path) for part, path in files.items()}
@@ -61,6 +64,12 @@ def read_dataset_metadata(config: DataConfig, files: Mapping[str, Path]) -> Data
                 return _image_metadata(config.name, files)
     except (_UnknownSize, OSError, EOFError, ValueError, LookupError, struct.error, zlib.error, zipfile.BadZipFile):
         return DatasetMetadata()
+
+
+def split_text(characters: int) -> dict[str, range]:
+    """Return the positions of each split in a text of one file: the last two twentieths are held out."""
+    valid, test = characters * 18 // 20, characters * 19 // 20
+    return {"train": range(valid), "valid": range(valid, test), "test": range(test, characters)}
 
 
 def _image_metadata(name: str, files: Mapping[str, Path]) -> DatasetMetadata:

@@ -116,7 +116,7 @@ def locate_data_files(config: DataConfig) -> dict[str, Path]:
     - Images: see ``PUBLISHED_DATASETS``. If ``root`` is given, only that folder (or its usual subfolder) is searched;
       else the first of ``$STRUCTLEARN_DATA/NAME``, ``~/.cache/structlearn/NAME``, ``./data/NAME`` and Debian's
       folder that holds all files. ``labels`` is included if the file with the names of the classes is there.
-    - ``text``: ``train``, ``valid``, ``test``, each the one .txt file with that word in its name.
+    - ``text``: ``all`` for a single file, else ``train``, ``valid``, ``test``, each with that word in its name.
     - ``tabular``: ``all`` for a single file, else ``train``, ``test`` and, where there is one, ``valid``.
 
     Raises:
@@ -136,7 +136,9 @@ def locate_data_files(config: DataConfig) -> dict[str, Path]:
             return {}
         case TextFiles():
             root = Path(config.root).expanduser()
-            _require_folder(root, "three .txt files with train, valid and test in their names")
+            if root.is_file():
+                return {"all": root}
+            _require_folder(root, "a text file, or of three .txt files with train, valid and test in their names")
             return _locate_splits(root, (".txt",), needed=("train", "valid", "test"))
         case Tabular():
             return _locate_tables(config)

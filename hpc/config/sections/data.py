@@ -53,15 +53,16 @@ class ImageFiles(InMemoryImages):
 
 @section
 class TextFiles(DataSection):
-    """Text for a character model: one file each for training, validation and test (Penn Treebank's form).
+    """Text for a character model: one file, or one each for training, validation and test (Penn Treebank's form).
 
     Windows of ``length`` characters are the samples; the target of each character is the next one.
     """
 
     name: Literal["text"] = "text"
     root: PathText
-    """Folder with three .txt files, which have `train`, `valid` and `test` in their names. Of the Penn Treebank's
-    published folder these are `ptb.*`; `ptb.char.*`, with a blank after every character, are skipped."""
+    """A text file, whose last two twentieths are the validation and the test; or a folder with three .txt files, which
+    have `train`, `valid` and `test` in their names. Of the Penn Treebank's published folder these are `ptb.*`;
+    `ptb.char.*`, with a blank after every character, are skipped."""
     length: Count = 50
     """Characters in a sample."""
     carry: Flag = False

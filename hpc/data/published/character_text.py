@@ -1,9 +1,11 @@
-"""Text as a sequence of characters: one file each for training, validation and test.
+"""Text as a sequence of characters: one file each for training, validation and test, or one file for all.
 
 The form is that of the Penn Treebank as T. Mikolov prepared it. Every character counts, also line breaks (CR LF is read
 as LF). The vocabulary is that of the training file, sorted. A character of the other files that is not in it is an
 error, whose message names it: a network can give no probability to a character on which it was never trained, and a
 silent substitute would make the loss incomparable with published ones.
+
+The user of a single file has not chosen the split, so its vocabulary is that of the whole text.
 """
 
 from collections.abc import Mapping
@@ -13,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from structlearn.hpc.config.data_files.dataset_metadata import split_text
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
 from structlearn.hpc.errors import RunError
 
@@ -34,7 +37,11 @@ def read_character_text(files: Mapping[str, Path], length: int, *, all_character
         RunError: a file is not UTF-8, is too short, or has a character that is not in the training file.
     """
     codes = {part: _read_code_points(path) for part, path in files.items()}
-    vocabulary = np.unique(np.concatenate(list(codes.values())) if all_characters else codes["train"])
+    vocabulary = np.unique(np.concatenate(list(codes.values())) if all_characters or "all" in codes else codes["train"])
+    if "all" in codes:
+        whole, spans = codes["all"], split_text(len(codes["all"]))
+        codes = {part: whole[span.start : span.stop] for part, span in spans.items()}
+        files = dict.fromkeys(codes, files["all"])
     parts = {
         part: _cut_windows(files[part], _token_ids(codes[part], vocabulary, files, part), length) for part in files
     }

@@ -51,6 +51,11 @@ class TableOptions(NamedTuple):
         )  # fmt: skip
 
 
+def row_counter_note(column: str) -> str:
+    """Return the note on an input that only numbers the rows."""
+    return f"the input {column} only counts the rows (data.columns.ignore leaves it out)"
+
+
 class UnlabelledError(RunError):
     """Raised for a row without a target."""
 
@@ -140,7 +145,7 @@ class FrameConverter:
                 left.setdefault(column, []).append(name)
         self.notes += [f"left out {format_names(names)} ({reason})" for reason, names in left.items()]
         if 0 in found and _is_row_counter(self._cells[0]):
-            self.notes.append(f"the input {found[0].name} only counts the rows (data.columns.ignore leaves it out)")
+            self.notes.append(row_counter_note(found[0].name))
         return found
 
     def _infer_column(self, number: int) -> Column | str:

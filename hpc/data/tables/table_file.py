@@ -103,6 +103,11 @@ def read_table(
     return table_from_frame(str(path), frame, targets, numeric=numeric, known=known, options=options)
 
 
+def read_column_names(path: Path, options: TableOptions = DEFAULT_OPTIONS) -> tuple[str, ...]:
+    """Return the names of a table's columns. Errors are those of :func:`read_table`."""
+    return _read_frame(path, lambda _: csv_parquet_reader.CellSelection([0], [0], None), None, options).names
+
+
 def read_text_columns(path: Path) -> dict[str, list[str]]:
     """Read every cell of a table as text, by column. Integers get their shortest form, and missing cells are empty.
 

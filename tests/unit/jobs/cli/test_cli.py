@@ -88,9 +88,36 @@ def test_options_may_stand_anywhere(structlearn: Called, tmp_path: Path) -> None
         ("--print_config", "c.yaml", "--epochs", "4"),
         ("c.yaml", "--print_config", "--epochs", "4"),
         ("c.yaml", "--epochs", "4", "--print_config"),
+        ("--epochs", "4", "c.yaml", "--print_config"),
+        ("--ranks", "1", "--epochs=4", "--print-config", "--progress=none", "c.yaml"),
+        ("--epochs", "9", "--print-config", "c.yaml", "--epochs", "4"),
+        ("--print-config", "--", "--epochs", "4", "c.yaml"),
     ):
         code, out, _ = structlearn("train", *arguments)
         assert (code, out) == (0, config_to_yaml(validate_config({"seed": 3, "epochs": 4})))
+
+
+def test_overrides_may_precede_the_file_of_every_command(structlearn: Called, tmp_path: Path) -> None:
+    (tmp_path / "s.yaml").write_text("run_dir: s")
+    code, out, _ = structlearn("submit", "--sweep.seeds", "3", "--cluster", "local", "--dry-run", "s.yaml")
+    assert (code, "3 run(s)" in out) == (0, True)
+    assert "missing.yaml" in structlearn("signal", "--seed", "1", "missing.yaml")[2]
+    assert "nowhere" in structlearn("evaluate", "--data.batch_size", "8", "nowhere")[2]
+    assert "did you mean --dry-run?" in structlearn("submit", "--dry-rn", "s.yaml", "--cluster", "local")[2]
+    assert "b.yaml: not understood" in structlearn("train", "--seed", "1", "s.yaml", "b.yaml")[2]
+
+
+def test_the_key_of_a_script_may_resemble_an_option(structlearn: Called, tmp_path: Path) -> None:
+    (tmp_path / "s.yaml").write_text("{run_dir: s, command: 'echo {clusters}'}")
+    code, out, _ = structlearn("submit", "--clusters", "31", "s.yaml", "--cluster", "local", "--dry-run")
+    assert (code, "echo 31" in out) == (0, True)
+
+
+def test_every_command_is_in_a_group_of_the_help(structlearn: Called) -> None:
+    out = structlearn("--help")[1]
+    positions = [out.index(word) for word in ("Get started", " init ", "Train and watch", " status ", "Diagnostics")]
+    assert positions == sorted(positions)
+    assert "Commands" not in out
 
 
 def test_the_schema_is_printed(structlearn: Called) -> None:

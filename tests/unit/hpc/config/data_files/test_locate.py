@@ -108,7 +108,7 @@ def test_a_root_that_is_missing_or_a_file(tmp_path: Path) -> None:
         locate_data_files(ImageFiles(name="mnist", root="nope"))
     put(tmp_path, "file")
     with pytest.raises(ConfigError, match="is a file, not a folder"):
-        locate_data_files(TextFiles(root="file"))
+        locate_data_files(ImageFiles(name="mnist", root="file"))
 
 
 def test_text_by_the_word_in_the_name(tmp_path: Path) -> None:
