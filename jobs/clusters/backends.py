@@ -19,6 +19,7 @@ from structlearn.jobs.sweep.job_names import split_job_name
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_queue import RunQueue
 from structlearn.jobs.sweep.run_states import RunStatus, SchedulerState, newest_jobs, read_run_states
+from structlearn.jobs.sweep.search.state import mark_waiting_runs
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 ClusterName = Literal["slurm", "local", "debug"]
@@ -174,8 +175,8 @@ def query_run_states(folder: SweepFolder) -> list[RunStatus]:
     """Return the state of every run of a sweep, from its folder and from the clusters that hold its jobs."""
     halving = HalvingState.read(folder)  # read first, so that each assigned run's job is in the submission log
     known, unreachable = query_schedulers(folder)
-    states = read_run_states(folder, known, unreachable=unreachable)
-    return halving.adjust_states(states, live=bool(known or unreachable)) if halving else states
+    states, live = read_run_states(folder, known, unreachable=unreachable), bool(known or unreachable)
+    return mark_waiting_runs(folder, halving.adjust_states(states, live=live) if halving else states, live=live)
 
 
 def query_schedulers(folder: SweepFolder) -> tuple[dict[str, SchedulerState], set[str]]:

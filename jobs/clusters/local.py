@@ -126,6 +126,12 @@ def resource_warnings(resources: Resources, capacity: SlotCount) -> list[str]:
     return found
 
 
+def jobs_that_fit(resources: Resources) -> int:
+    """Return the number of jobs with these resources that this machine has CPU cores and GPUs for."""
+    capacity, need = machine_capacity(), LocalSubmission("", 0.0, [], resources).slots_per_job
+    return min(have // each for have, each in ((capacity.cpus, need.cpus), (capacity.gpus, need.gpus)) if each)
+
+
 def preview_jobs(resources: Resources, count: int) -> str:
     """Return how many jobs run at the same time.
 
@@ -135,10 +141,11 @@ def preview_jobs(resources: Resources, count: int) -> str:
     capacity = machine_capacity()
     check_resources(resources, capacity)
     need = LocalSubmission("", 0.0, [], resources).slots_per_job
-    fit = min(have // each for have, each in ((capacity.cpus, need.cpus), (capacity.gpus, need.gpus)) if each)
     cards = f" and {need.gpus} GPU(s)" if need.gpus else ""
     takes = f"each job takes {need.cpus} CPU core(s){cards} of this machine"
-    concurrency = f"at most {min(fit, count, resources.parallel)} run at the same time, without a time limit"
+    concurrency = (
+        f"at most {min(jobs_that_fit(resources), count, resources.parallel)} run at the same time, without a time limit"
+    )
     return "\n".join([*resource_warnings(resources, capacity), f"{takes}; {concurrency}", ""])
 
 

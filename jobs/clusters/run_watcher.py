@@ -15,6 +15,7 @@ from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_states import RunStatus, SchedulerState, derive_run_state, newest_jobs, read_run_states
+from structlearn.jobs.sweep.search.state import mark_waiting_runs
 from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, PlannedRun, SweepFolder
 
 SLURM_POLL_S: Final = 30.0
@@ -42,12 +43,14 @@ class Snapshot:
         ended: whether no run trains, and none will without a command from the user.
         halving: the sweep's halving state, as of the last poll in which a run changed its state.
         unreachable: whether a scheduler did not respond to the last query.
+        has_jobs: whether a job of the sweep may be pending or running, perhaps between two runs.
     """
 
     states: list[RunStatus]
     ended: bool
     halving: HalvingState | None = field(default=None, compare=False)
     unreachable: bool = False
+    has_jobs: bool = False
 
 
 class RunWatcher(Protocol):
@@ -150,7 +153,8 @@ class SweepWatcher:
             self._read.pop(state.id, None)
             self._read[state.id], self._read_under[state.id] = state, under[state.id]
         states = [self._read[run] for run in ids if run in self._read]
-        states = self._apply_halving(halving, states, live=bool(scheduled or self._unreachable))
+        live = bool(scheduled or self._unreachable)
+        states = mark_waiting_runs(self._folder, self._apply_halving(halving, states, live=live), live=live)
         self._shown = {state.id: state for state in states}
         if any(state.kind in _ACTIVE for state in states):
             self._idle_since = None
@@ -159,7 +163,7 @@ class SweepWatcher:
         ended = self._idle_since is not None and self._has_ended(
             states, now - self._idle_since, confirmed=queried and due >= _unfinished(states)
         )
-        return Snapshot(states, ended, self._halving, bool(self._unreachable))
+        return Snapshot(states, ended, self._halving, bool(self._unreachable), live)
 
     def pending_reasons(self, snapshot: Snapshot) -> dict[str, str]:
         """Return why pending runs are waiting. The reasons may be `REASONS_EVERY_S` old."""

@@ -40,7 +40,8 @@ def cancel_sweep(path: Path, runs: Sequence[str]) -> int:
     A job that also has other runs continues with them. SLURM jobs that are training are cancelled once their ranks have
     stopped, or after `resources.signal_s` plus a minute; all other jobs are cancelled immediately.
 
-    Under halving, the jobs of the named runs continue with other runs. If no run is named, promotions stop as well.
+    Under halving and in a search with TPE, the jobs of the named runs continue with other runs. If no run is named,
+    promotions and draws stop as well.
 
     Raises:
         ConfigError: the folder contains no sweep, or not these runs.
@@ -49,7 +50,7 @@ def cancel_sweep(path: Path, runs: Sequence[str]) -> int:
     folder = SweepFolder.existing(path)
     states = {state.id: state for state in query_run_states(folder)}
     named = dict.fromkeys(resolve_run_id(states, run) for run in runs)
-    if not folder.halving_file.exists():
+    if not (folder.halving_file.exists() or folder.search_file.exists()):
         count = _cancel_runs(folder, states, named or states)
     else:
         count = _cancel_trials(folder, [states[run] for run in named]) if named else _halt_sweep(folder, states)
@@ -87,7 +88,7 @@ def _cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: C
 
 
 def _cancel_trials(folder: SweepFolder, states: Collection[RunStatus]) -> int:
-    """Cancel runs under halving, including paused ones; return their number. Their jobs continue with other runs."""
+    """Cancel runs, including paused ones, but not their jobs, which continue with others; return their number."""
     run_dirs = [folder.run_dir(state.id) for state in states if state.kind not in {"done", "failed"}]
     for run_dir in filter(Path.is_dir, run_dirs):
         append_mark(run_dir, CANCELLED)
@@ -96,14 +97,14 @@ def _cancel_trials(folder: SweepFolder, states: Collection[RunStatus]) -> int:
 
 
 def _halt_sweep(folder: SweepFolder, states: Mapping[str, RunStatus]) -> int:
-    """Cancel a whole sweep under halving; return the number of runs that were pending or running. Raises RunError."""
+    """Cancel a whole sweep whose jobs take further runs; return how many were pending or running. Raises RunError."""
     live = {run: state for run, state in states.items() if state.kind in {"pending", "running"}}
-    if not live:
+    if not (live or folder.search_file.exists()):  # a job of a search may be between two runs
         return 0
     folder.halted_file.touch()  # else jobs would promote other runs in place of those that are cancelled
     _sync_halving_state(folder, ())
     now = {state.id: state for state in query_run_states(folder)}  # jobs may have taken other runs meanwhile
-    promoted = sum(not state.job and now[run].kind == "stopped" for run, state in live.items())
+    promoted = sum(not state.job and now[run].kind in {"stopped", "new"} for run, state in live.items())
     return promoted + _cancel_runs(folder, now, now)
 
 

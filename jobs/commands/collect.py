@@ -11,6 +11,7 @@ from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import RECORD_FILE
 from structlearn.jobs.clusters.backends import query_run_states
+from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 MAX_LISTED: Final = 40
@@ -37,7 +38,8 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
         as_json: print one JSON object.
 
     Returns:
-        0 if every run is done or paused at a rung and its record is in the file; 1 if the file is incomplete.
+        0 if every run is done or paused at a rung and its record is in the file; 1 if the file is incomplete, or
+        a search has settings left to draw.
 
     Raises:
         ConfigError: the folder contains no sweep, or `out` is a folder or a file that collect did not write.
@@ -51,6 +53,7 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
         raise ConfigError(f"--out: {file} is a folder; give the name of a file, such as {file / 'records.h5'}")
     if file.exists() and not (file.is_file() and is_collected(file)):
         raise ConfigError(f"--out: {file} exists and was not written by collect; choose another name, or remove it")
+    undrawn = search.remaining if (search := SearchState.read(folder)) else 0
     parts = write_collected_file(file, folder, query_run_states(folder))
     missing = [
         IncompleteRun(part.state.id, part.state.label, part.state.kind, part.record, part.reason)
@@ -61,14 +64,17 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
     records = sum(part.record == "here" for part in parts)
     if as_json:
         about = {"file": str(file), "bytes": size, "runs": len(parts), "records": records}
+        about |= {"undrawn": undrawn} if search else {}
         print_line(json.dumps(about | {"missing": [asdict(each) for each in missing], "unknown": strays}), sys.stdout)
     else:
         print_line(f"{file}: {records:,} of {len(parts):,} records, {size:,} bytes", sys.stdout)
         _print_runs("without a record", [each for each in missing if each.record != "here"])
         _print_runs("not done", [each for each in missing if each.record == "here"])
+        if undrawn:
+            print_line(f"not drawn yet: {undrawn:,} setting(s) of the search", sys.stdout)
         if strays:
             print_line(f"skipped, because they are not part of the sweep: {', '.join(strays[:MAX_LISTED])}", sys.stdout)
-    return 1 if missing else 0
+    return 1 if missing or undrawn else 0
 
 
 def _default_output(path: Path) -> Path:

@@ -1,4 +1,4 @@
-"""Submit jobs for promoted runs that no existing job is about to take. Jobs under halving call this; users do not.
+"""Submit jobs for promoted or newly drawn runs that no existing job is about to take. Jobs call this; users do not.
 
 python -m structlearn.jobs.commands.promote FOLDER CLUSTER
 """
@@ -12,24 +12,26 @@ from structlearn.jobs.clusters.backends import ClusterName
 from structlearn.jobs.commands.submit import submit_runs
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.run_queue import runs_needing_jobs
+from structlearn.jobs.sweep.search.drawing import runs_needing_workers
+from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 
 def submit_promoted(folder: SweepFolder, cluster: ClusterName) -> None:
     """Submit the jobs. Raises RunError if the cluster rejects them; the runs then wait for the next free job."""
     with folder.locked():
-        if (halving := HalvingState.read(folder)) is None:
-            return
-        due, planned = halving.decide().due, folder.runs()
-        runs = runs_needing_jobs(halving, due)
+        halving, search, planned = HalvingState.read(folder), SearchState.read(folder), folder.runs()
+        due = halving.decide().due if halving else {}
+        runs = runs_needing_workers(search, halving) if search else runs_needing_jobs(halving, due) if halving else []
         submit_runs(folder, [(run, planned[run].resources) for run in runs], cluster)
-        for run in runs:
-            halving.trials[run].until = due[run]
-        halving.save()
+        if halving:
+            for run in due.keys() & runs:
+                halving.trials[run].until = due[run]
+            halving.save()
 
 
 if __name__ == "__main__":
     try:
         submit_promoted(SweepFolder(Path(sys.argv[1])), cast("ClusterName", sys.argv[2]))
     except RunError as error:
-        sys.exit(f"structlearn: no jobs were submitted for promoted runs: {error}")
+        sys.exit(f"structlearn: no jobs were submitted for waiting runs: {error}")

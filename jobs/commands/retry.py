@@ -11,13 +11,17 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.jobs.clusters.backends import ClusterName, query_run_states
 from structlearn.jobs.commands.submit import SUBMITTABLE_STATES, submit_runs
+from structlearn.jobs.commands.submit_search import continue_search
 from structlearn.jobs.sweep.attempts import RETRIED, append_mark
 from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
 
 
 def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
     """Submit new jobs for the runs that are stopped, lost or new, or for those that failed.
+
+    Unless only the failed runs are retried, a search that has too few jobs gets its next settings.
 
     Args:
         path: the sweep's folder.
@@ -32,7 +36,8 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
     with folder.locked():
         states = query_run_states(folder)
         chosen = [state for state in states if (state.kind == "failed" if failed else state.kind in SUBMITTABLE_STATES)]
-        if not chosen:
+        search = None if failed else SearchState.read(folder)
+        if not chosen and not (search and search.remaining):
             print_line(f"nothing to retry: no run is {'failed' if failed else 'stopped, lost or new'}", sys.stdout)
             return 0
         if lacking := [state.id for state in chosen if not (folder.run_dir(state.id) / CONFIG_FILE).exists()]:
@@ -40,7 +45,6 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
                 f"{path}: the folders of {len(lacking)} run(s) are gone ({', '.join(lacking[:3])}); submit the sweep's "
                 f"file again to recreate them"
             )
-        known = folder.runs()
         last = folder.submissions()[-1:]
         if not last and cluster is None:
             raise ConfigError(f"{path}: was never submitted to a cluster; choose one with --cluster")
@@ -50,12 +54,17 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
         runs = [state.id for state in chosen]
         if not failed:
             folder.halted_file.unlink(missing_ok=True)
-        if halving := HalvingState.read(folder):
+        halving = HalvingState.read(folder)
+        if search:
+            runs = continue_search(search, halving, states, runs, where)
+        known = folder.runs()
+        if halving:
             runs = halving.claim_runs(states, runs, promote=not folder.halted_file.exists())
             halving.save()
         with _in_submission_directory(last):
             jobs = submit_runs(folder, [(run, known[run].resources) for run in runs], where)
-    print_line(f"submitted {len(runs)} run(s) in {len(jobs)} job(s) to {where}", sys.stdout)
+    submitted = f"submitted {len(runs)} run(s) in {len(jobs)} job(s) to {where}"
+    print_line(submitted if runs or chosen else "nothing to retry: the search has its jobs", sys.stdout)
     return 0
 
 

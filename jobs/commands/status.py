@@ -15,6 +15,7 @@ from structlearn.hpc.console import SafeOutput, print_line
 from structlearn.jobs.clusters.run_watcher import RunWatcher, Snapshot, is_run_folder, open_watcher
 from structlearn.jobs.commands import status_halving
 from structlearn.jobs.commands.status_follow import follow_runs
+from structlearn.jobs.commands.status_search import render_search, summarize_search
 from structlearn.jobs.commands.status_summary import (
     crash_output,
     error_messages,
@@ -25,6 +26,7 @@ from structlearn.jobs.commands.status_summary import (
 )
 from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, runs_table
 from structlearn.jobs.sweep.run_states import count_states
+from structlearn.jobs.sweep.search.state import SearchState
 
 MAX_ROWS: Final = 40
 """Maximum number of rows in the table without --all; runs that need attention come first."""
@@ -46,6 +48,8 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
     halving = None
     if snapshot.halving and not is_run_folder(path):
         halving = status_halving.summarize_halving(snapshot.halving, snapshot.states)
+    state = SearchState.read(watcher.sweep) if watcher.sweep and not is_run_folder(path) else None
+    search = summarize_search(state, snapshot.states) if state else None
     if as_json:
         why = watcher.pending_reasons(snapshot)
         about = {
@@ -54,11 +58,14 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
             "failed_to_learn": sum(bool(state.failed) for state in snapshot.states),
         }
         runs = [asdict(each) | {"waits": why.get(each.id, "")} for each in snapshot.states]
-        print_line(json.dumps(about | ({"halving": halving} if halving else {}) | {"runs": runs}), sys.stdout)
+        about |= {key: value for key, value in (("halving", halving), ("search", search)) if value}
+        print_line(json.dumps(about | {"runs": runs}), sys.stdout)
     elif console is not None:
         _print_table(console, path, snapshot, None if everything else MAX_ROWS, curves=follow)
         if halving:
             console.print(status_halving.render_halving(halving))
+        if search:
+            console.print(render_search(search, path, snapshot), soft_wrap=True)
         _print_messages(console, path, watcher, snapshot)
     return EXIT_INTERRUPTED if follow and not snapshot.ended else 0
 

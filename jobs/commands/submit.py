@@ -19,16 +19,18 @@ from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_
 from structlearn.jobs.clusters.launchers import launcher_named
 from structlearn.jobs.clusters.sbatch import QueueFullError, check_log_folder
 from structlearn.jobs.clusters.slurm_cli import pin_clusters
+from structlearn.jobs.commands.submit_search import check_search, draw_first_settings, save_search
 from structlearn.jobs.sweep.attempts import allow_restart
 from structlearn.jobs.sweep.code_changes import find_edited_modules
 from structlearn.jobs.sweep.defaults import save_defaults_version
-from structlearn.jobs.sweep.expansion import ExpandedSweep, load_sweep
+from structlearn.jobs.sweep.expansion import ExpandedSweep, expand_sweep, load_sweep_source
 from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER
 from structlearn.jobs.sweep.halving_state import HalvingState, plan_halving
 from structlearn.jobs.sweep.provenance import collect_provenance
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import RunStatus, count_states
+from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
 
 SUBMITTABLE_STATES: Final = frozenset({"new", "stopped", "lost"})
@@ -45,7 +47,8 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         ConfigError: the sweep file is invalid.
         RunError: the cluster rejects the jobs. Jobs that it accepted earlier are recorded.
     """
-    expanded = load_sweep(path, overrides)
+    source = load_sweep_source(path, overrides)
+    search, expanded = check_search(source, cluster) or (None, expand_sweep(source))
     folder = SweepFolder(expanded.folder)
     if cluster == "slurm":
         check_log_folder(folder.path)
@@ -62,17 +65,20 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         print_line(f"structlearn: {LOSSES_DIFFER}", sys.stderr)
     launches = _describe_launches(expanded.runs, cluster)
     if dry_run:
-        _, missing, states = _plan_submission(folder, expanded)
+        expanded = draw_first_settings(search) if search else expanded
+        _, missing, states = _plan_submission(folder, expanded, search)
         # Also for --json: it finds what the cluster refuses.
         preview = [*_preview_lines(folder, expanded, missing, cluster), *(launches if missing else ())]
-        _print_summary(_submission_summary(folder, expanded, missing, states, cluster), as_json=as_json)
+        _print_summary(_submission_summary(folder, expanded, missing, states, cluster, search), as_json=as_json)
         for text in () if as_json else preview:
             _print_line(text)
         return 0
     with folder.locked():
+        expanded = draw_first_settings(search) if search else expanded
         folder.add_runs(expanded.runs)
         save_defaults_version(folder.path, expanded.defaults_version)
-        halving, missing, states = _plan_submission(folder, expanded)
+        halving, missing, states = _plan_submission(folder, expanded, search)
+        save_search(folder, search)
         _save_halving_state(folder, halving, promote=expanded.halving is not None)
         begun = any(state.epoch or state.kind == "done" for state in states)
         if modules := find_edited_modules(folder, expanded.kind.source_checksums(expanded.runs), begun=begun):
@@ -87,8 +93,9 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         # With --cluster debug the runs print, too; --json promises one object.
         with contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext():
             jobs = submit_runs(folder, [(run.id, run.resources) for run in missing], cluster)
-    unfinished = missing and cluster == "debug" and not _all_finished(folder, missing)
-    _print_summary(_submission_summary(folder, expanded, missing, states, cluster) | {"jobs": jobs}, as_json=as_json)
+    unfinished = missing and cluster == "debug" and not _all_finished(folder, missing, expanded)
+    summary = _submission_summary(folder, expanded, missing, states, cluster, search)
+    _print_summary(summary | {"jobs": jobs}, as_json=as_json)
     return 1 if unfinished else 0
 
 
@@ -104,11 +111,13 @@ def _save_halving_state(folder: SweepFolder, halving: HalvingState | None, *, pr
         folder.halted_file.unlink(missing_ok=True)
 
 
-def _all_finished(folder: SweepFolder, runs: Sequence[PlannedRun]) -> bool:
-    """Return whether all of these runs are done, or paused at a rung."""
-    return {run.id for run in runs} <= {
-        state.id for state in query_run_states(folder) if state.kind in {"done", "paused"}
-    }
+def _all_finished(folder: SweepFolder, runs: Sequence[PlannedRun], expanded: ExpandedSweep) -> bool:
+    """Return whether these runs, and all that a search was to draw after the sweep's, are done or paused at a rung."""
+    wanted = {run.id for run in runs}
+    if search := SearchState.read(folder):
+        wanted |= search.results.keys() - {run.id for run in expanded.runs}
+    finished = {state.id for state in query_run_states(folder) if state.kind in {"done", "paused"}}
+    return wanted <= finished and not (search and search.remaining)
 
 
 def _site_presets(expanded: ExpandedSweep) -> list[str]:
@@ -186,14 +195,17 @@ def _is_idle(state: RunStatus) -> bool:
 
 
 def _plan_submission(
-    folder: SweepFolder, expanded: ExpandedSweep
+    folder: SweepFolder, expanded: ExpandedSweep, search: SearchState | None
 ) -> tuple[HalvingState | None, list[PlannedRun], list[RunStatus]]:
     """Return (the halving state after the submission, the runs to submit, the states of the sweep file's runs)."""
     runs, states = expanded.runs, {state.id: state for state in query_run_states(folder)}
     file_states = [states.get(run.id) or RunStatus(run.id, run.label, "new") for run in runs]
     idle = [state.id for state in file_states if _is_idle(state)]
     losses = expanded.kind.loss_columns(runs) if expanded.halving else None
-    halving, missing = plan_halving(folder, expanded.halving, runs, list(states.values()), idle, losses)
+    growing = bool(search and search.remaining)
+    halving, missing = plan_halving(
+        folder, expanded.halving, runs, list(states.values()), idle, losses, growing=growing
+    )
     known = (folder.runs() if halving else {}) | {run.id: PlannedRun(run.id, run.label, run.resources) for run in runs}
     return halving, [known[run] for run in missing], file_states
 
@@ -204,9 +216,11 @@ def _submission_summary(
     missing: Sequence[PlannedRun],
     states: Sequence[RunStatus],
     cluster: ClusterName,
+    search: SearchState | None,
 ) -> dict[str, Any]:
     """Return a summary of a submission as plain values."""
     rule, epochs = expanded.halving, max(run.epochs for run in expanded.runs)
+    billed = [*missing, *missing[:1] * (search.remaining * search.runs_per_setting if search else 0)]
     return {
         "folder": str(folder.path),
         "cluster": cluster,
@@ -216,12 +230,13 @@ def _submission_summary(
         **(
             {"rungs": rule.rungs(epochs or rule.from_epochs * rule.factor**3), "epochs": epochs or None} if rule else {}
         ),
+        **({"search": search.describe()} if search else {}),
         "submitted": len(missing),
         "before": count_states(states),
         "ranks": sum(run.resources.ranks for run in missing),
         # Only SLURM ends a run when its time is over.
-        "gpu_hours": _device_hours(missing, "gpus_per_rank") if cluster == "slurm" else None,
-        "core_hours": _device_hours(missing, "cpus_per_rank") if cluster == "slurm" else None,
+        "gpu_hours": _device_hours(billed, "gpus_per_rank") if cluster == "slurm" else None,
+        "core_hours": _device_hours(billed, "cpus_per_rank") if cluster == "slurm" else None,
     }
 
 
@@ -248,6 +263,11 @@ def _print_summary(about: dict[str, Any], *, as_json: bool) -> None:
     if "rungs" in about:
         rungs = ", ".join(map(str, about["rungs"])) + ("" if about["epochs"] else ", ...")
         _print_line(f"halving: runs pause after {rungs} epoch(s), and the best are promoted")
+    if (search := about.get("search")) and search["remaining"]:
+        _print_line(
+            f"tpe by {search['objective']}: {search['remaining']:,} more setting(s) are drawn as runs end, by "
+            f"{search['workers']:,} job(s)"
+        )
     if not about["submitted"]:
         _print_line(
             "nothing to submit"

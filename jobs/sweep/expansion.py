@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from math import prod
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 from pydantic import Field, TypeAdapter, ValidationError
 
@@ -39,6 +39,7 @@ from structlearn.methods.options import Count, Natural, Text, section
 _Values = dict[Text, Annotated[list[Any], Field(min_length=1)]]
 MAX_RUNS: Final = 100_000
 """Maximum number of combinations in a sweep, including the excluded ones."""
+ALL_EXCLUDED: Final = "sweep.exclude: it excludes every run; remove a rule"
 _MAX_NAMED_RUNS: Final = 3
 """Number of runs listed in the message for a problem that many runs share."""
 
@@ -58,6 +59,12 @@ class Sweep:
     """Number of different settings that are drawn from `random`. A larger number later adds the next ones."""
     seed: Natural | None = None
     """Seed of the draws from `random`, not of the training; null: 0."""
+    sampler: Literal["random", "tpe"] = "random"
+    """How settings are drawn from `random`: all at once, or with Optuna's TPE as runs end, near those that have done
+    well ([how](search.md#search-that-learns))."""
+    concurrent: Count | None = None
+    """For `sampler: tpe`, the number of settings that train at the same time after the first ten. Fewer learn more from
+    each other, and take longer. null: a tenth of `runs`."""
     seeds: Count | list[Natural] | None = None
     """Seeds for every combination: a number N for the seeds 0 to N - 1, or a list of seeds; null: the file's `seed`."""
     exclude: list[dict[Text, Any]] = Field(default_factory=list)
@@ -72,6 +79,26 @@ class SweepFile:
 
     sweep: Sweep = Field(default_factory=Sweep)
     resources: Resources = Field(default_factory=Resources)
+
+
+class SweepSource(NamedTuple):
+    """A sweep file that is checked, but not yet expanded.
+
+    Attributes:
+        kind: what its runs are: trainings or scripts.
+        folder: its `run_dir`.
+        values: the keys of a run, as typed.
+        sections: `sweep` and `resources`, as typed.
+        file: these two sections, validated.
+        draws: the settings from `sweep.random`.
+    """
+
+    kind: RunKind[Any]
+    folder: Path
+    values: dict[str, Any]
+    sections: dict[str, Any]
+    file: SweepFile
+    draws: Sequence[dict[str, Any]]
 
 
 @dataclass(frozen=True)
@@ -103,24 +130,37 @@ def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
     Raises:
         ConfigError: one message for every problem found, with its key and the affected runs.
     """
+    return expand_sweep(load_sweep_source(path, overrides))
+
+
+def load_sweep_source(path: Path, overrides: Sequence[str] = ()) -> SweepSource:
+    """Load and check a sweep file with its overrides, but not yet its runs. Raises ConfigError."""
     kind: RunKind[Any] = ScriptKind() if has_command(path, overrides) else TrainingKind()
-    return expand_sweep(kind, *kind.load_values(path, overrides))
+    return parse_sweep(kind, *kind.load_values(path, overrides))
 
 
-def expand_sweep(kind: RunKind[Any], folder: Path | None, typed: Mapping[str, Any]) -> ExpandedSweep:
-    """Return the runs of a sweep file, given what `kind.load_values` has returned. Raises ConfigError."""
+def parse_sweep(
+    kind: RunKind[Any], folder: Path | None, typed: Mapping[str, Any], draws: Sequence[dict[str, Any]] | None = None
+) -> SweepSource:
+    """Check what `kind.load_values` has returned. `draws` replace the random settings. Raises ConfigError."""
     sections = {key: typed[key] for key in SWEEP_SECTIONS if key in typed}
     common = {key: value for key, value in typed.items() if key not in SWEEP_SECTIONS}
     file = _validate_sections(sections)
     if folder is None:
         raise ConfigError("run_dir: missing; give the folder for the sweep's runs, such as runs/rates")
-    sweep, draws = _normalize_and_draw(file.sweep, common, kind)
+    sweep, draws = _normalize_and_draw(file.sweep, common, kind, draws)
     _check_sweep(sweep)
-    file, combinations = replace(file, sweep=sweep), list(iter_combinations(sweep, draws))
-    expanded = _expand_as_begun(partial(_expand_runs, kind, folder, common, sections, file, combinations), folder)
+    return SweepSource(kind, folder, common, sections, replace(file, sweep=sweep), draws)
+
+
+def expand_sweep(source: SweepSource) -> ExpandedSweep:
+    """Return the runs of a sweep file. Raises ConfigError."""
+    sweep = source.file.sweep
+    combinations = list(iter_combinations(sweep, source.draws))
+    expanded = _expand_as_begun(partial(_expand_runs, source, combinations), source.folder)
     if sweep.halving is None:
         return expanded
-    halving, runs = kind.apply_halving(sweep.halving, expanded.runs)
+    halving, runs = source.kind.apply_halving(sweep.halving, expanded.runs)
     return replace(expanded, halving=halving, runs=tuple(runs))
 
 
@@ -186,13 +226,14 @@ def _validate_sections(values: Mapping[str, Any]) -> SweepFile:
 
 
 def _normalize_and_draw(
-    sweep: Sweep, values: Mapping[str, Any], kind: RunKind[Any]
-) -> tuple[Sweep, list[dict[str, Any]]]:
+    sweep: Sweep, values: Mapping[str, Any], kind: RunKind[Any], settings: Sequence[dict[str, Any]] | None
+) -> tuple[Sweep, Sequence[dict[str, Any]]]:
     """Return (the `sweep` section with the spelling of its keys and values normalized, its random settings)."""
     parts = (sweep.grid, sweep.zip, flatten_space(sweep.random))
     grid, together, random, *rules = kind.spell_keys(parts, sweep.exclude, values)
     sweep = replace(sweep, grid=grid, zip=together, random=random)
-    settings = sample_settings(random, sweep.runs, sweep.seed or 0) if random and sweep.runs else [{}]
+    if settings is None:
+        settings = sample_settings(random, sweep.runs, sweep.seed or 0) if random and sweep.runs else [{}]
     varied = grid | together | {key: [each.get(key) for each in settings] for key in random}
     check_distinct_keys(varied, values)
     inner = {
@@ -216,6 +257,10 @@ def _random_search_problems(sweep: Sweep) -> Iterator[str]:
     for key in ("runs", "seed"):
         if getattr(sweep, key) is not None and not sweep.random:
             yield f"sweep.{key}: it is for sweep.random, which is empty; to repeat each run, give sweep.seeds"
+    if sweep.sampler != "random" and not sweep.random:
+        yield "sweep.sampler: it is for sweep.random, which is empty; give that the distributions to draw from"
+    if sweep.concurrent is not None and sweep.sampler != "tpe":
+        yield "sweep.concurrent: it is for sweep.sampler: tpe; to limit the jobs of any sweep, give resources.parallel"
     for key in sweep.random:
         if key in sweep.grid or key in sweep.zip:
             yield f"sweep: {key} is both in random and in {'grid' if key in sweep.grid else 'zip'}; remove one of them"
@@ -271,22 +316,16 @@ def _depth_key(key: str) -> tuple[int, bool]:
     return key.count("."), not key.lower().endswith(".name")
 
 
-def _expand_runs(
-    kind: RunKind[Any],
-    folder: Path,
-    values: dict[str, Any],
-    sections: dict[str, Any],
-    file: SweepFile,
-    combinations: Sequence[dict[str, Any]],
-    defaults_version: int,
-) -> ExpandedSweep:
+def _expand_runs(source: SweepSource, combinations: Sequence[dict[str, Any]], defaults_version: int) -> ExpandedSweep:
+    kind, folder, values, sections, file, _ = source
     runs: dict[str, Run] = {}
     problems: dict[str, list[str]] = {}
     repeated = 0
     if file.sweep.halving:
         check_trial_count(len(combinations))
     varied = [*file.sweep.grid, *file.sweep.zip, *file.sweep.random]
-    for combination, label in zip(combinations, make_labels(combinations), strict=True):
+    labels = make_labels(combinations, complete=file.sweep.sampler == "random")
+    for combination, label in zip(combinations, labels, strict=True):
         chosen = combination | {key: None for key in varied if key not in combination}
         own = {key: value for key, value in chosen.items() if not key.startswith("resources.")}
         try:
@@ -301,7 +340,7 @@ def _expand_runs(
     if problems:
         raise ConfigError(list(_format_problems(problems, file.sweep)))
     if not runs:
-        raise ConfigError("sweep.exclude: it excludes every run; remove a rule")
+        raise ConfigError(ALL_EXCLUDED)
     version = kind.defaults_version(list(runs.values()), defaults_version)
     return ExpandedSweep(folder, tuple(runs.values()), repeated, defaults_version=version, kind=kind)
 

@@ -199,12 +199,12 @@ class HalvingDecision(NamedTuple):
     """Runs that should train, with the epoch at which they pause: highest rung first, and within a rung best first."""
 
 
-def apply_halving_rule(rule: Halving, trials: Iterable[Trial]) -> HalvingDecision:
+def apply_halving_rule(rule: Halving, trials: Iterable[Trial], *, growing: bool = False) -> HalvingDecision:
     """Return which runs should train, and up to which epoch.
 
     A setting is promoted from a rung when all its runs have reached it, and it is among the best n // factor of the n
     settings there. Once no more settings can arrive, the best one is promoted even if n is smaller than the factor. If
-    some runs cannot be compared, all are promoted.
+    some runs cannot be compared, all are promoted. `growing` means that a search will add more settings.
     """
     settings: dict[str, list[Trial]] = {}
     aside = {}
@@ -226,7 +226,7 @@ def apply_halving_rule(rule: Halving, trials: Iterable[Trial]) -> HalvingDecisio
         coming = {trial.setting for setting in field for trial in setting if trial.id in due and trial.epoch < epochs}
         merits = [(merit, setting) for setting in field if (merit := _ranking_key(rule, setting, level))]
         ranked = [setting for _, setting in sorted(merits, key=itemgetter(0))]
-        quota = max(len(ranked) // factor, 0 if due else 1)
+        quota = max(len(ranked) // factor, 0 if due or growing else 1)
         best = [each for each in ranked[:quota] if each[0].setting not in coming and not all(run.out for run in each)]
         past = [each for each in field if _was_promoted(each, epochs, epochs * rule.factor)]
         field = list({each[0].setting: each for each in best + past}.values()) if epochs < end else []

@@ -44,6 +44,8 @@ class HalvingState:
     trials: dict[str, Trial] = field(default_factory=dict)
     parallel: dict[str, int] = field(default_factory=dict)
     """`resources.parallel` for each :func:`resources_key`."""
+    growing: bool = False
+    """Whether a search has settings left to draw."""
 
     @classmethod
     def read(cls, folder: SweepFolder) -> "HalvingState | None":
@@ -51,7 +53,8 @@ class HalvingState:
         try:
             values = json.loads(folder.halving_file.read_bytes())
             trials = {each["id"]: Trial(**each) for each in values["trials"]}
-            return cls(folder, Halving(**values["rule"]), trials, values["parallel"]) if trials else None
+            rule, growing = Halving(**values["rule"]), values.get("growing", False)
+            return cls(folder, rule, trials, values["parallel"], growing) if trials else None
         except (FileNotFoundError, NotADirectoryError):
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
@@ -63,11 +66,12 @@ class HalvingState:
     def save(self) -> None:
         """Write the file. The caller must hold the sweep's lock."""
         values = {"rule": asdict(self.rule), "parallel": self.parallel, "trials": list(map(vars, self.trials.values()))}
+        values["growing"] = self.growing
         write_atomically(self.folder.halving_file, json.dumps(values, separators=(",", ":")) + "\n")
 
     def decide(self) -> HalvingDecision:
         """Apply the halving rule to the trials as they are in memory."""
-        return apply_halving_rule(self.rule, self.trials.values())
+        return apply_halving_rule(self.rule, self.trials.values(), growing=self.growing)
 
     def enroll(
         self, rule: Halving, runs: Sequence[Run], states: Sequence[RunStatus], loss_columns: Mapping[str, str] | None
@@ -91,6 +95,14 @@ class HalvingState:
             self.parallel[needs] = run.resources.parallel
         for trial in self.trials.values():
             trial.aside = trial.id not in named
+
+    def add_trials(self, runs: Sequence[Run], loss_columns: Mapping[str, str] | None) -> None:
+        """Let further runs compete under the same rule."""
+        added = HalvingState(self.folder, self.rule, parallel=self.parallel)
+        added.enroll(self.rule, runs, (), loss_columns)
+        for run, trial in added.trials.items():
+            known = self.trials.setdefault(run, trial)
+            known.aside, known.needs = False, trial.needs
 
     def refresh_trial(self, trial: Trial) -> None:
         """Update a trial from its run folder. Its job releases it if it is at its rung, done, failed or cancelled."""
@@ -128,9 +140,8 @@ class HalvingState:
         """Refresh the trials and apply the rule. If the whole sweep is cancelled, its runs keep their ranking."""
         self.refresh_changed(states)
         back = {state.id for state in states if state.cancelled} if self.folder.halted_file.exists() else set()
-        return apply_halving_rule(
-            self.rule, (replace(run, out=False) if run.id in back else run for run in self.trials.values())
-        )
+        trials = (replace(run, out=False) if run.id in back else run for run in self.trials.values())
+        return apply_halving_rule(self.rule, trials, growing=self.growing)
 
     def adjust_states(self, states: Sequence[RunStatus], *, live: bool) -> list[RunStatus]:
         """Return the run states adjusted for halving. `live` is whether any job of the sweep is pending or running.
@@ -178,6 +189,8 @@ def plan_halving(
     states: Sequence[RunStatus],
     missing: Sequence[str],
     loss_columns: Mapping[str, str] | None = None,
+    *,
+    growing: bool = False,
 ) -> tuple[HalvingState | None, list[str]]:
     """Return the halving state after a submission (None if no run is under halving), and the runs that need a job.
 
@@ -188,14 +201,17 @@ def plan_halving(
         states: the states of all runs in the folder.
         missing: the submission's runs that have no job, and are neither done nor failed.
         loss_columns: the loss by which each run is compared, if their losses differ.
+        growing: whether a search will add more runs.
     """
     halving, named = HalvingState.read(folder), {run.id for run in runs}
     if rule is not None:
         halving = halving or HalvingState(folder, rule)
+        halving.growing = growing
         halving.enroll(rule, runs, states, loss_columns)
         return halving, halving.claim_runs(states, missing)
     if halving is None or halving.trials.keys() <= named:
         return None, list(missing)
+    halving.growing = False
     halving.claim_runs(states, missing, promote=False)
     for trial in halving.trials.values():
         if trial.id in named and not (trial.done or trial.out):

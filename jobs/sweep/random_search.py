@@ -21,13 +21,22 @@ MAX_DRAWS_PER_SETTING: Final = 20
 """Draws per requested setting after which a search space counts as exhausted."""
 
 
+def round_draw(kind: str, low: float, high: float, value: float) -> float:
+    """Round a number that was drawn from a distribution to `DIGITS` digits, and keep it within the bounds."""
+    if kind == "uniform":
+        value = round(value, DIGITS - math.ceil(math.log10(high - low)))
+    elif kind == "log_uniform":
+        common = max(0, -math.ceil(math.log10((high - low) / high)))
+        value = float(f"{value:.{DIGITS + common}g}")
+    return min(max(value, low), high)
+
+
 def _uniform_quantile(low: float, high: float, fraction: float) -> float:
-    return round(low + fraction * (high - low), DIGITS - math.ceil(math.log10(high - low)))
+    return low + fraction * (high - low)
 
 
 def _log_uniform_quantile(low: float, high: float, fraction: float) -> float:
-    common = max(0, -math.ceil(math.log10((high - low) / high)))
-    return float(f"{low ** (1 - fraction) * high**fraction:.{DIGITS + common}g}")
+    return math.pow(low, 1 - fraction) * math.pow(high, fraction)
 
 
 def _integer_quantile(low: float, high: float, fraction: float) -> float:
@@ -66,7 +75,7 @@ def flatten_space(space: Mapping[str, Any]) -> dict[str, Any]:
 
 def iter_leaves(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     """Yield the values and distributions in a section by their dotted keys; any other value as it is."""
-    return iter_dotted_items({key: value}, is_leaf=_parse_distribution)
+    return iter_dotted_items({key: value}, is_leaf=parse_distribution)
 
 
 def sample_settings(space: Mapping[str, Any], runs: int, seed: int) -> list[dict[str, Any]]:
@@ -84,10 +93,8 @@ def sample_settings(space: Mapping[str, Any], runs: int, seed: int) -> list[dict
         f"sweep.random: {key}: {each}" for key, value in space.items() for each in _distribution_problems(value)
     ]:
         raise ConfigError(problems)
-    draws = [(key, fold_spelling(key), _make_sampler(value)) for key, value in space.items()]
     found: dict[str, dict[str, Any]] = {}
-    for number in range(MAX_DRAWS_PER_SETTING * runs):
-        setting = {key: draw(f"{seed} {number} {name}") for key, name, draw in draws}
+    for setting in iter_draws(space, runs, seed):
         found.setdefault(repr(setting), setting)
         if len(found) == runs:
             return list(found.values())
@@ -97,7 +104,14 @@ def sample_settings(space: Mapping[str, Any], runs: int, seed: int) -> list[dict
     )
 
 
-def _parse_distribution(value: Any) -> tuple[str, Any] | None:
+def iter_draws(space: Mapping[str, Any], runs: int, seed: int) -> Iterator[dict[str, Any]]:
+    """Yield a seed's sequence of settings from a valid space, with repeats, as far as `runs` settings may need it."""
+    draws = [(key, fold_spelling(key), _make_sampler(value)) for key, value in space.items()]
+    for number in range(MAX_DRAWS_PER_SETTING * runs):
+        yield {key: draw(f"{seed} {number} {name}") for key, name, draw in draws}
+
+
+def parse_distribution(value: Any) -> tuple[str, Any] | None:
     """Return the kind and the arguments of a distribution; None for any other value."""
     if isinstance(value, Mapping) and len(value) == 1:
         ((word, given),) = value.items()
@@ -108,7 +122,7 @@ def _parse_distribution(value: Any) -> tuple[str, Any] | None:
 
 def _iter_distributions(value: Any) -> Iterator[tuple[str, Any]]:
     """Yield the distributions in a value, at any depth."""
-    if found := _parse_distribution(value):
+    if found := parse_distribution(value):
         yield found
     for each in value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ():
         yield from _iter_distributions(each)
@@ -139,12 +153,12 @@ def _expected_arguments(kind: str, given: Any) -> str:
 
 def _make_sampler(value: Any) -> _Sampler:
     """Return the function that replaces each distribution in a value by a draw from it."""
-    match _parse_distribution(value):
+    match parse_distribution(value):
         case ("choice", given):
             options = [_make_sampler(each) for each in given]
             return lambda text: options[int(_hash_to_unit_interval(text) * len(options))](f"{text}.")
         case (kind, (low, high)):
-            return lambda text: min(max(QUANTILES[kind](low, high, _hash_to_unit_interval(text)), low), high)
+            return lambda text: round_draw(kind, low, high, QUANTILES[kind](low, high, _hash_to_unit_interval(text)))
     if isinstance(value, Mapping):
         keys = [(key, fold_spelling(str(key)), _make_sampler(each)) for key, each in value.items()]
         return lambda text: {key: draw(f"{text}.{name}") for key, name, draw in keys}

@@ -5,10 +5,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 
-def make_labels(combinations: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return a label for each combination, with the values that it sets: "lr=0.1 seed=2"."""
+def make_labels(combinations: Sequence[Mapping[str, Any]], *, complete: bool = True) -> list[str]:
+    """Return a label for each combination, with the values that it sets: "lr=0.1 seed=2".
+
+    Unless the combinations are `complete`, a section always shows its options: a later one may have the same name.
+    """
     short = _short_keys(list(dict.fromkeys(key for chosen in combinations for key in chosen)))
-    texts = {key: _format_column([chosen.get(key) for chosen in combinations]) for key in short}
+    columns = {key: [chosen.get(key) for chosen in combinations] for key in short}
+    texts = {key: _format_column(each) if complete else list(map(_format_value, each)) for key, each in columns.items()}
     return [
         " ".join(f"{short[key]}={texts[key][number]}" for key in chosen) or "the only run"
         for number, chosen in enumerate(combinations)

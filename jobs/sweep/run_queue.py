@@ -1,4 +1,4 @@
-"""Choose the next run for a job: those it was submitted with, and under halving promoted runs that no job has taken.
+"""Choose the next run for a job: those it was submitted with, then promoted or newly drawn runs that no job has.
 
 Halving has no process of its own. A job that brings a run to a rung becomes free just when another run may be promoted,
 so promotions do not wait in the scheduler's queue. Between two runs, a job:
@@ -7,6 +7,8 @@ so promotions do not wait in the scheduler's queue. Between two runs, a job:
 2. applies the rule, takes the run that goes to the highest rung, and logs this as a submission;
 3. saves the state and unlocks;
 4. starts ``commands/promote.py`` if promoted runs remain that no job is about to take.
+
+A search with TPE draws its next settings between steps 1 and 2 (see ``search/drawing.py``).
 
 Ranks learn their rung from an environment variable, so it is not part of a run's identity.
 """
@@ -27,6 +29,8 @@ from structlearn.hpc.console import print_line
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.sweep.halving_state import HalvingState, resources_key
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.search.drawing import advance_search, runs_needing_workers, take_waiting_run
+from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
 
 LOCK_TIMEOUT_S: Final = 1800.0
@@ -74,22 +78,38 @@ class RunQueue:
     ) -> Assignment | None:
         """Record the result of the last assignment, and return the next; None if the job has nothing left to do."""
         halving = folder.halving_file.exists() or (last is not None and last[1])
-        if halving and last:
-            import_module("h5py")  # for the record; on a network file system, too slow to do under the lock
-        with folder.locked(LOCK_TIMEOUT_S, stopping) if halving and self.resources else contextlib.nullcontext():
-            if not halving or (state := HalvingState.read(folder)) is None:
-                return (assigned.popleft(), 0) if assigned else None
-            last_id = last[0].name if last else ""
-            for trial in state.trials.values():
-                if trial.unread or trial.id == last_id:
-                    state.refresh_trial(trial)
-            while assigned and not self._is_still_due(state, assigned[0]):
-                assigned.popleft()
-            assignment, due = self._take_most_urgent(state, assigned)
-            state.save()
-        if self.resources and runs_needing_jobs(state, due):
+        searching = folder.search_file.exists()
+        if not halving and (assigned or not searching):
+            return (assigned.popleft(), 0) if assigned else None
+        for module in ("h5py", "optuna")[: 1 + searching] if last else ():
+            import_module(module)  # on a network file system, too slow to do under the lock
+        with folder.locked(LOCK_TIMEOUT_S, stopping) if self.resources else contextlib.nullcontext():
+            state, search = HalvingState.read(folder), SearchState.read(folder)
+            assignment, due, last_id = None, dict[str, int](), last[0].name if last else ""
+            if state:
+                self._record_result(state, assigned, last_id)
+            if search:
+                advance_search(search, state, last_id, stopping)
+            if state:
+                assignment, due = self._take_most_urgent(state, assigned)
+                state.save()
+            elif assigned:
+                assignment = assigned.popleft(), 0
+            if search and not (assignment or search.halved):
+                run_dir = take_waiting_run(search, self.cluster, self.job, self.resources)
+                assignment = run_dir and (run_dir, 0)
+            needing_jobs = runs_needing_workers(search, state) if search else state and runs_needing_jobs(state, due)
+        if self.resources and needing_jobs:
             self._request_jobs(folder)
         return assignment
+
+    def _record_result(self, state: HalvingState, assigned: deque[Path], last_id: str) -> None:
+        """Copy the scores of the last assignment into the halving state, and drop own runs that are no longer due."""
+        for trial in state.trials.values():
+            if trial.unread or trial.id == last_id:
+                state.refresh_trial(trial)
+        while assigned and not self._is_still_due(state, assigned[0]):
+            assigned.popleft()
 
     def _is_still_due(self, state: HalvingState, run_dir: Path) -> bool:
         """Return whether this job still has to train one of the runs it was submitted with."""
@@ -120,14 +140,14 @@ class RunQueue:
         return ((assigned.popleft(), rung) if assigned else None), due
 
     def _request_jobs(self, folder: SweepFolder) -> None:
-        """Submit jobs for promoted runs in a subprocess. If that fails, they wait for a free job or for `retry`."""
+        """Submit jobs for waiting runs in a subprocess. If that fails, they wait for a free job or for `retry`."""
         line = [sys.executable, "-m", "structlearn.jobs.commands.promote", str(folder.path), self.cluster]
         try:
             if self._submitting:
                 self._submitting.wait(LOCK_TIMEOUT_S)
             self._submitting = subprocess.Popen(line, env=self.env, stdin=subprocess.DEVNULL)
         except (OSError, subprocess.TimeoutExpired) as error:
-            print_line(f"structlearn: no jobs were submitted for promoted runs: {error}", sys.stderr)
+            print_line(f"structlearn: no jobs were submitted for waiting runs: {error}", sys.stderr)
 
 
 def runs_needing_jobs(state: HalvingState, due: Mapping[str, int]) -> list[str]:

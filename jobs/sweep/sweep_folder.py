@@ -6,7 +6,8 @@ sweep/submissions.jsonl    one line per submission: which jobs train which runs
 sweep/defaults.json        the number of the set of defaults that the sweep began with (see defaults.py)
 sweep/code.json            a checksum of each custom module or script (see code_changes.py)
 sweep/halving.json         the halving rule, and the runs' scores at its rungs (see halving_state.py)
-sweep/halted               exists while the whole sweep is cancelled: no run is promoted
+sweep/search.json          with `sampler: tpe`, the settings so far and their results (see search/state.py)
+sweep/halted               exists while the whole sweep is cancelled: no run is promoted, and no setting drawn
 sweep/logs/                the output of the jobs, and submitit's files
 """
 
@@ -71,6 +72,7 @@ class SweepFolder:
         self.path = path
         self.metadata = path / METADATA_DIR
         self.halving_file, self.halted_file = self.metadata / "halving.json", self.metadata / "halted"
+        self.search_file = self.metadata / "search.json"
 
     @classmethod
     def existing(cls, path: Path) -> "SweepFolder":

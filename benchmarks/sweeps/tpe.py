@@ -1,0 +1,115 @@
+"""The search with TPE: how good its best setting is beside that of random search, and how long a decision takes.
+
+python -m benchmarks.sweeps.tpe quality    an analytic loss in place of a training, through the real sampler
+python -m benchmarks.sweeps.tpe decision   the time for which a job holds the sweep's lock, up to the limits
+"""
+
+import argparse
+import json
+import math
+import tempfile
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from benchmarks.measure import format_median, publish_table
+from structlearn.jobs.sweep.expansion import parse_sweep
+from structlearn.jobs.sweep.random_search import sample_settings
+from structlearn.jobs.sweep.search.drawing import advance_search, expand_settings, take_waiting_run
+from structlearn.jobs.sweep.search.planning import MAX_SEARCH_RUNS, MAX_SETTINGS, new_search
+from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
+from structlearn.jobs.sweep.search.tpe import Result, suggest_setting
+from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
+from structlearn.jobs.sweep.training_runs import TrainingKind
+
+SPACE = {
+    "optimizer.lr": {"log_uniform": [1e-5, 1]},
+    "optimizer.momentum": {"uniform": [0, 0.99]},
+    "optimizer.weight_decay": {"log_uniform": [1e-6, 0.1]},
+    "data.batch_size": {"choice": [16, 32, 64, 128]},
+}
+SEEDS = 40
+
+
+def excess_loss(setting: Mapping[str, Any]) -> float:
+    """Return a made-up loss with minimum 0: a valley in the effective rate, which diverges above 3."""
+    lr, momentum, decay, batch = (setting[key] for key in SPACE)
+    rate = lr / (1 - momentum) * 64 / batch
+    if rate > 3:
+        return math.inf
+    return (math.log10(rate) + 1.5) ** 2 + 0.3 * (math.log10(decay) + 3) ** 2 + (momentum - 0.8) ** 2
+
+
+def best_of_tpe(seed: int, runs: int, concurrent: int) -> float:
+    """Return the best loss of a search whose runs all take equally long."""
+    settings: list[dict[str, Any]] = []
+    results: list[Result] = []
+    for number in range(runs):
+        ended = max(0, number - concurrent + 1)
+        history = list(zip(settings, results[:ended] + [Result("open")] * (number - ended), strict=True))
+        found = suggest_setting(SPACE, history, excess_loss, seed=seed, runs=runs)
+        assert found is not None
+        settings.append(found[0])
+        results.append(Result("done", 1, found[1]) if math.isfinite(found[1]) else Result("failed"))
+    return min(map(excess_loss, settings))
+
+
+def measure_quality() -> None:
+    lines = ["| runs | at once | random search | tpe | seeds on which tpe wins, ties, loses |", "|---|---|---|---|---|"]
+    for runs, concurrent in ((20, 2), (60, 1), (60, 6), (60, 20)):
+        plain = [min(map(excess_loss, sample_settings(SPACE, runs, seed))) for seed in range(SEEDS)]
+        learned = [best_of_tpe(seed, runs, concurrent) for seed in range(SEEDS)]
+        signs = [(ours > theirs) - (ours < theirs) for ours, theirs in zip(learned, plain, strict=True)]
+        tally = ", ".join(str(signs.count(sign)) for sign in (-1, 0, 1))
+        lines.append(f"| {runs} | {concurrent} | {format_median(plain)} | {format_median(learned)} | {tally} |")
+    publish_table("tpe-quality", f"Best analytic loss of a search: median and quartiles over {SEEDS} seeds", lines)
+
+
+def nearly_finished(folder: SweepFolder, settings: int, seeds: int, left: int) -> None:
+    """Write the state of a search in which all but `left` settings are done. Their run folders are left out."""
+    sweep = {"sampler": "tpe", "random": SPACE, "runs": settings, "seeds": seeds}
+    values = {"run_dir": str(folder.path), "sweep": sweep}
+    source = parse_sweep(TrainingKind(), folder.path, values)
+    search, *_ = new_search(source, source.file.resources)
+    drawn = sample_settings(SPACE, settings - left, 0)
+    runs = expand_settings(search, drawn).runs
+    for number, setting in enumerate(drawn):
+        ids = [run.id for run in runs[number :: len(drawn)]]
+        search.settings.append(DrawnSetting(setting, ids))
+        search.results |= dict.fromkeys(ids, Result("done", 1, min(excess_loss(setting), 100)))
+    with folder.locked():
+        folder.add_runs(runs)
+        search.save()
+    lines = (json.dumps(vars(Submission(0.0, "local", {"job": [run.id]}))) + "\n" for run in runs)
+    (folder.metadata / "submissions.jsonl").write_text("".join(lines))
+
+
+def time_decision(folder: SweepFolder) -> float:
+    """Return the seconds that it takes to draw a setting, create its runs and take one. They then count as done."""
+    began = time.perf_counter()
+    with folder.locked():
+        search = SearchState.read(folder)
+        assert search is not None
+        created = advance_search(search, None)
+        assert take_waiting_run(search, "local", "job", None)
+    seconds = time.perf_counter() - began
+    search.results |= dict.fromkeys(created, Result("done", 1, 1.0))
+    search.save()
+    return seconds
+
+
+def measure_decision() -> None:
+    lines = ["| settings | runs | seconds |", "|---|---|---|"]
+    for settings, seeds in ((100, 1), (MAX_SETTINGS, 1), (MAX_SETTINGS, MAX_SEARCH_RUNS // MAX_SETTINGS)):
+        with tempfile.TemporaryDirectory() as path:
+            nearly_finished(folder := SweepFolder(Path(path)), settings, seeds, left=6)
+            _, *times = (time_decision(folder) for _ in range(6))  # jobs import Optuna before they lock
+            lines.append(f"| {settings:,} | {settings * seeds:,} | {format_median(times)} |")
+    publish_table("tpe-decision", "A job's decision in a search with TPE: median and quartiles", lines)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("what", choices=("quality", "decision"))
+    {"quality": measure_quality, "decision": measure_decision}[parser.parse_args().what]()

@@ -1,0 +1,84 @@
+"""The score that a search optimizes: read it from the records of runs, and average it over the runs of a setting."""
+
+import json
+import math
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from structlearn.hpc.config.halving_rung import paused_epoch
+from structlearn.hpc.config.sections.metrics import mode_by_name
+from structlearn.hpc.hdf5_unlocked import open_unlocked
+from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status
+from structlearn.jobs.sweep.attempts import is_cancelled, needs_manual_retry, read_attempts
+from structlearn.jobs.sweep.search.tpe import Result
+
+
+@dataclass
+class Objective:
+    """The score by which settings are compared.
+
+    Attributes:
+        name: its name in the runs' records.
+        mode: "min" or "max"; empty until the first record has been read, which knows the direction of its metrics.
+    """
+
+    name: str
+    mode: str = ""
+
+    def read_result(self, run_dir: Path) -> Result:
+        """Return a run's result: the score of its selected model if it is done, or that at its rung."""
+        status = read_status(run_dir)
+        done, epoch = status.get("state") == "done", int(status.get("epoch", 0))
+        if not done:
+            attempts = read_attempts(run_dir)
+            if is_cancelled(attempts) or not (run_dir / CONFIG_FILE).exists():
+                return Result("cancelled")
+            if needs_manual_retry(attempts):
+                return Result("failed")
+            if not paused_epoch(status):
+                return Result("open")
+        if "logged" in status:  # a script counts with the last value that it has logged
+            score = status["logged"].get(self.name)
+        else:
+            score = self._read_score(run_dir, 0 if done else epoch)
+        if score is None or not math.isfinite(score) or status.get("ended_by") == "diverged":
+            return Result("failed", epoch)
+        return Result("done" if done else "paused", epoch, self.signed(score))
+
+    def signed(self, score: float) -> float:
+        """Negate a score if higher values are better."""
+        return score if self.mode == "min" else -score
+
+    def _read_score(self, run_dir: Path, epoch: int) -> float:
+        """Return the score after an epoch, or for 0 that of the selected model; NaN if the record has none."""
+        try:
+            with open_unlocked(run_dir / RECORD_FILE) as file:
+                table = file["epochs"]
+                epochs = table["epoch"][()].tolist()
+                row = epochs.index(epoch or file.attrs.get("answer_epoch", max(epochs)))
+                names = (self.name, "valid_loss")
+                score, loss = (float(table[name][row]) if name in table else math.nan for name in names)
+                modes = json.loads(file.attrs.get("metrics", "{}"))
+        except (OSError, KeyError, ValueError, RuntimeError):
+            return math.nan
+        if self.name == "valid_accuracy" and math.isnan(score) and math.isfinite(loss) and not self.mode:
+            self.name, score = "valid_loss", loss  # custom data have turned out to be a regression
+        if not self.mode and math.isfinite(score):
+            short = self.name.removeprefix("valid_")
+            self.mode = modes.get(short) or mode_by_name(short) or "max"
+        return score
+
+
+def mean_result(results: Sequence[Result]) -> Result:
+    """Return the result of a setting, from those of its runs. Cancelled runs do not count.
+
+    If some runs have failed, it counts as paused before the first epoch: behind all settings without such a run.
+    """
+    counted = [each for each in results if each.state != "cancelled"]
+    states, scores = {each.state for each in counted}, [each.score for each in counted if each.score is not None]
+    if "open" in states or not scores:
+        return Result("open" if "open" in states else "failed" if counted else "cancelled")
+    epoch = 0 if "failed" in states else round(statistics.fmean(each.epoch for each in counted))
+    return Result("done" if states == {"done"} else "paused", epoch, statistics.fmean(scores))

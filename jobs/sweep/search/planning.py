@@ -1,0 +1,173 @@
+"""What ``submit`` does for a search: check its file, carry over what the folder knows, and draw the first runs."""
+
+import contextlib
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any, Final
+
+from structlearn.hpc.errors import ConfigError
+from structlearn.jobs.sweep.expansion import ALL_EXCLUDED, ExpandedSweep, SweepSource
+from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.random_search import iter_draws, sample_settings
+from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.script_runs import ScriptKind, ScriptRun
+from structlearn.jobs.sweep.search.drawing import draw_setting, expand_settings
+from structlearn.jobs.sweep.search.objective import Objective
+from structlearn.jobs.sweep.search.parameters import find_parameters
+from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
+from structlearn.jobs.sweep.search.tpe import STARTUP_SETTINGS, Result, check_optuna_installed
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+MAX_SETTINGS: Final = 1000
+"""Maximum of `sweep.runs`: jobs decide one at a time, and each suggestion takes time in proportion to the settings."""
+MAX_SEARCH_RUNS: Final = 10_000
+"""Maximum number of runs, with seeds and grid: each new setting rewrites the list of runs."""
+DEFAULT_ROUNDS: Final = 10
+"""Without `sweep.concurrent`, `sweep.runs` divided by this many settings train at the same time."""
+_CHECKED_SETTINGS: Final = 30
+"""Number of random settings that are validated before a search begins."""
+
+
+def new_search(source: SweepSource, resources: Resources) -> tuple[SearchState, ExpandedSweep, list[str]]:
+    """Check a sweep file; return (its search, without settings; the runs of some random settings; warnings).
+
+    Args:
+        source: the sweep file. Its folder is not modified.
+        resources: its resources as the cluster gets them.
+
+    Raises:
+        ConfigError: the file is invalid or too large, its runs cannot be compared, or Optuna is missing.
+    """
+    check_optuna_installed()
+    sweep, runs = source.file.sweep, source.file.sweep.runs or 0
+    if runs > MAX_SETTINGS:
+        raise ConfigError(f"sweep.runs: got {runs:,}, and tpe allows {MAX_SETTINGS:,}; ask for fewer, or use random")
+    # Jobs must get the same resources even if the site preset changes.
+    values = source.values | source.sections | {"resources": asdict(resources) | {"site": None}}
+    search = SearchState(
+        SweepFolder(source.folder), isinstance(source.kind, ScriptKind), str(source.folder), values, resources.site,
+        str(Path.cwd()), sweep.random, sweep.seed or 0, runs, Objective(""),
+        halved=sweep.halving is not None,
+    )  # fmt: skip
+    sample, runs_per_setting, warnings = _check_random_settings(search)
+    if runs * runs_per_setting > MAX_SEARCH_RUNS:
+        raise ConfigError(
+            f"sweep.runs: {runs:,} settings of {runs_per_setting:,} runs each are more than the {MAX_SEARCH_RUNS:,} "
+            f"runs that tpe allows; ask for fewer settings, seeds or points of the grid"
+        )
+    concurrent = sweep.concurrent or math.ceil(runs / DEFAULT_ROUNDS)
+    if runs < STARTUP_SETTINGS + concurrent:
+        warnings.append(
+            f"sweep.runs: got {runs}, but settings are random until {STARTUP_SETTINGS} have a score, so tpe may never "
+            f"choose one; ask for more runs" + (", or lower sweep.concurrent" if runs > STARTUP_SETTINGS else "")
+        )
+    search.objective, search.concurrent_runs = _choose_objective(sample), concurrent * runs_per_setting
+    search.runs_per_setting = runs_per_setting
+    return search, sample, warnings
+
+
+def _check_random_settings(search: SearchState) -> tuple[ExpandedSweep, int, list[str]]:
+    """Return (the runs of the first valid settings; the most runs of one; a warning about invalid ones)."""
+    draws = itertools.islice(iter_draws(search.space, _CHECKED_SETTINGS, search.seed), _CHECKED_SETTINGS)
+    settings = list({repr(setting): setting for setting in draws}.values())
+    valid, sizes, problems = [], [], []
+    for setting in settings:
+        try:
+            sizes.append(len(expand_settings(search, [setting]).runs))
+            valid.append(setting)
+        except ConfigError as error:
+            problems += [problem for problem in error.problems[:1] if problem != ALL_EXCLUDED]
+    sample = expand_settings(search, valid or settings)
+    skipped = f"{len(problems)} of {len(settings)} random settings are invalid, and such settings are skipped"
+    return sample, max(sizes), [f"{skipped}; the first: {problem}" for problem in problems[:1]]
+
+
+def _choose_objective(sample: ExpandedSweep) -> Objective:
+    """Return the metric of halving, or else the runs' monitor. Raises ConfigError if it cannot compare the runs."""
+    scripts = [run.launch for run in sample.runs if isinstance(run, ScriptRun)]
+    configs = [] if scripts else [run.config for run in sample.runs]
+    monitors = {(each.monitor, each.mode) if each.monitor else ("valid_loss", "min") for each in scripts} | {
+        (each.monitor.name, each.monitor.mode or "") if each.monitor else ("valid_accuracy", "") for each in configs
+    }
+    if len(monitors) > 1 and not sample.halving:
+        raise ConfigError("sweep.sampler: tpe optimizes the monitor, which varies over the runs; give one for all")
+    name, mode = min(monitors)
+    if sample.halving and (len(monitors) > 1 or sample.halving.metric != name or sample.halving.mode):
+        name, mode = str(sample.halving.metric), sample.halving.mode or ""
+    if any(config.data.validation == 0 for config in configs):
+        raise ConfigError(
+            f"sweep.sampler: tpe compares runs by {name}, but data.validation is 0; hold some samples out, for example "
+            f"data.validation: 0.1"
+        )
+    is_loss = name == "valid_loss" or any(getattr(each.data, "task", "") == "regression" for each in configs)
+    if is_loss and name in {"valid_loss", "valid_accuracy"} and sample.kind.loss_columns(sample.runs):
+        raise ConfigError(
+            "sweep.sampler: tpe would compare runs by valid_loss, but the loss varies over them; make one of their "
+            "metrics the monitor"
+        )
+    return Objective(name, mode)
+
+
+def plan_search(search: SearchState) -> tuple[ExpandedSweep, int]:
+    """Give a new search the folder's settings and its first own ones, in memory.
+
+    Returns:
+        The runs of all its settings, and the number of earlier settings that have ceased to fit the sweep file.
+
+    Raises:
+        ConfigError: the folder's state is damaged, or no setting is valid.
+    """
+    earlier = SearchState.read(search.folder, even_ended=True)
+    before = earlier.settings if earlier else []
+    parts = list(_carry_over(search, before))
+    dropped = sum(bool(old.runs) and not new.runs for old, new in zip(before, search.settings, strict=True))
+    parts += _adopt_random_settings(search)
+    search.refresh_results({})
+    halving = HalvingState.read(search.folder) if search.halved else None
+    promoted = halving.decide().due if halving else {}
+    # The submission restarts cancelled runs.
+    search.results |= {run: Result() for run, result in search.results.items() if result.state == "cancelled"}
+    unfinished = sum(
+        state == "open" or (state == "paused" and (run in promoted or not search.halved))
+        for run, (state, _, _) in search.results.items()
+    )
+    while search.undrawn and (search.drawn < STARTUP_SETTINGS or unfinished < search.workers):
+        if expanded := draw_setting(search):
+            parts.append(expanded)
+            unfinished += len(expanded.runs)
+    if not parts:
+        raise ConfigError("sweep.random: hardly any of its settings is valid; narrow it")
+    runs = {run.id: run for part in parts for run in part.runs}
+    repeated, kept = sum(part.repeated for part in parts), any(part.earlier for part in parts)
+    return replace(parts[0], runs=tuple(runs.values()), repeated=repeated, earlier=kept), dropped
+
+
+def _carry_over(search: SearchState, earlier: Sequence[DrawnSetting]) -> Iterator[ExpandedSweep]:
+    """Add an earlier search's settings, and yield the runs of those that are in the space and still valid."""
+    for setting in earlier:
+        expanded = _try_expand(search, setting.values)
+        search.settings.append(DrawnSetting(setting.values, [run.id for run in expanded.runs] if expanded else []))
+        if expanded:
+            yield expanded
+
+
+def _adopt_random_settings(search: SearchState) -> Iterator[ExpandedSweep]:
+    """Add the settings that a random search has begun in the folder, and yield their runs."""
+    others = search.folder.runs().keys() - {run for setting in search.settings for run in setting.runs}
+    for values in sample_settings(search.space, search.runs, search.seed) if others else ():
+        expanded = _try_expand(search, values)
+        if expanded and not others.isdisjoint(runs := [run.id for run in expanded.runs]):
+            search.settings.append(DrawnSetting(values, runs))
+            others.difference_update(runs)
+            yield expanded
+        if not others:
+            return
+
+
+def _try_expand(search: SearchState, values: dict[str, Any]) -> ExpandedSweep | None:
+    with contextlib.suppress(ConfigError):
+        return None if find_parameters(search.space, values) is None else expand_settings(search, [values])
+    return None

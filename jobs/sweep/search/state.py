@@ -1,0 +1,182 @@
+"""The persistent state of a search, in ``sweep/search.json``: the sweep file, the settings so far, and their results.
+
+It is modified under the sweep's lock, and replaced atomically. Results are cached from the runs' records.
+"""
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, Final
+
+from structlearn.hpc.config.yaml_io import UnquotedWord
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.jobs.sweep.halving_rule import Trial
+from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.search.objective import Objective, mean_result
+from structlearn.jobs.sweep.search.tpe import History, Result
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+_ENDED_FILE: Final = "search-ended.json"
+"""The state of a search whose folder has since been given to a sweep with another sampler."""
+_WORD: Final = "!word"
+_ITEMS: Final = "!items"
+
+
+@dataclass
+class DrawnSetting:
+    """A setting that was drawn.
+
+    Attributes:
+        values: its value for each key of `sweep.random`.
+        runs: the ids of its runs. Empty if it does not fit the current sweep file; it then does not count.
+    """
+
+    values: dict[str, Any]
+    runs: list[str]
+
+
+@dataclass
+class SearchState:
+    """A search. Changes stay in memory until :meth:`save`.
+
+    Attributes:
+        folder: the sweep's folder.
+        script: whether its runs are those of a script.
+        run_dir: that folder as the sweep file names it.
+        file: the values of the sweep file with its overrides, and with the site preset applied to `resources`.
+        site: the path of that preset.
+        directory: the directory that the file's relative paths refer to.
+        space: the distributions of `sweep.random`.
+        seed: `sweep.seed`.
+        runs: `sweep.runs`.
+        objective: the score by which settings are compared.
+        halved: whether the runs are under successive halving.
+        runs_per_setting: the most runs that a setting has, with seeds and grid.
+        concurrent_runs: the number of runs that should train at the same time, if the cluster has room.
+        workers: the number of jobs that train them on the current cluster.
+        settings: all settings that were drawn, in order.
+        results: the last known result of each run, by its id.
+        unreported: runs that have ended before their own job could say so, with the Unix time at which that was seen.
+        unwritten: the number of final settings whose runs may not exist yet, because a job died while creating them.
+        exhausted: whether the space has no further valid setting.
+        error: why the last attempt to draw a setting failed; empty if it did not.
+    """
+
+    folder: SweepFolder
+    script: bool
+    run_dir: str
+    file: dict[str, Any]
+    site: str | None
+    directory: str
+    space: dict[str, Any]
+    seed: int
+    runs: int
+    objective: Objective
+    halved: bool
+    runs_per_setting: int = 1
+    concurrent_runs: int = 1
+    workers: int = 1
+    settings: list[DrawnSetting] = field(default_factory=list)
+    results: dict[str, Result] = field(default_factory=dict)
+    unreported: dict[str, float] = field(default_factory=dict)
+    unwritten: int = 0
+    exhausted: bool = False
+    error: str = ""
+
+    @classmethod
+    def read(cls, folder: SweepFolder, *, even_ended: bool = False) -> "SearchState | None":
+        """Load a sweep's search; None if it has none. Raises ConfigError if the file is damaged."""
+        ended = even_ended and not folder.search_file.exists()
+        path = folder.metadata / _ENDED_FILE if ended else folder.search_file
+        try:
+            values = json.loads(path.read_bytes(), object_hook=_decode_object)
+            values["objective"] = Objective(**values["objective"])
+            values["settings"] = [DrawnSetting(**each) for each in values["settings"]]
+            values["results"] = {run: Result(*each) for run, each in values["results"].items()}
+            return cls(folder, **values)
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            raise ConfigError(
+                f"{path}: cannot be read ({error}); submit the sweep again with this file moved away: the runs stay, "
+                f"but the search learns only from the random ones among them"
+            ) from None
+
+    def save(self) -> None:
+        """Write the file. The caller must hold the sweep's lock."""
+        values = {each.name: getattr(self, each.name) for each in fields(self) if each.name != "folder"}
+        values |= {"objective": vars(self.objective), "settings": list(map(vars, self.settings))}
+        write_atomically(self.folder.search_file, json.dumps(_encode(values), separators=(",", ":")) + "\n")
+
+    @property
+    def drawn(self) -> int:
+        """The number of settings that count towards `sweep.runs`."""
+        return sum(bool(setting.runs) for setting in self.settings)
+
+    @property
+    def undrawn(self) -> int:
+        """The number of settings that are still to be drawn."""
+        return 0 if self.exhausted else max(0, self.runs - self.drawn)
+
+    @property
+    def remaining(self) -> int:
+        """The number of settings whose runs do not exist yet."""
+        return self.undrawn + self.unwritten
+
+    def describe(self) -> dict[str, Any]:
+        """Return the search's progress as plain values, for ``--json``."""
+        return {
+            "sampler": "tpe",
+            "objective": self.objective.name,
+            "mode": self.objective.mode or None,
+            "drawn": self.drawn - self.unwritten,
+            "remaining": self.remaining,
+            "workers": self.workers,
+        }
+
+    def refresh_results(self, trials: Mapping[str, Trial]) -> None:
+        """Read the results that may have changed. The `trials` of halving show which paused runs have moved."""
+        for run in (run for setting in self.settings for run in setting.runs):
+            known, trial = self.results.get(run, Result()), trials.get(run)
+            at_same_rung = trial and trial.epoch == known.epoch and not (trial.done or trial.out)
+            if known.state != "done" and not (known.state == "paused" and at_same_rung):
+                self.results[run] = self.objective.read_result(self.folder.run_dir(run))
+
+    def result_of(self, setting: DrawnSetting) -> Result:
+        """Return the mean result of a setting's runs."""
+        return mean_result([self.results.get(run, Result()) for run in setting.runs])
+
+    def history(self) -> History:
+        """Return the settings that count, with their results."""
+        return [(setting.values, self.result_of(setting)) for setting in self.settings if setting.runs]
+
+
+def mark_waiting_runs(folder: SweepFolder, states: list[RunStatus], *, live: bool) -> list[RunStatus]:
+    """Return the states with a search's new runs as pending if a job will take them. `live`: the sweep has a job."""
+    if not live or not folder.search_file.exists() or folder.halted_file.exists():
+        return states
+    waiting = {state.id for state in states if state.kind == "new" and not (state.job or state.cancelled)}
+    return [replace(state, kind="pending") if state.id in waiting else state for state in states]
+
+
+def end_search(folder: SweepFolder) -> None:
+    """Stop drawing settings, but keep the state for a later search. The caller must hold the sweep's lock."""
+    folder.search_file.replace(folder.metadata / _ENDED_FILE)
+
+
+def _encode(value: Any) -> Any:
+    """Wrap what YAML has and JSON would lose: unquoted words such as `no`, and keys that are not text."""
+    if isinstance(value, UnquotedWord):
+        return {_WORD: str(value)}
+    if isinstance(value, list | tuple):
+        return list(map(_encode, value))
+    if not isinstance(value, Mapping):
+        return value
+    if all(type(key) is str and key not in {_WORD, _ITEMS} for key in value):
+        return {key: _encode(each) for key, each in value.items()}
+    return {_ITEMS: _encode(list(value.items()))}
+
+
+def _decode_object(value: dict[str, Any]) -> Any:
+    return UnquotedWord(value[_WORD]) if _WORD in value else dict(value.get(_ITEMS, value))

@@ -1,0 +1,172 @@
+"""Suggest settings with Optuna's tree-structured Parzen estimator, TPE (Bergstra 2011).
+
+Nothing of Optuna is stored. Each suggestion comes from a new in-memory study, which is told the settings so far and
+their results. So it is a pure function of the space, the seed and that history.
+"""
+
+import contextlib
+import hashlib
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
+
+from structlearn.hpc.errors import ConfigError
+from structlearn.jobs.sweep.random_search import iter_draws
+from structlearn.jobs.sweep.search.parameters import Parameter, build_setting, find_parameters
+
+if TYPE_CHECKING:
+    import optuna
+
+STARTUP_SETTINGS: Final = 10
+"""Settings are those of random search until this many have a score. It is Optuna's default."""
+MAX_SUGGESTIONS: Final = 10
+"""Number of rejected suggestions after which the next setting is a random one."""
+
+_Accepted = TypeVar("_Accepted")
+
+
+class Result(NamedTuple):
+    """What is known about a run, or about all runs of a setting.
+
+    Attributes:
+        state: "open": it has no score yet. "paused": it is at a rung. "done". "failed": it has failed for good,
+            diverged, or recorded no score. "cancelled": it says nothing about its setting.
+        epoch: the number of epochs trained.
+        score: the objective if it is paused or done, negated if higher values are better.
+    """
+
+    state: Literal["open", "paused", "done", "failed", "cancelled"] = "open"
+    epoch: int = 0
+    score: float | None = None
+
+
+History = Sequence[tuple[Mapping[str, Any], Result]]
+"""The settings that were drawn, in order, with their results."""
+
+
+def check_optuna_installed() -> None:
+    """Raise ConfigError if Optuna is missing."""
+    if find_spec("optuna") is None:
+        raise ConfigError("sweep.sampler: tpe needs Optuna, which is not installed; pip install 'structlearn[optuna]'")
+
+
+def suggest_setting(
+    space: Mapping[str, Any],
+    history: History,
+    accept: Callable[[dict[str, Any]], _Accepted | None],
+    *,
+    seed: int,
+    runs: int,
+) -> tuple[dict[str, Any], _Accepted] | None:
+    """Return a new setting, and what `accept` returned for it; None if no acceptable one is found.
+
+    Args:
+        space: the distributions of `sweep.random`.
+        history: the settings so far, all within the space.
+        accept: returns None to reject a setting.
+        seed: `sweep.seed`.
+        runs: `sweep.runs`, which limits the number of random draws.
+    """
+    seen = {_setting_key(setting) for setting, _ in history}
+
+    def accept_once(setting: dict[str, Any]) -> _Accepted | None:
+        if (key := _setting_key(setting)) in seen:
+            return None
+        seen.add(key)
+        return accept(setting)
+
+    if sum(result.score is not None for _, result in history) >= STARTUP_SETTINGS:
+        with _silenced_optuna():
+            study = _rebuild_study(space, history, seed)
+            for _ in range(MAX_SUGGESTIONS):
+                trial = study.ask()
+                setting = _ask_setting(trial, space)
+                if (accepted := accept_once(setting)) is not None:
+                    return setting, accepted
+                _reject_trial(study, trial)
+    for setting in iter_draws(space, runs, seed):
+        if (accepted := accept_once(setting)) is not None:
+            return setting, accepted
+    return None
+
+
+def _setting_key(setting: Mapping[str, Any]) -> str:
+    return repr(sorted(setting.items()))
+
+
+@contextlib.contextmanager
+def _silenced_optuna() -> Iterator[None]:
+    import optuna
+
+    before = optuna.logging.get_verbosity()
+    optuna.logging.set_verbosity(optuna.logging.ERROR)
+    try:
+        with warnings.catch_warnings(action="ignore", category=optuna.exceptions.ExperimentalWarning):
+            yield
+    finally:
+        optuna.logging.set_verbosity(before)
+
+
+def _rebuild_study(space: Mapping[str, Any], history: History, seed: int) -> "optuna.Study":
+    """Return a study that knows the history.
+
+    TPE ranks complete trials first, then pruned ones by their last step and its value, then pruned ones without a
+    value. Failed settings are the last kind: it would ignore trials that are told as failed, and try their region
+    again. With `constant_liar` it keeps away from the settings that are still training.
+    """
+    import optuna
+    from optuna.trial import TrialState, create_trial
+
+    digest = hashlib.blake2b(f"{seed} {len(history)}".encode(), digest_size=4).digest()
+    sampler = optuna.samplers.TPESampler(
+        n_startup_trials=STARTUP_SETTINGS, seed=int.from_bytes(digest), multivariate=True, group=True,
+        constant_liar=True,
+    )  # fmt: skip
+    study = optuna.create_study(sampler=sampler, direction="minimize")
+    states = {
+        "open": TrialState.RUNNING, "paused": TrialState.PRUNED, "done": TrialState.COMPLETE,
+        "failed": TrialState.PRUNED, "cancelled": TrialState.FAIL,
+    }  # fmt: skip
+    for setting, (state, epoch, score) in history:
+        parameters = find_parameters(space, setting)
+        assert parameters is not None
+        study.add_trial(
+            create_trial(
+                state=states[state],
+                value=score if state == "done" else None,
+                intermediate_values={epoch: score} if state == "paused" and score is not None else {},
+                params={each.name: value for each, value in parameters.items()},
+                distributions={each.name: _make_distribution(each) for each in parameters},
+            )
+        )
+    return study
+
+
+def _make_distribution(parameter: Parameter) -> "optuna.distributions.BaseDistribution":
+    from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
+
+    _, kind, low, high = parameter
+    if kind == "choice":
+        return CategoricalDistribution(range(int(high) + 1))
+    if kind.endswith("integer"):
+        return IntDistribution(int(low), int(high), log=kind.startswith("log"))
+    return FloatDistribution(low, high, log=kind.startswith("log"))
+
+
+def _ask_setting(trial: "optuna.Trial", space: Mapping[str, Any]) -> dict[str, Any]:
+    def suggest(parameter: Parameter) -> float:
+        name, kind, low, high = parameter
+        if kind == "choice":
+            return trial.suggest_categorical(name, range(int(high) + 1))
+        if kind.endswith("integer"):
+            return trial.suggest_int(name, int(low), int(high), log=kind.startswith("log"))
+        return trial.suggest_float(name, low, high, log=kind.startswith("log"))
+
+    return build_setting(space, suggest)
+
+
+def _reject_trial(study: "optuna.Study", trial: "optuna.Trial") -> None:
+    from optuna.trial import TrialState
+
+    study.tell(trial, state=TrialState.PRUNED)
