@@ -23,12 +23,13 @@ from structlearn.jobs.sweep.run_states import RunStatus
 POLL_EVERY_S: Final = 2.0
 RUNS_READ_PER_S: Final = 100
 """With many running runs, polls become rarer so as not to exceed this."""
-MAX_BUSY_FRACTION: Final = 0.1
+MAX_BUSY_FRACTION: Final = 0.2
 """Polls become rarer if they would take more of the time, as in a huge sweep or on a slow file server."""
 LINE_EVERY_S: Final = 10.0
 """Without a terminal: minimum seconds between two lines with changed counts."""
 TABLE_EVERY_S: Final = (30.0, 1800.0)
 """Without a terminal: seconds between the first two tables. They double up to the second number."""
+_MAX_BUSY_S: Final = 4.0
 _LOGGED_ROWS: Final = 10
 _MAX_NOTES: Final = 3
 _TICK_S: Final = 0.2
@@ -55,7 +56,7 @@ def follow_runs(path: Path, watcher: RunWatcher, console: Console | None) -> Sna
     ):
         while not snapshot.ended:
             now, running = time.monotonic(), sum(state.kind == "running" for state in snapshot.states)
-            busy_s = min(now - began, 6.0)  # a query that timed out says nothing about the file server
+            busy_s = min(now - began, _MAX_BUSY_S)  # a query that timed out says nothing about the file server
             until = now + max(POLL_EVERY_S, running / RUNS_READ_PER_S, busy_s / MAX_BUSY_FRACTION)
             while time.monotonic() < until:
                 show(snapshot)

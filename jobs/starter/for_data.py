@@ -1,6 +1,6 @@
-"""Starting files for images and for text."""
+"""Starting files for images, tables and text."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -8,6 +8,7 @@ from typing import Any, Final
 from structlearn.hpc.config.data_files.dataset_metadata import read_dataset_metadata
 from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.config.sections.data_images import CustomImages
 from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.starter.starter_file import StarterFile
@@ -16,6 +17,7 @@ from structlearn.jobs.starter.training_file import TRAINING_FRACTION, DataKeys, 
 _LARGEST_SIDE: Final = 224
 _SMALL_SIDE: Final = 64
 """Up to this side, images get a small model, and crops that keep most of them."""
+_MAX_NAMED: Final = 8
 _CONTEXT_LENGTHS: Final = (64, 32, 16, 8)
 
 
@@ -56,6 +58,37 @@ def _read_path_table(path: Path) -> dict[str, list[str]]:
     from structlearn.hpc.data.tables.table_file import read_text_columns  # it loads pandas
 
     return read_text_columns(path)
+
+
+def table_file(root: Path, given: Mapping[str, Any]) -> StarterFile:
+    """Return the starting file for a table, or for a folder with a table for each split."""
+    from structlearn.hpc.data.tables.task_guess import guess_task  # it loads pandas
+
+    section = validate_config({"data": {**given, "name": "tabular", "root": str(root)}}).data
+    assert isinstance(section, Tabular)
+    guess = guess_task(section, section.task if "task" in given else "")
+    targets, inputs = guess.table.target_names, guess.table.inputs
+    data: DataKeys = {
+        "name": ("tabular", ""),
+        "root": (str(guess.alone), "the test file has no targets") if guess.alone else (str(root), ""),
+    }
+    if guess.names:
+        others = _format_some([name for name in guess.names if name not in targets])
+        data["target"] = (targets[0], f"{guess.why}; the others: {others}")
+    data["task"] = (guess.task, "classification, regression or multilabel")
+    if guess.has_unlabelled:
+        data["unlabelled"] = ("drop", "some rows have no target")
+    if guess.row_counter and "columns" not in given:
+        data["columns"] = ({"ignore": [guess.row_counter]}, "it only counts the rows")
+    classes = f" into {len(guess.classes):,} classes ({_format_some(guess.classes)})" if guess.classes else ""
+    rows = f"{'' if guess.is_whole else 'more than '}{len(inputs):,} rows"
+    found = f"a table of {rows}; {guess.task} of {', '.join(targets)}{classes}"
+    model = ("cnn" if inputs.ndim == 4 else "mlp", "structlearn models lists the others")
+    return training_file(found, data, given, model, int(TRAINING_FRACTION * len(inputs)), 32)
+
+
+def _format_some(names: Sequence[str]) -> str:
+    return ", ".join(name[:30] for name in names[:_MAX_NAMED]) + ", ..." * (len(names) > _MAX_NAMED)
 
 
 def text_file(root: Path, given: Mapping[str, Any]) -> StarterFile:

@@ -11,14 +11,14 @@ from typing import Any, Final
 from structlearn.hpc.config.data_files.image_roots import is_pattern, is_shard
 from structlearn.hpc.config.data_files.locate import UNSUPPORTED_SUFFIXES, is_table
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.jobs.starter.for_data import digits_file, images_file, text_file
+from structlearn.jobs.starter.for_data import digits_file, images_file, table_file, text_file
 from structlearn.jobs.starter.for_script import is_python, script_file
 from structlearn.jobs.starter.starter_file import StarterFile
 
 _EXPECTED: Final = (
     "give a folder with a folder of images for each class, a table (such as .csv), a text (.txt) or a script (.py, .sh)"
 )
-_DATA_KINDS: Final = ("images", "tabular", "text")
+_DATA_KINDS: Final = {"images": images_file, "tabular": table_file, "text": text_file}
 _TEXT_SUFFIXES: Final = frozenset({".txt", ".text", ".md", ""})
 _IMAGE_PATH: Final = re.compile(r"\.(jpe?g|png|webp|bmp|tiff?|gif|ppm|avif)\b", re.IGNORECASE)
 _NOTES: Final = re.compile(r"readme|licen[sc]e|notes?\b|[.~]", re.IGNORECASE)
@@ -40,25 +40,17 @@ def starter_for(path: Path | None, given: Mapping[str, Any]) -> StarterFile:
     if not path.exists() and not is_pattern(path):
         raise ConfigError(f"{path}: does not exist; {_EXPECTED}")
     if "name" in given:
-        if given["name"] not in _DATA_KINDS:
+        if str(given["name"]) not in _DATA_KINDS:
             raise ConfigError(f"--data.name: got {given['name']}; allowed with a path: {', '.join(_DATA_KINDS)}")
-        return _data_file(given["name"], path, given)
+        return _DATA_KINDS[given["name"]](path, given)
     if path.is_dir():
         return _folder_file(path, given)
     kind = _kind_of_file(path) if path.is_file() else "images"
     if kind != "script":
-        return _data_file(kind, path, given)
+        return _DATA_KINDS[kind](path, given)
     if given:
         raise ConfigError(f"--data.{next(iter(given))}: {path} is a script, which reads its own data; leave it out")
     return script_file(path)
-
-
-def _data_file(kind: str, path: Path, given: Mapping[str, Any]) -> StarterFile:
-    if kind != "tabular":
-        return images_file(path, given) if kind == "images" else text_file(path, given)
-    from structlearn.jobs.starter.for_table import table_file  # it loads pandas
-
-    return table_file(path, given)
 
 
 def _folder_file(folder: Path, given: Mapping[str, Any]) -> StarterFile:
@@ -73,7 +65,7 @@ def _folder_file(folder: Path, given: Mapping[str, Any]) -> StarterFile:
         with contextlib.suppress(RunError):  # a table beside the folders of classes
             return images_file(folder, given)
     alone = len(files) == 1 and not files[0].with_suffix(".test").exists()
-    return _data_file(kind, files[0] if alone else folder, given)
+    return _DATA_KINDS[kind](files[0] if alone else folder, given)
 
 
 def _kind_of_file(path: Path) -> str:

@@ -13,12 +13,12 @@ from PIL import Image
 
 from structlearn.hpc.config.loading import load_raw_values
 from structlearn.hpc.config.yaml_io import parse_yaml
+from structlearn.hpc.data.tables import task_guess
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.commands.init import write_starter_file
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.ranks.start_training import run_training
-from structlearn.jobs.starter import for_table
 from structlearn.jobs.starter.starter_file import yaml_value
 
 OUT = Path("out.yaml")
@@ -124,7 +124,7 @@ def test_the_lines_that_are_commented_out_work_too(kind, capsys):
 
 
 def test_of_a_large_table_only_the_start_is_read(monkeypatch, capsys):
-    monkeypatch.setattr(for_table, "SAMPLE_BYTES", 600)
+    monkeypatch.setattr(task_guess, "SAMPLE_BYTES", 600)
     rows = table("note,x,kind", lambda i: f'"a\nb",{i % 7},{"ab"[i // 100]}', 200)
     Path("sorted.csv.gz").write_bytes(gzip.compress(rows.encode()))
     assert init("sorted.csv.gz")["data"]["task"] == "classification"

@@ -1,16 +1,16 @@
-"""The starting file for a table: its target column and its task, found with the reader that training uses."""
+"""Guess the target column and the task of a table, for ``structlearn init``, with the reader that training uses."""
 
 import contextlib
 import re
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
 from structlearn.hpc.config.data_files.locate import locate_data_files
-from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.data.tables.column_roles import UNNAMED
 from structlearn.hpc.data.tables.csv_dialect import open_binary
@@ -18,52 +18,60 @@ from structlearn.hpc.data.tables.frame_converter import UNLABELLED, TableOptions
 from structlearn.hpc.data.tables.table_file import Table, read_column_names, read_table
 from structlearn.hpc.data.tables.target_classes import check_classes, distinct_classes
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.jobs.starter.starter_file import StarterFile
-from structlearn.jobs.starter.training_file import TRAINING_FRACTION, DataKeys, training_file
 
 SAMPLE_BYTES: Final = 8 << 20
 """Of a text table that is larger, only so much is read."""
 _LINE_FORMATS: Final = frozenset({".csv", ".tsv", ".txt", ".data", ".jsonl", ".ndjson"})
 _TARGET_NAMES: Final = ("target", "label", "labels", "class", "outcome")
-_MAX_NAMED: Final = 8
 
 
-def table_file(root: Path, given: Mapping[str, Any]) -> StarterFile:
-    """Return the starting file for a table, or for a folder with a table for each split.
+@dataclass(frozen=True)
+class TableGuess:
+    """What a table seems to be for.
+
+    Attributes:
+        table: its rows, or only the first ones, with the target that was chosen.
+        is_whole: whether these are all rows.
+        names: its columns; none for an npz file.
+        why: how the target was chosen.
+        task: classification, regression or multilabel.
+        classes: those of a classification.
+        alone: the training file, if it must be used without the test file, which has no targets.
+        has_unlabelled: whether some rows have no target.
+        row_counter: the input that only numbers the rows; empty if there is none.
+    """
+
+    table: Table
+    is_whole: bool
+    names: list[str]
+    why: str
+    task: str
+    classes: tuple[str, ...]
+    alone: Path | None
+    has_unlabelled: bool
+    row_counter: str
+
+
+def guess_task(section: Tabular, task: str = "") -> TableGuess:
+    """Guess a table's target, unless the section names it, and its task, unless `task` does.
 
     Raises:
         RunError: the table cannot be read, or its target suits no task. The message names the key that helps.
     """
-    section = validate_config({"data": {**given, "name": "tabular", "root": str(root)}}).data
-    assert isinstance(section, Tabular)
     files, options = locate_data_files(section), TableOptions.from_config(section)._replace(unlabelled="drop")
     first = next(iter(files.values()))
     with _sample_of(first) as path:
         is_whole, names = path == first, _column_names(path, options)
-        only_in_training = [name for name in names if name not in _test_columns(files, options, names)]
-        if only_in_training:  # as in a competition: the test file has no targets
-            root = first
+        tested = set(_test_columns(files, options, names))
+        only_in_training = [name for name in names if name not in tested]
         targets, why = _choose_targets(section, names, only_in_training)
-        table, task, classes = _read_for_task(
-            path, targets, section.task if "task" in given else "", options, whole=is_whole
-        )
-    data: DataKeys = {
-        "name": ("tabular", ""),
-        "root": (str(root), "the test file has no targets" if only_in_training else ""),
-    }
-    if targets:
-        others = _format_some([name for name in names if name not in table.target_names])
-        data["target"] = (targets[0], f"{why}; the others: {others}")
-    data["task"] = (task, "classification, regression or multilabel")
-    if any(note.endswith(UNLABELLED) for note in table.notes):
-        data["unlabelled"] = ("drop", "some rows have no target")
-    if len(table.columns) > 1 and row_counter_note(table.columns[0].name) in table.notes:
-        data["columns"] = ({"ignore": [table.columns[0].name]}, "it only counts the rows")
-    rows = f"{'' if is_whole else 'more than '}{len(table.inputs):,} rows"
-    what = f"has {len(classes)} classes ({_format_some(classes)})" if classes else f"is the target of a {task}"
-    found = f"a table of {rows}; {', '.join(table.target_names)} {what}"
-    model = ("cnn" if table.inputs.ndim == 4 else "mlp", "structlearn models lists the others")
-    return training_file(found, data, given, model, int(TRAINING_FRACTION * len(table.inputs)), 32)
+        table, task, classes = _read_for_task(path, targets, task, options, whole=is_whole)
+    counters = [column.name for column in table.columns[:1] if row_counter_note(column.name) in table.notes]
+    return TableGuess(
+        table, is_whole, names, why, task, classes, first if only_in_training else None,
+        has_unlabelled=any(note.endswith(UNLABELLED) for note in table.notes),
+        row_counter=counters[0] if counters and len(table.columns) > 1 else "",
+    )  # fmt: skip
 
 
 @contextlib.contextmanager
@@ -140,7 +148,3 @@ def _read_for_task(
 
 def _varies(table: Table) -> bool:
     return bool(np.ptp(np.asarray(table.targets), axis=0).any())
-
-
-def _format_some(names: Sequence[str]) -> str:
-    return ", ".join(name[:30] for name in names[:_MAX_NAMED]) + ", ..." * (len(names) > _MAX_NAMED)
