@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TextIO, cast
 
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.locks.lease import Lease, has_live_owner, watch_owner
 
 CONFIG_FILE: Final = "config.yaml"
@@ -141,6 +142,7 @@ class OutputLog(io.TextIOBase):
 
     def write(self, text: str) -> int:
         """Append a text. The file is closed each time, so that other machines see it at once."""
+        confirm_ownership()
         with suppress(OSError), self._path.open("a", encoding=self.encoding, errors="backslashreplace") as file:
             file.write(text)
         return len(text)
