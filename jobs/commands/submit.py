@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.config.sections.loggers import missing_library_warnings
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
@@ -63,6 +64,7 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         )
     if expanded.halving and expanded.kind.loss_columns(expanded.runs):
         print_line(f"structlearn: {LOSSES_DIFFER}", sys.stderr)
+    _warn_of_missing_loggers(expanded.runs)
     launches = _describe_launches(expanded.runs, cluster)
     if dry_run:
         expanded = draw_first_settings(search) if search else expanded
@@ -97,6 +99,11 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
     summary = _submission_summary(folder, expanded, missing, states, cluster, search)
     _print_summary(summary | {"jobs": jobs}, as_json=as_json)
     return 1 if unfinished else 0
+
+
+def _warn_of_missing_loggers(runs: Sequence[Run]) -> None:
+    for text in missing_library_warnings(name for run in runs for name in run.logger_names).values():
+        print_line(f"structlearn: {text}", sys.stderr)
 
 
 def _save_halving_state(folder: SweepFolder, halving: HalvingState | None, *, promote: bool) -> None:
