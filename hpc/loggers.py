@@ -28,7 +28,7 @@ from typing import Any, Final, Self
 
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
 from structlearn.hpc.console import print_line
-from structlearn.hpc.run_folder import LOGS_DIR, RECORD_FILE
+from structlearn.hpc.run_folder import LOGS_DIR, RECORD_FILE, OutputLog
 from structlearn.hpc.stop_signals import STOP_SIGNALS
 
 FINISH_TIMEOUT_S: Final = 60.0
@@ -73,7 +73,7 @@ class RunLoggers:
         missing = missing_library_warnings(logger["name"] for logger in loggers)
         for logger in loggers:
             if warning := missing.get(logger["name"]):
-                _warn(warning)
+                _warn(self._run_dir, warning)
             else:
                 self._processes.append(_LoggerProcess(logger, self._run_dir, resumed_at, self._saved))
 
@@ -104,7 +104,7 @@ class _LoggerProcess:
     def __init__(
         self, options: dict[str, Any], run_dir: Path, resumed_at: Position, saved: Callable[[], Position]
     ) -> None:
-        self._name, self._saved = options["name"], saved
+        self._name, self._run_dir, self._saved = options["name"], run_dir, saved
         self._log_file = run_dir / LOGS_DIR / f"{self._name}.log"
         self._header: dict[str, Any] = {
             "options": options,
@@ -184,16 +184,18 @@ class _LoggerProcess:
                 reply = json.loads(line)
                 error = reply.get("error", error)
                 if "notice" in reply:
-                    _warn(f"loggers: {self._name} {reply['notice']}")
+                    _warn(self._run_dir, f"loggers: {self._name} {reply['notice']}")
 
     def _report_failure(self, what: str) -> None:
         if not self._has_reported:
             self._has_reported = True
             _warn(
+                self._run_dir,
                 f"loggers: {self._name} {what}. Training is not affected, and structlearn report --export "
-                f"{self._name} writes all curves; details may be in {self._log_file}"
+                f"{self._name} writes all curves; details may be in {self._log_file}",
             )
 
 
-def _warn(text: str) -> None:
-    print_line(f"structlearn: {text}", sys.stderr)
+def _warn(run_dir: Path, text: str) -> None:
+    for out in (sys.stderr, OutputLog.unless_captured(run_dir)):
+        print_line(f"structlearn: {text}", out)

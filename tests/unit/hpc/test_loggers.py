@@ -122,6 +122,7 @@ def test_a_logger_that_cannot_write_is_reported_once(attempt, tmp_path):
     (line,) = attempt(TensorBoardLogger())
     assert "loggers: tensorboard failed (FileExistsError" in line
     assert "Traceback" in (tmp_path / "logs/tensorboard.log").read_text()
+    assert (tmp_path / "logs/output.log").read_text() == f"{line}\n"
 
 
 def test_a_logger_that_cannot_start_is_reported_once(attempt, tmp_path):
