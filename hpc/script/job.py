@@ -91,13 +91,9 @@ class Job:
         if self.run_dir is None:
             yield from range(epochs)
             return
-        from structlearn.hpc.script.script_state import is_restorable
+        from structlearn.hpc.script.script_state import check_restorable
 
-        if fixed := [name for name, item in state.items() if item is not None and not is_restorable(item)]:
-            raise TypeError(
-                f"job.epochs: {fixed[0]} is a {type(state[fixed[0]]).__name__}, which cannot be restored in place. "
-                f"Pass an object with load_state_dict, a generator, a tensor, an array, or a dict or list that holds it"
-            )
+        check_restorable(state)
         self.begin_loop()
         first = self._rows.epoch = self.load(**state).get(f"{_OWN} epochs", 0)
         try:

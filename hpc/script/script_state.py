@@ -37,6 +37,18 @@ def is_restorable(item: Any) -> bool:
     return hasattr(item, "load_state_dict") or isinstance(item, (*_GENERATORS, torch.Tensor, np.ndarray, dict, list))
 
 
+def check_restorable(state: Mapping[str, Any]) -> None:
+    """Raise TypeError for an argument of `job.epochs` that a resume would not bring back."""
+    for name, item in state.items():
+        if item is not None and not is_restorable(item):
+            raise TypeError(
+                f"job.epochs: {name} is a {type(item).__name__}, which cannot be restored in place. Pass an object "
+                f"with load_state_dict, a generator, a tensor, an array, or a dict or list that holds it"
+            )
+        if isinstance(item, dict) and (hasattr(item, "_metadata") or item.keys() == {"state", "param_groups"}):
+            raise TypeError(f"job.epochs: {name} is a state dict, so its owner would not be restored; pass the owner")
+
+
 def set_state(item: Any, state: Any) -> Any:
     """Give an item its saved state and return it; if it is immutable, as a number is, return the state."""
     if not is_restorable(item):
@@ -113,8 +125,8 @@ def _encode_leaf(value: Any, path: str) -> tuple[str, Any]:
         if isinstance(value, kind):
             return name, str(value)
     raise TypeError(
-        f"{path}: a {type(value).__name__} cannot be saved without pickle. Allowed: objects with state_dict, random "
-        f"number generators, and tensors, numpy arrays, numbers and text in dicts, lists, tuples and sets"
+        f"{path}: a {type(value).__name__} cannot be saved without pickle. Allowed: tensors, numpy arrays, numbers and "
+        f"text in dicts, lists, tuples and sets; and as arguments of their own, generators and objects with state_dict"
     )
 
 

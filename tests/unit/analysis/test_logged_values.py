@@ -42,7 +42,7 @@ def headings(page):
     return re.findall(r"<h2>(?:all runs: )?(.*?)</h2>", page)
 
 
-def test_logged_names_are_columns_and_the_report_ranks_by_the_monitor(tmp_path):
+def test_logged_names_are_columns_and_the_report_ranks_by_the_monitor(tmp_path, unrendered):
     search(tmp_path / "runs")
     records = load(tmp_path / "runs")
     best = records.runs.set_index("run").loc["run23"]
@@ -62,7 +62,7 @@ def test_logged_names_are_columns_and_the_report_ranks_by_the_monitor(tmp_path):
     assert pd.read_csv(tmp_path / "out" / "rungs.csv").groupby("epoch").size().to_dict() == {1: 24, 3: 4, 9: 2}
 
 
-def test_options_take_logged_names_and_a_scripts_keys(tmp_path):
+def test_options_take_logged_names_and_a_scripts_keys(tmp_path, unrendered):
     for lr in (1, 2, 3):
         script_run(tmp_path / "runs" / str(lr), {"lr": lr}, [{"epoch": 1, "gap": lr, "other": 0}])
     page = report(tmp_path / "runs", tmp_path / "out", only="lr<3", metric="gap=max", panel="gap").read_text()
@@ -94,7 +94,7 @@ def test_any_name_stays_text_and_replaces_no_column(tmp_path):
     assert "<i>" not in page
 
 
-def test_a_last_loss_that_is_not_finite_is_a_divergence_and_steps_alone_are_scores(tmp_path):
+def test_a_last_loss_that_is_not_finite_is_a_divergence_and_steps_alone_are_scores(tmp_path, unrendered):
     for name, losses in {"a": [1, 0.5], "b": [0.1, math.nan], "c": [1, 0.7]}.items():
         rows = [{"step": step, "eval_loss": loss} for step, loss in enumerate(losses)]
         script_run(tmp_path / "runs" / name, {"kind": name}, rows)
@@ -106,3 +106,13 @@ def test_a_last_loss_that_is_not_finite_is_a_divergence_and_steps_alone_are_scor
 def test_names_imply_their_directions():
     names = ["val_loss", "val/rmse", "top1_err", "Val Acc", "eval_f1", "answer", "confidence"]
     assert list(map(implied_mode, names)) == ["min", "min", "min", "max", "max", "", ""]
+
+
+def test_scripts_and_other_runs_share_a_report(tmp_path, write_run, unrendered):
+    write_run(tmp_path / "runs" / "ours")
+    script_run(tmp_path / "runs" / "script", {"lr": 1}, [{"epoch": 1, "val/acc": 0.5}, {"step": 1, "loss": 2}])
+    runs = load(tmp_path / "runs").runs.set_index("run")
+    assert runs[["val/acc", "test_accuracy"]].notna().to_numpy().tolist() == [[False, True], [True, False]]
+    page = report(tmp_path / "runs", tmp_path / "out").read_text()
+    assert "Val/acc: 0.5000" in page
+    assert "Test accuracy: " in page

@@ -178,6 +178,7 @@ def test_a_kill_before_the_commit_and_a_damaged_checkpoint_leave_the_previous_on
         (lambda job: job.log(step=-1), ValueError, "step=-1"),
         (lambda job: job.save(extra={"a": [print]}), TypeError, "extra/a/0: a builtin_function_or_method cannot"),
         (lambda job: list(job.epochs(2, best=0.0)), TypeError, "best is a float, which cannot be restored in place"),
+        (lambda job: list(job.epochs(2, model=nn.ReLU().state_dict())), TypeError, "model is a state dict"),
         (lambda job: [list(job.epochs(1)) for _ in "ab"], RunError, "only one training loop"),
         (lambda job: (job.save(a=1), job.load(model=nn.ReLU())), RunError, "has no model, only a"),
     ],
