@@ -1,7 +1,7 @@
 """The search with TPE: how good its best setting is beside that of random search, and how long a decision takes.
 
 python -m benchmarks.sweeps.tpe quality    an analytic loss in place of a training, through the real sampler
-python -m benchmarks.sweeps.tpe decision   the time for which a job holds the sweep's lock, up to the limits
+python -m benchmarks.sweeps.tpe decision   the work that a job does under the sweep's lock, up to the limits
 """
 
 import argparse
@@ -20,7 +20,7 @@ from structlearn.jobs.sweep.search.drawing import advance_search, expand_setting
 from structlearn.jobs.sweep.search.planning import MAX_SEARCH_RUNS, MAX_SETTINGS, new_search
 from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.search.tpe import Result, suggest_setting
-from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
+from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
 from structlearn.jobs.sweep.training_runs import TrainingKind
 
 SPACE = {
@@ -29,7 +29,7 @@ SPACE = {
     "optimizer.weight_decay": {"log_uniform": [1e-6, 0.1]},
     "data.batch_size": {"choice": [16, 32, 64, 128]},
 }
-SEEDS = 40
+SEEDS = 20
 
 
 def excess_loss(setting: Mapping[str, Any]) -> float:
@@ -57,7 +57,7 @@ def best_of_tpe(seed: int, runs: int, concurrent: int) -> float:
 
 def measure_quality() -> None:
     lines = ["| runs | at once | random search | tpe | seeds on which tpe wins, ties, loses |", "|---|---|---|---|---|"]
-    for runs, concurrent in ((20, 2), (60, 1), (60, 6), (60, 20)):
+    for runs, concurrent in ((20, 2), (60, 6), (60, 20)):
         plain = [min(map(excess_loss, sample_settings(SPACE, runs, seed))) for seed in range(SEEDS)]
         learned = [best_of_tpe(seed, runs, concurrent) for seed in range(SEEDS)]
         signs = [(ours > theirs) - (ours < theirs) for ours, theirs in zip(learned, plain, strict=True)]
@@ -73,7 +73,8 @@ def nearly_finished(folder: SweepFolder, settings: int, seeds: int, left: int) -
     source = parse_sweep(TrainingKind(), folder.path, values)
     search, *_ = new_search(source, source.file.resources)
     drawn = sample_settings(SPACE, settings - left, 0)
-    runs = expand_settings(search, drawn).runs
+    label = expand_settings(search, drawn[:1]).runs[0].label
+    runs = [PlannedRun(f"{number:012x}", label, source.file.resources) for number in range(len(drawn) * seeds)]
     for number, setting in enumerate(drawn):
         ids = [run.id for run in runs[number :: len(drawn)]]
         search.settings.append(DrawnSetting(setting, ids))
@@ -86,25 +87,25 @@ def nearly_finished(folder: SweepFolder, settings: int, seeds: int, left: int) -
 
 
 def time_decision(folder: SweepFolder) -> float:
-    """Return the seconds that it takes to draw a setting, create its runs and take one. They then count as done."""
-    began = time.perf_counter()
+    """Return the CPU seconds for drawing a setting, creating its runs and taking one. They then count as done."""
+    began = time.process_time()
     with folder.locked():
         search = SearchState.read(folder)
         assert search is not None
         created = advance_search(search, None)
         assert take_waiting_run(search, "local", "job", None)
-    seconds = time.perf_counter() - began
+    seconds = time.process_time() - began
     search.results |= dict.fromkeys(created, Result("done", 1, 1.0))
     search.save()
     return seconds
 
 
 def measure_decision() -> None:
-    lines = ["| settings | runs | seconds |", "|---|---|---|"]
+    lines = ["| settings | runs | CPU seconds |", "|---|---|---|"]
     for settings, seeds in ((100, 1), (MAX_SETTINGS, 1), (MAX_SETTINGS, MAX_SEARCH_RUNS // MAX_SETTINGS)):
         with tempfile.TemporaryDirectory() as path:
-            nearly_finished(folder := SweepFolder(Path(path)), settings, seeds, left=6)
-            _, *times = (time_decision(folder) for _ in range(6))  # jobs import Optuna before they lock
+            nearly_finished(folder := SweepFolder(Path(path)), settings, seeds, left=5)
+            _, *times = (time_decision(folder) for _ in range(5))  # jobs import Optuna before they lock
             lines.append(f"| {settings:,} | {settings * seeds:,} | {format_median(times)} |")
     publish_table("tpe-decision", "A job's decision in a search with TPE: median and quartiles", lines)
 

@@ -64,7 +64,9 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
         with _in_submission_directory(last):
             jobs = submit_runs(folder, [(run, known[run].resources) for run in runs], where)
     submitted = f"submitted {len(runs)} run(s) in {len(jobs)} job(s) to {where}"
-    print_line(submitted if runs or chosen else "nothing to retry: the search has its jobs", sys.stdout)
+    print_line(
+        submitted if runs or chosen else "nothing to retry: the search waits for its unfinished runs", sys.stdout
+    )
     return 0
 
 

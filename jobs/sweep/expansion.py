@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from math import prod
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, NamedTuple
@@ -216,10 +216,15 @@ def load_resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Re
     return _validate_sections({"resources": sections}).resources, frozenset(sections or ())
 
 
+@cache
+def _sections_adapter() -> TypeAdapter[SweepFile]:
+    return TypeAdapter(SweepFile)
+
+
 def _validate_sections(values: Mapping[str, Any]) -> SweepFile:
     try:
         given = normalize_input({key: value for key, value in values.items() if value is not None}, SweepFile)
-        file = TypeAdapter(SweepFile).validate_python(given)
+        file = _sections_adapter().validate_python(given)
     except ValidationError as error:
         raise ConfigError(explain_validation_error(error, SweepFile)) from None
     return replace(file, resources=site_preset.apply_site_preset(file.resources, given.get("resources", {})))

@@ -82,7 +82,8 @@ class RunQueue:
         if not halving and (assigned or not searching):
             return (assigned.popleft(), 0) if assigned else None
         for module in ("h5py", "optuna")[: 1 + searching] if last else ():
-            import_module(module)  # on a network file system, too slow to do under the lock
+            with contextlib.suppress(ImportError):  # the search reports it
+                import_module(module)  # on a network file system, too slow to do under the lock
         with folder.locked(LOCK_TIMEOUT_S, stopping) if self.resources else contextlib.nullcontext():
             state, search = HalvingState.read(folder), SearchState.read(folder)
             assignment, due, last_id = None, dict[str, int](), last[0].name if last else ""

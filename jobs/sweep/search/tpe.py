@@ -67,6 +67,9 @@ def suggest_setting(
         accept: returns None to reject a setting.
         seed: `sweep.seed`.
         runs: `sweep.runs`, which limits the number of random draws.
+
+    Raises:
+        ConfigError: Optuna is missing on this machine.
     """
     seen = {_setting_key(setting) for setting, _ in history}
 
@@ -77,6 +80,7 @@ def suggest_setting(
         return accept(setting)
 
     if sum(result.score is not None for _, result in history) >= STARTUP_SETTINGS:
+        check_optuna_installed()
         with _silenced_optuna():
             study = _rebuild_study(space, history, seed)
             for _ in range(MAX_SUGGESTIONS):
