@@ -347,7 +347,7 @@ def test_jobs_use_the_file_preset_and_directory_of_the_submission(lab, tmp_path,
     monkeypatch.setenv("STRUCTLEARN_SITE", "site.yaml")
     Path("site.yaml").write_text("partition: gpu")
     Path("table.csv").write_text("a,y\n" + "".join(f"{row},{row % 2}\n" for row in range(500)))
-    data = ("--data.name", "tabular", "--data.path", "table.csv", "--data.target", "y", "--optimizer.nesterov", "no")
+    data = ("--data.name", "tabular", "--data.root", "table.csv", "--data.target", "y", "--optimizer.nesterov", "no")
     lab.send("--run_dir", "runs", *data, runs=13)
     lab.file.unlink()
     Path("site.yaml").unlink()
