@@ -79,5 +79,5 @@ def _next_number(run_dir: Path) -> int:
 
 
 def _digest(tensor: torch.Tensor) -> str:
-    content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy() if tensor.numel() else b""
+    content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy().data if tensor.numel() else b""
     return f"{tensor.dtype} {list(tensor.shape)} {hashlib.sha256(content).hexdigest()[:32]}"
