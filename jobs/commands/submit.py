@@ -140,10 +140,12 @@ def _describe_launches(runs: Sequence[Run], cluster: ClusterName) -> list[str]:
 
 def _prepare_run_folder(folder: SweepFolder, run: Run, state: RunStatus) -> None:
     """Create the folder of a run without a job. A failed run gets the file's values too, but waits for its retry."""
-    if _is_idle(state) or state.kind == "failed":
-        run.freeze()
     if _is_idle(state):
+        run.freeze()
         allow_restart(folder.run_dir(run.id))
+    elif state.kind == "failed":
+        with contextlib.suppress(RunError):  # its damaged folder must not hold up the other runs
+            run.freeze()
 
 
 def submit_runs(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], cluster: ClusterName) -> list[str]:

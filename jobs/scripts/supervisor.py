@@ -16,7 +16,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.console import print_line
@@ -27,13 +27,15 @@ from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.loggers import RunLoggers
 from structlearn.hpc.run_folder import STOP_FILE, read_status, try_lock_folder
 from structlearn.hpc.script.protocol import ScriptLog, begin_attempt, request_stop
-from structlearn.hpc.script.script_record import ScriptRecord
 from structlearn.hpc.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import PAUSED, Outcome, decide_outcome, failure, first_unusual_exit
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants
 from structlearn.jobs.scripts.rank_exits import RankExit, clear_exits, read_exits
 from structlearn.jobs.scripts.rank_variables import reserve_master_address
+
+if TYPE_CHECKING:
+    from structlearn.hpc.script.script_record import ScriptRecord
 
 POLL_S: Final = 0.5
 KILL_DELAY_S: Final = 5.0
@@ -146,7 +148,9 @@ class Supervisor:
         self._stop_sent = True
         self._kill_at = min(self._kill_at, time.monotonic() + self._layout.signal_s + KILL_DELAY_S)
 
-    def _read_record(self, last_epoch: int = 0) -> ScriptRecord:
+    def _read_record(self, last_epoch: int = 0) -> "ScriptRecord":
+        from structlearn.hpc.script.script_record import ScriptRecord  # loads h5py
+
         return ScriptRecord(self._log, self._launch.monitor, self._launch.mode, last_epoch)
 
     def _follow_log(self) -> None:

@@ -238,7 +238,7 @@ def _horizon(rule: Halving, trial: Trial) -> int:
     """Return what stands for the length of a run that has not said it: its end, or else its next rung."""
     if trial.done:
         return max(trial.epoch, 1)
-    return rule.from_epochs * rule.factor ** len(rule.rungs(max(trial.epoch + 1, trial.until)))
+    return rule.rungs(rule.factor * max(trial.epoch + 1, trial.until, rule.from_epochs))[-1]
 
 
 def _was_promoted(setting: Setting, rung: int, following: int) -> bool:
