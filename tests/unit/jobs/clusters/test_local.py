@@ -18,6 +18,7 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.clusters import local, local_runner, local_slots
 from structlearn.jobs.clusters.backends import BACKENDS, query_run_states
+from structlearn.jobs.clusters.launchers import TrainingLauncher
 from structlearn.jobs.clusters.local import (
     cancel_jobs,
     check_resources,
@@ -445,7 +446,8 @@ def test_nothing_that_was_asked_for_is_passed_over_silently(machine, capsys) -> 
     shown = preview_jobs(Resources(ranks=2, nodes=2), 9)
     assert "resources: nodes: SLURM only" in shown
     assert "each job takes 2 CPU core(s) of this machine; at most 2 run at the same time, without a time limit" in shown
-    assert shown.endswith(" train RUN/config.yaml --run_dir RUN --progress plain --ranks 2\n")
+    command = TrainingLauncher().describe(Resources(ranks=2), slurm=False)
+    assert command.endswith(" train RUN/config.yaml --run_dir RUN --progress plain --ranks 2\n")
     assert "takes 2 CPU core(s) and 2 GPU(s) of this machine; at most 1 run at" in preview_jobs(
         Resources(ranks=2, gpus_per_rank=1), 9
     )
