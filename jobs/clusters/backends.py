@@ -113,8 +113,9 @@ class DebugBackend:
     def submit(self, jobs: JobRunDirs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
         """Train each run once, without restarts. A signal stops the current run and skips the remaining ones."""
         code = 0
+        # All are recorded first: a job of a search would take the runs that seem to have no job.
+        yield [f"debug-{number}" for number in range(len(jobs))]
         for number, run_dirs in enumerate(jobs):
-            yield [f"debug-{number}"]
             for run_dir, rung in RunQueue(run_dirs, "debug", f"debug-{number}", None)() if code != EXIT_STOPPED else ():
                 run_resources = (
                     resources if run_dir in run_dirs else SweepFolder(run_dir.parent).runs()[run_dir.name].resources

@@ -163,6 +163,18 @@ def test_it_starts_with_ten_settings_and_moves_towards_the_best(lab, capsys, ove
     assert set(lab.starts.values()) == {1}
 
 
+@pytest.mark.parametrize("halving", [None, {}])
+def test_cluster_debug_draws_what_a_single_job_draws_and_starts_no_run_twice(lab, monkeypatch, halving) -> None:
+    lab.send("--resources.parallel", "1", runs=12, halving=halving)
+    counts, rates = lab.finish(), lab.rates
+    lab.start_over("debug")
+    monkeypatch.setattr(
+        "structlearn.jobs.clusters.backends.run_once", lambda run_dir, _, __, rung: lab._train(run_dir, rung or 9) or 0
+    )
+    assert submit_sweep(lab.file, ["--run_dir", str(lab.folder.path)], "debug", dry_run=False, as_json=False) == 0
+    assert (lab.finish(), lab.rates) == (counts, rates)
+
+
 def test_a_dry_run_shows_the_first_runs_and_writes_nothing(lab, capsys) -> None:
     lab.send(dry_run=True)
     said = capsys.readouterr().out
