@@ -49,6 +49,8 @@ RESUME_DIR: Final = f"{LOGS_DIR}/resume"
 OUTPUT_LOG: Final = "output.log"
 """The file in ``logs/`` with the run's output from all attempts."""
 LOCK_FILE: Final = ".lock"
+SWEEP_DIR: Final = "sweep"
+"""The folder of a sweep's own files, beside the folders of its runs."""
 CAPTURED_VARIABLE: Final = "STRUCTLEARN_CAPTURED_RUN"
 """Environment variable with the name of the run folder into whose output log a job redirects this process's output."""
 

@@ -23,11 +23,11 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import append_line, write_atomically
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
-from structlearn.hpc.run_folder import LOCK_FILE
+from structlearn.hpc.run_folder import LOCK_FILE, SWEEP_DIR
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_kind import Run
 
-METADATA_DIR: Final = "sweep"
+METADATA_DIR: Final = SWEEP_DIR
 RUNS_FILE: Final = "runs.json"
 SUBMISSIONS_FILE: Final = "submissions.jsonl"
 JOB_LOGS_DIR: Final = "logs"
