@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
+from structlearn.hpc.exchange.compressed.last_step import LastStep
 from structlearn.hpc.exchange.compressed.neighbors import OfferSchedule, neighbors_of
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, frozen_names
@@ -30,6 +31,11 @@ MIXING: Final = 0.42
 A rank replies to others while its own offer is in flight, so it may give away parts of the same difference twice. With
 replies that take several steps, 0.5 is at the edge of stability, and 0.6 beyond it.
 """
+LOOKAHEAD: Final = 1.5
+"""Steps by which a message extrapolates its sender's weights: about its age when it is applied.
+
+Momentum makes the next steps similar to the last one. On 16 simulated ranks, 1 to 2.2 learned alike, and 4 less than 0.
+"""
 _MAX_CREDIT: Final = 2.0
 """Messages that a rank can save up while it has to skip them."""
 
@@ -47,7 +53,8 @@ class CompressedGossipStrategy(AsynchronousExchange):
     """Asynchronous pairwise averaging, compressed against a copy of the weights that both neighbors hold.
 
     Two neighbors i and j share an *anchor* a. A swap is two messages, an offer and its reply; two offers that cross
-    reply to each other. Rank i sends c_i = compress(x_i - a), and j sends c_j. Each keeps training until it has both::
+    reply to each other. Rank i sends c_i = compress(x_i + k u_i - a), where u_i is its last step and k is
+    :data:`LOOKAHEAD`, and j sends c_j. Each keeps training until it has both::
 
         x_i += f (c_j - c_i)        x_j += f (c_i - c_j)        a += (c_i + c_j) / 2
 
@@ -88,6 +95,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
         self._frozen = frozen_names(model)
         self._weights: FlatWeights | None = None
         self._anchors: dict[int, Tensor] = {}
+        self._last_step: LastStep | None = None
         self._offers: dict[int, Tensor] = {}
         """What this rank has sent to the neighbors whose message it does not have yet."""
         self._unanswered: dict[int, Tensor] = {}
@@ -107,6 +115,8 @@ class CompressedGossipStrategy(AsynchronousExchange):
                 each: common if each == self._neighbors[-1] else common.clone() for each in self._neighbors
             }
             self._resize_messages()
+        if self._weights is not None:
+            self._last_step = LastStep(self._weights, self._anchors[self._neighbors[0]])
         super().resume(epoch, step)
 
     def _open_transport(self, options: TransportOptions) -> GossipTransport:
@@ -135,8 +145,10 @@ class CompressedGossipStrategy(AsynchronousExchange):
 
     def _communicate(self, step: int) -> None:
         """Complete the swaps whose replies have arrived. Then send at most one message: a reply, or else an offer."""
-        transport = self._transport
+        transport, last_step = self._transport, self._last_step
         assert transport is not None
+        assert last_step is not None
+        last_step.end()
         self._step, self._credit = step, self._credit + self._rho
         if self._inline:
             transport.progress()  # what has arrived during this step
@@ -151,15 +163,20 @@ class CompressedGossipStrategy(AsynchronousExchange):
         if self._credit >= _MAX_CREDIT:
             self._credit -= 1
             self.counters.skipped += 1
+        last_step.begin()
 
     def _send(self, to: int) -> Tensor:
-        transport, weights = self._transport, self._weights
+        transport, weights, last_step = self._transport, self._weights, self._last_step
         assert transport is not None
         assert weights is not None
+        assert last_step is not None
         weights.check_frozen()
         rows = torch.zeros((weights.blocks, self._codec.block_bytes), dtype=torch.uint8, device=weights.device)
         for bucket in weights.buckets:
-            rows[bucket.rows] = self._codec.encode(weights.difference(bucket, self._anchors[to]))
+            expected = weights.difference(bucket, self._anchors[to]).add_(
+                last_step.change[bucket.rows], alpha=LOOKAHEAD
+            )
+            rows[bucket.rows] = self._codec.encode(expected)
         transport.outbox.set_slices([[rows.view(-1)]])
         transport.outbox.pack(MessageHeader(0, self._step, 0, now_ns(), self.comm.rank, self.structure_version))
         transport.push(to, size := transport.outbox.size(0))
@@ -200,6 +217,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
         self._offers.clear()
         self._unanswered.clear()
         self._schedule.withdraw_offers()
+        self._last_step = None
 
     def restructure(self, carry: CutTransform) -> None:
         """Prune the anchors like the weights."""

@@ -6,6 +6,7 @@ import numpy as np
 
 _USUAL_ROUND_TRIP: Final = 2
 """Steps from an offer to its reply between equally fast ranks on a fast link."""
+_FAST_ROUND_TRIP: Final = 3
 
 
 def neighbors_of(rank: int, size: int, *, ring: bool) -> list[int]:
@@ -27,9 +28,9 @@ def _best_distance(size: int) -> int:
 class OfferSchedule:
     """Decides to which neighbor a rank offers a swap next.
 
-    Several open offers would each give away half of the same difference, which is unstable. So a rank has one at a
-    time. An offer to a neighbor that replies much later than the others does not count, so that a slow or stalled rank
-    does not hold up the gossip of the rest.
+    Open offers each give away a part of the same difference, which is unstable if replies take long. So a rank has two
+    at a time on a fast link, enough to send in every step, and otherwise one. An offer to a neighbor that replies much
+    later than the others does not count, so that a slow or stalled rank does not hold up the gossip of the rest.
 
     Args:
         neighbors: the rank's neighbors.
@@ -42,8 +43,11 @@ class OfferSchedule:
 
     def next_neighbor(self, step: int) -> int | None:
         """Return the neighbor to make an offer to after this step; None while the rank waits for a reply."""
-        late = 2 * max(_USUAL_ROUND_TRIP, min(self._round_trips.values()))
-        if any(max(step - since, self._round_trips[each]) <= late for each, since in self._offered_at.items()):
+        usual = max(_USUAL_ROUND_TRIP, min(self._round_trips.values()))
+        awaited = sum(
+            max(step - since, self._round_trips[each]) <= 2 * usual for each, since in self._offered_at.items()
+        )
+        if awaited >= (2 if usual <= _FAST_ROUND_TRIP else 1):
             return None
         return next((each for each in self._round_trips if each not in self._offered_at), None)
 
