@@ -6,6 +6,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+import torch
+
 from structlearn.hpc.comm.deadlines import ConnectionLostError, rank_timeout
 
 _POLL_S: Final = 0.1
@@ -26,7 +28,8 @@ class DeviceWatchdog:
         self._on_error = on_error
         self._watched: deque[tuple[Any, str, float, float]] = deque()
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="NCCL watchdog", daemon=True)
+        device = torch.cuda.current_device() if torch.cuda.is_initialized() else -1
+        self._thread = threading.Thread(target=self._run, args=(device,), name="NCCL watchdog", daemon=True)
         self._thread.start()
 
     def watch(self, work: Any, label: str, deadline_s: float) -> None:
@@ -38,7 +41,8 @@ class DeviceWatchdog:
         self._closed.set()
         self._thread.join(10 * _POLL_S)
 
-    def _run(self) -> None:
+    def _run(self, device: int) -> None:
+        torch.cuda.set_device(device)  # or each rank's thread would take memory on GPU 0; -1 does nothing
         while not self._closed.wait(_POLL_S):
             if error := self._find_error():
                 self._on_error(error)

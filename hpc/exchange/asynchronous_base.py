@@ -143,6 +143,12 @@ class AsynchronousExchange(Exchange):
             self._collect_consensus_errors(self._transport)  # so that all ranks have recorded the same sums
             self._count_steps(int(self._transport.agreement.report[0]))
 
+    def abandon_communication(self) -> None:
+        """Apply the messages that have arrived. Those in flight are lost."""
+        if self._transport is not None:
+            self._transport.abandon()
+            self._apply_received()
+
     def restructure(self, carry: CutTransform) -> None:
         """Measure the pruned model, even if some ranks had already sketched the old one before the pause."""
         super().restructure(carry)

@@ -305,12 +305,6 @@ class GossipStrategy(AsynchronousExchange):
             masses = [masses[origin] for origin in self._origins]
         return [units / (push_sum.INITIAL_WEIGHT * ranks) for units in masses]
 
-    def abandon_communication(self) -> None:
-        """Mix the messages that have arrived. Those in flight are lost."""
-        if self._transport is not None:
-            self._transport.abandon()
-            self._apply_received()
-
     def state_after_rank_loss(
         self, states: Sequence[dict[str, Any]], rank: int, ranks: int
     ) -> tuple[dict[str, Any], float]:

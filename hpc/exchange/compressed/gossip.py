@@ -232,12 +232,6 @@ class CompressedGossipStrategy(AsynchronousExchange):
         """Start the anchors from the new weights, at the next :meth:`resume`."""
         self._weights, self._anchors = None, {}
 
-    def abandon_communication(self) -> None:
-        """Complete the swaps whose replies have arrived. Those in flight are lost."""
-        if self._transport is not None:
-            self._transport.abandon()
-            self._apply_received()
-
     def state_after_rank_loss(
         self, states: Sequence[dict[str, Any]], rank: int, ranks: int
     ) -> tuple[dict[str, Any], float]:

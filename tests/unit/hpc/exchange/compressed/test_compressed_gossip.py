@@ -13,8 +13,10 @@ from torch import nn
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
 from structlearn.hpc.exchange.compressed import gossip
+from structlearn.hpc.exchange.compressed.last_step import LastStep
 from structlearn.hpc.exchange.compressed.neighbors import OfferSchedule, neighbors_of
 from structlearn.hpc.exchange.messages import message_format
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
 
 channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[4] / "support" / "channel.py")))
 NUMEL = 500
@@ -143,13 +145,36 @@ def test_the_graph_is_symmetric_has_at_most_four_neighbors_and_mixes(size, gap):
     assert 1 - np.linalg.eigvalsh(graph / graph.sum(0))[-2] >= gap
 
 
-def test_on_a_link_with_a_long_delay_one_offer_is_open_at_a_time():
+@pytest.mark.parametrize(("round_trip", "allowed"), [(2, 2), (3, 2), (4, 1), (20, 1)])
+def test_two_offers_are_open_at_a_time_only_on_a_fast_link(round_trip, allowed):
     schedule, open_until, most = OfferSchedule([1, 2, 3, 4]), {}, []
     for step in range(300):
         for neighbor in [each for each, until in open_until.items() if until == step]:
             schedule.swapped(neighbor, open_until.pop(neighbor))
         if (neighbor := schedule.next_neighbor(step)) is not None:
             schedule.offered(neighbor, step)
-            open_until[neighbor] = step + 20
+            open_until[neighbor] = step + round_trip
         most.append(len(open_until))
-    assert max(most[100:]) == 1
+    assert max(most[100:]) == allowed
+
+
+def test_a_message_extrapolates_the_last_step():
+    ranks = Ranks(2, compress="bf16")
+    weights, exchange = ranks.models[0][0].detach(), ranks.exchanges[0]
+    weights.add_(change := ranks.noise())
+    exchange.after_step(1)
+    sent = exchange._codec.decode(exchange._offers[1]).view(-1)[:NUMEL]
+    torch.testing.assert_close(sent, (1 + gossip.LOOKAHEAD) * change.float(), rtol=0.01, atol=0)
+
+
+def test_the_last_step_of_large_weights_is_measured_to_a_hundredth():
+    model = nn.ParameterList([torch.full((NUMEL,), 10.0)])
+    weights = FlatWeights(model)
+    last_step = LastStep(weights, weights.difference(weights.buckets[0]).bfloat16())
+    for _ in range(3):
+        last_step.begin()
+        model[0].detach().add_(0.001)
+        last_step.end()
+        torch.testing.assert_close(
+            last_step.change.view(-1)[:NUMEL].float(), torch.full((NUMEL,), 0.001), rtol=0.01, atol=0
+        )
