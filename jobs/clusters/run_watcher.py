@@ -144,7 +144,8 @@ class SweepWatcher:
             self._jobs, self._unreachable = query_schedulers(self._folder)
             self._queried_at, self._queried_jobs = now, set(jobs.values())
         # A job that was submitted since the last query has not ended, as far as we know.
-        scheduled = dict.fromkeys(set(jobs.values()) - self._queried_jobs, "pending") | self._jobs
+        scheduled: dict[str, SchedulerState] = dict.fromkeys(set(jobs.values()) - self._queried_jobs, "pending")
+        scheduled |= self._jobs
         counts = Counter(run for each in submissions for runs in each.jobs.values() for run in runs)
         ids = [self._only] if self._only else list(self._folder.runs())
         under = {run: (counts[run], scheduled.get(jobs.get(run, ""))) for run in ids}

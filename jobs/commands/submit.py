@@ -229,7 +229,7 @@ def _submission_summary(
 ) -> dict[str, Any]:
     """Return a summary of a submission as plain values."""
     rule, epochs = expanded.halving, max(run.epochs for run in expanded.runs)
-    billed = [*missing, *missing[:1] * (search.remaining * search.runs_per_setting if search else 0)]
+    billed = [*missing] + [*missing[:1]] * (search.remaining * search.runs_per_setting if search else 0)
     return {
         "folder": str(folder.path),
         "cluster": cluster,

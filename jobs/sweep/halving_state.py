@@ -65,8 +65,8 @@ class HalvingState:
 
     def save(self) -> None:
         """Write the file. The caller must hold the sweep's lock."""
-        values = {"rule": asdict(self.rule), "parallel": self.parallel, "trials": list(map(vars, self.trials.values()))}
-        values["growing"] = self.growing
+        trials = list(map(vars, self.trials.values()))
+        values = {"rule": asdict(self.rule), "parallel": self.parallel, "trials": trials, "growing": self.growing}
         write_atomically(self.folder.halving_file, json.dumps(values, separators=(",", ":")) + "\n")
 
     def decide(self) -> HalvingDecision:

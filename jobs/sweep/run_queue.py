@@ -98,7 +98,7 @@ class RunQueue:
                 assignment = assigned.popleft(), 0
             if search and not (assignment or search.halved):
                 run_dir = take_waiting_run(search, self.cluster, self.job, self.resources)
-                assignment = run_dir and (run_dir, 0)
+                assignment = (run_dir, 0) if run_dir else None
             needing_jobs = runs_needing_workers(search, state) if search else state and runs_needing_jobs(state, due)
         if self.resources and needing_jobs:
             self._request_jobs(folder)
