@@ -23,7 +23,6 @@ from structlearn.jobs.starter.script_options import ScriptOption, find_script_op
 from structlearn.jobs.starter.starter_file import StarterFile, comment, entry, yaml_value
 from structlearn.jobs.sweep.script_runs import ScriptOptions
 
-UNKNOWN_VALUE: Final = "FILL_IN"
 _KEYS_BY_NAME: Final = {
     "epochs": r"(n|num|max|total|num_train)?_?epochs",
     "seed": r"(random|manual)?_?seed",
@@ -58,7 +57,7 @@ def script_file(path: Path) -> StarterFile:
     lines = [
         comment("Each {key} is replaced by the run's value, and {run_dir} by its folder. No shell is involved."),
         *_command_lines(parts),
-        *(entry(key, value, helps[key]) for key, value in values.items() if key not in varied),
+        *(_value_line(key, value, helps[key]) for key, value in values.items() if key not in varied),
         *_describe_others([each for each in options if each not in passed]),
         "",
         *sweep,
@@ -140,7 +139,7 @@ def _choose_key(option: ScriptOption, taken: Sequence[str]) -> str:
 
 
 def _choose_value(option: ScriptOption, key: str) -> Any:
-    """Return an option's default; without one, a usual value, or else a mark for the user."""
+    """Return an option's default; without one, a usual value, or else None."""
     if _is_number(option.default) or isinstance(option.default, str):
         return option.default
     if option.kind == "flag":
@@ -149,7 +148,12 @@ def _choose_value(option: ScriptOption, key: str) -> Any:
         return option.choices[0]
     if _LEARNING_RATE.fullmatch(key.lower()):
         return 0.001
-    return _USUAL_VALUES.get(key, {"int": 1, "float": 0.1}.get(option.kind, UNKNOWN_VALUE))
+    return _USUAL_VALUES.get(key, {"int": 1, "float": 0.1}.get(option.kind))
+
+
+def _value_line(key: str, value: Any, about: str) -> str:
+    """Return the line for a key. Without a value it is a comment, so `submit` refuses the file until it has one."""
+    return comment(entry(key, "FILL_IN", about)) if value is None else entry(key, value, about)
 
 
 def _argument(option: ScriptOption, key: str, values: dict[str, Any]) -> str:

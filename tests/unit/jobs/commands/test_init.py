@@ -14,7 +14,7 @@ from PIL import Image
 from structlearn.hpc.config.loading import load_raw_values
 from structlearn.hpc.config.yaml_io import parse_yaml
 from structlearn.hpc.data.tables import task_guess
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import read_status
 from structlearn.jobs.commands.init import write_starter_file
 from structlearn.jobs.commands.submit import submit_sweep
@@ -234,6 +234,14 @@ def test_a_click_script_gets_three_seeds():
     assert received("random_seed") == [
         {"random_seed": seed, "size": 3, "shout": True, "kind": "a b"} for seed in range(3)
     ]
+
+
+def test_a_value_that_cannot_be_guessed_must_be_set_before_any_job_starts():
+    init(write("train.py", "parser.add_argument('data', help='the images')"))
+    with pytest.raises(ConfigError, match="add data to the file"):
+        submit_sweep(OUT, (), "debug", dry_run=True, as_json=False)
+    OUT.write_text(OUT.read_text().replace("# data: FILL_IN", "data: photos"))
+    assert submit_sweep(OUT, (), "debug", dry_run=True, as_json=False) == 0
 
 
 def test_a_shell_script_is_one_run():
