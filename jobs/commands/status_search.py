@@ -35,7 +35,8 @@ def summarize_search(search: SearchState, states: Sequence[RunStatus]) -> dict[s
 def render_search(about: Mapping[str, Any], path: Path, snapshot: Snapshot) -> Text:
     """Render the result of :func:`summarize_search`. Under halving, its section names the best setting."""
     with_best = snapshot.halving is None
-    stalled = not snapshot.has_jobs and all(state.kind != "running" for state in snapshot.states)
+    # With stopped, lost or new runs, the advice at the end of the status names `retry` already.
+    stalled = not snapshot.has_jobs and all(state.kind in {"done", "failed", "paused"} for state in snapshot.states)
     name, remaining = about["objective"], about["remaining"]
     text = Text(f"tpe by {name}: {about['drawn']:,} setting(s) drawn")
     text.append(f", {remaining:,} to come" if remaining else "")
@@ -43,7 +44,8 @@ def render_search(about: Mapping[str, Any], path: Path, snapshot: Snapshot) -> T
     if (best := about["best"]) and with_best:
         text.append(f"\nbest so far: {best['score']:.4g}  {best['label']}  ({', '.join(best['runs'])})")
     if about["unscored"] and not about["best"] and with_best:
-        text.append(f"\nno finished run has a finite {name}, so the settings are random; is that its name?", "red")
+        text.append(f"\nno finished run has a finite {name}, so the settings are random. ", "red")
+        text.append("If the score has another name, submit again with --monitor NAME", "red")
     if about["error"]:
         text.append(f"\nno setting could be drawn: {about['error']}", "red")
     if remaining and stalled:

@@ -237,6 +237,13 @@ def test_failed_and_diverged_settings_count_and_have_no_score(lab, outcome) -> N
     assert (outcome == "failed") == all(result.state == "done" for _, result in lab.search.history())
 
 
+def test_status_says_how_to_name_a_score_that_no_run_has(lab, capsys) -> None:
+    lab.outcome = lambda _: "diverged"
+    lab.send(runs=2)
+    lab.finish()
+    assert "submit again with --monitor NAME" in lab.status(capsys)
+
+
 def test_invalid_settings_are_skipped_until_the_space_is_used_up(lab, capsys) -> None:
     lab.send(random={"optimizer.lr": {"integer": [-3, 11]}}, runs=14)
     assert "are invalid, and such settings are skipped; the first: optimizer.lr" in capsys.readouterr().err
@@ -254,7 +261,7 @@ def test_a_cancelled_search_draws_nothing_and_does_not_look_finished(lab, capsys
     lab.finish()
     said = lab.status(capsys)
     assert "12 setting(s) drawn, 4 to come" in said
-    assert "continues the search" in said
+    assert said.count("structlearn retry") == 1
     assert collect_sweep(lab.folder.path, None, as_json=False) == 1
     assert "4 setting(s)" in capsys.readouterr().out
     lab.retry()
