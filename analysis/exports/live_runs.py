@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 _CONNECT_TIMEOUT_S: Final = 30.0
 _ID_FILE: Final = "run_id"
 """The file with the id of the run in W&B. Our own run id would not do: it changes when a run gets more epochs."""
+_SECONDS_TAG: Final = "epochs/seconds"
+"""It grows each time that a script logs in the same epoch. That is no reason to write the whole run again."""
 
 
 class LiveRun(ABC):
@@ -65,7 +67,10 @@ class LocalRun(LiveRun):
         """Append the new points, or write all of them again if an earlier one has changed."""
         current = {(point.axis, point.at): point.values for point in run.points}
         if self._writer is None or any(
-            not values.items() <= current.get(key, {}).items() for key, values in self._written.items()
+            current.get(key, {}).get(tag) != value
+            for key, values in self._written.items()
+            for tag, value in values.items()
+            if tag != _SECONDS_TAG
         ):
             self.finish(None)
             self._writer, self._written = self._create(run), {}

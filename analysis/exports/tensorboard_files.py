@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from structlearn.analysis.load import Records
 
 FILE_PATTERN: Final = "**/events.out.tfevents.*.structlearn"
+_KEEP_EMPTY_S: Final = 3600.0
+"""Seconds for which a replaced file stays, empty. An open TensorBoard waits forever if its file is deleted."""
 
 
 class EventFile:
@@ -31,8 +33,8 @@ class EventFile:
 
         for file in list(folder.glob(FILE_PATTERN)):
             if file.stat().st_size:
-                file.write_bytes(b"")  # an open TensorBoard would wait forever for a deleted file
-            else:
+                file.write_bytes(b"")
+            elif time.time() - file.stat().st_mtime > _KEEP_EMPTY_S:
                 file.unlink()
         self._writer = EventFileWriter(str(folder), max_queue_size=1000, filename_suffix=".structlearn")
         # A TensorBoard that has read an earlier file drops its points at this event.

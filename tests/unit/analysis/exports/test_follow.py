@@ -1,5 +1,9 @@
 """Loggers while a record grows, and after a kill has left it with epochs that no checkpoint covers."""
 
+import json
+import os
+import subprocess
+import sys
 import time
 from dataclasses import asdict
 
@@ -8,8 +12,25 @@ from wandb_stand_in import HISTORY, serving
 
 from structlearn.analysis.exports.history import HistoryPoint, RunHistory, points_until
 from structlearn.analysis.exports.live_runs import open_live_run
-from structlearn.hpc.config.sections.loggers import TensorBoardLogger, WandbLogger
+from structlearn.analysis.exports.wandb_run import ENVIRONMENT
+from structlearn.hpc.config.sections.loggers import TensorBoardLogger, WandbLogger, missing_library_warnings
 from structlearn.hpc.loggers import RunLoggers
+
+ATTEMPTS = """
+import json, pathlib, sys
+from structlearn.analysis.exports import live_runs
+from structlearn.analysis.exports.history import HistoryPoint, RunHistory
+
+live_runs._CONNECT_TIMEOUT_S = 300
+options, *attempts = json.loads(sys.argv[1])
+for resumed_at, saved, state, losses in attempts:
+    live = live_runs.open_live_run(options, pathlib.Path("wandb").absolute(), {"epoch": resumed_at}, print)
+    points = [HistoryPoint(epoch, "epoch", epoch, {"loss": loss}) for epoch, loss in enumerate(losses, 1)]
+    run = RunHistory("run", "id", state, {}, {}, points)
+    live.update(run, {"epoch": saved})
+    live.finish(None if state == "running" else run)
+"""
+"""Several attempts of a run, in one process: to load and start wandb takes seconds."""
 
 
 def history(*losses):
@@ -35,8 +56,23 @@ def test_an_open_tensorboard_loses_the_points_that_a_run_has_replaced(tmp_path):
     first.finish(None)
     assert shown(second, 4, 5) == [4, 5]
     assert shown(second, 6) == [6]
+    second.update(history(7), {"epoch": 0})
+    assert shown(second, 8) == [8]  # replaced twice since TensorBoard last looked
+    for file in tmp_path.iterdir():
+        os.utime(file, (0, 0))
+    assert shown(second, 9) == [9]
     second.finish(None)
     assert sorted(bool(file.read_bytes()) for file in tmp_path.iterdir()) == [False, True]
+
+
+def test_a_second_log_in_the_same_epoch_is_appended(tmp_path):
+    pytest.importorskip("tensorboard")
+    live = open_live_run({"name": "tensorboard"}, tmp_path, {"epoch": 0}, print)
+    for values in ({"epochs/seconds": 1, "train": 3}, {"epochs/seconds": 2, "train": 3, "valid": 4}):
+        live.update(history()._replace(points=[HistoryPoint(1, "epoch", 1, values)]), {"epoch": 0})
+    live.finish(None)
+    (file,) = tmp_path.iterdir()
+    assert b"valid" in file.read_bytes()
 
 
 def test_steps_are_covered_up_to_the_end_of_the_saved_epoch_unless_a_step_is_given():
@@ -48,27 +84,15 @@ def test_steps_are_covered_up_to_the_end_of_the_saved_epoch_unless_a_step_is_giv
 
 
 @pytest.mark.slow
-def test_the_server_gets_no_point_twice_and_none_that_is_trained_again(tmp_path, write_run, monkeypatch):
-    pytest.importorskip("wandb")
-    run_dir = tmp_path / "run"
-    (run_dir / "logs").mkdir(parents=True)
-
-    def attempt(resumed_at, saved, **record):
-        with RunLoggers([asdict(WandbLogger())], run_dir, lambda: {"epoch": saved}, lambda: False) as loggers:
-            loggers.start({"epoch": resumed_at})
-            write_run(tmp_path / f"{resumed_at}-{saved}", **record).replace(run_dir / "record.h5")
-        return [[(row["epoch"], row["epochs/valid_loss"]) for row in run[HISTORY]] for run in server.runs.values()]
-
+@pytest.mark.skipif(bool(missing_library_warnings(["wandb"])), reason="needs wandb")
+def test_the_server_gets_no_point_twice_and_none_that_is_trained_again(tmp_path, cold):
+    killed, resumed, from_scratch = (0, 2, "running", [9, 8, 7, 6]), (2, 3, "stopped", [9, 8, 5]), (0, 0, "done", [4])
+    attempts = json.dumps([asdict(WandbLogger()), killed, resumed, from_scratch])
     with serving(tmp_path) as server:
-        for name, value in server.env.items():
-            monkeypatch.setenv(name, value)
-        (killed,) = attempt(0, 2, epochs=4, state="running", quality=0.4)
-        assert [epoch for epoch, _ in killed] == [1, 2]
-        (resumed,) = attempt(2, 3, epochs=3, state="stopped", quality=0.2)
-        assert resumed[:2] == killed
-        assert [epoch for epoch, _ in resumed] == [1, 2, 3]
-        earlier, from_scratch = attempt(0, 1, epochs=1, state="done")
-        assert (earlier, len(from_scratch)) == (resumed, 1)
+        env = cold | ENVIRONMENT | server.env
+        subprocess.run([sys.executable, "-P", "-c", ATTEMPTS, attempts], env=env, cwd=tmp_path, check=True)
+    sent = [[(row["epoch"], row["loss"]) for row in run[HISTORY]] for run in server.runs.values()]
+    assert sent == [[(1, 9), (2, 8), (3, 5)], [(1, 4)]]
 
 
 @pytest.mark.slow
