@@ -3,7 +3,7 @@
 import difflib
 import re
 from dataclasses import fields, is_dataclass
-from typing import Any, Final, get_args, get_origin
+from typing import Annotated, Any, Final, get_args, get_origin
 
 from pydantic import ValidationError
 
@@ -167,6 +167,7 @@ def _resolve_location(loc: tuple[Any, ...], root: Any) -> tuple[str, Any, str]:
         if str(part).partition("[")[0].removeprefix("constrained-").lower() in _union_labels(here):
             continue
         key.append(str(part))
+        here = get_args(here)[0] if isinstance(part, int) and get_origin(here) is Annotated else here
         if isinstance(part, int) and get_origin(here) in {tuple, list} and section_types(get_args(here)[0]):
             here = owner = get_args(here)[0]
             continue

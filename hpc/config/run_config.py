@@ -14,7 +14,7 @@ from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.data import DataConfig, Digits
 from structlearn.hpc.config.sections.evaluation import EarlyStopping, Evaluation, default_every_steps
 from structlearn.hpc.config.sections.exchange import ExchangeConfig, Sync
-from structlearn.hpc.config.sections.loggers import LoggerConfig
+from structlearn.hpc.config.sections.loggers import LoggersConfig
 from structlearn.hpc.config.sections.loss import Loss
 from structlearn.hpc.config.sections.lr_schedule import ConstantSchedule, ScheduleConfig
 from structlearn.hpc.config.sections.metrics import MetricConfig, MonitorConfig
@@ -121,7 +121,7 @@ class Config:
     """Checkpoints: when they are written, and how many are kept."""
     record: RecordConfig = RecordConfig()
     """Additional contents of the record."""
-    loggers: tuple[LoggerConfig, ...] = ()
+    loggers: LoggersConfig = ()
     """Experiment trackers that receive the run's curves while it trains ([more](watching.md#loggers)). A name
     alone stands for a section: `[tensorboard, wandb]`. A logger that fails does not stop training.
     """

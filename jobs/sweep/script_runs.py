@@ -20,7 +20,7 @@ from structlearn.hpc.config.error_messages import SWEEP_SECTIONS, explain_valida
 from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.loading import load_raw_values
 from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
-from structlearn.hpc.config.sections.loggers import LoggerConfig, logger_problems
+from structlearn.hpc.config.sections.loggers import LoggersConfig, logger_problems
 from structlearn.hpc.config.sections.metrics import Mode, mode_by_name
 from structlearn.hpc.config.source_checksums import source_checksum
 from structlearn.hpc.config.user_input import match_spelling, normalize_input
@@ -52,7 +52,7 @@ class ScriptOptions:
     launcher: Literal["auto", "srun", "mpiexec", "torchrun", "none"] = "auto"
     monitor: ScriptMonitor | None = None
     max_requeues: Natural | None = None
-    loggers: tuple[LoggerConfig, ...] = ()
+    loggers: LoggersConfig = ()
 
 
 _OPTIONS: Final = tuple(each.name for each in fields(ScriptOptions))

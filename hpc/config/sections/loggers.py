@@ -52,6 +52,13 @@ LoggerConfig = Annotated[
 ]
 
 
+def _names_as_list(given: Any) -> Any:
+    return given.replace(",", " ").split() if isinstance(given, str) else given
+
+
+LoggersConfig = Annotated[tuple[LoggerConfig, ...], BeforeValidator(_names_as_list)]
+
+
 def logger_problems(loggers: Sequence[Logger]) -> Iterator[str]:
     """Check what the types of the keys do not."""
     names = [logger.name for logger in loggers]

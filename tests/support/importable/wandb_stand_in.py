@@ -70,7 +70,7 @@ def serving(home):
         )
         server.env |= dict.fromkeys(("WANDB_X_DISABLE_STATS", "WANDB_X_DISABLE_MACHINE_INFO"), "true")
         server.env |= {"HOME": str(home), "WANDB_API_KEY": "0" * 40, "WANDB_ERROR_REPORTING": "false"}
-        server.env |= {"WANDB_MODE": "online"}
+        server.env |= {"WANDB_MODE": "online", "WANDB_X_SERVICE_WAIT": "300"}
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         try:
             yield server

@@ -14,16 +14,26 @@ from structlearn.analysis.grouping import group_runs
 from structlearn.hpc import loggers
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.config.sections.loggers import TensorBoardLogger, WandbLogger
+from structlearn.hpc.config.sections.loggers import TensorBoardLogger, WandbLogger, missing_library_warnings
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.loggers import RunLoggers
 
-pytest.importorskip("tensorboard")
-pytest.importorskip("wandb")
+# Not importorskip: every process that collects this file would spend seconds on importing wandb.
+pytestmark = pytest.mark.skipif(bool(missing_library_warnings(["tensorboard", "wandb"])), reason="needs both libraries")
 
 RUN = ("--run_dir=run", "--model.widths=[8]", "--record.every_steps=20", "--json", "--progress=none")
+RUN += ("--callbacks=[preemption:Preempt]",)
 PREEMPTION = """
-import os, psutil, signal, structlearn
+import os, psutil, signal, structlearn, sys
+from structlearn.hpc import loggers
+
+# Limits that a busy machine does not reach. Without Python's option -P, the loggers get a warm start.
+loggers.STOP_TIMEOUT_S = loggers.FINISH_TIMEOUT_S = 300
+loggers._COMMAND = (sys.executable, "-c", '''
+from structlearn.analysis.exports import follow, live_runs
+follow._EXIT_TIMEOUT_S = live_runs._CONNECT_TIMEOUT_S = 300
+follow.main()
+''')
 
 class Preempt(structlearn.Callback):
     def on_epoch_end(self, *_):
@@ -54,20 +64,15 @@ def test_a_preempted_run_on_two_ranks_continues_the_curves_of_both_loggers(ranks
     (tmp_path / "preemption.py").write_text(PREEMPTION)
     (tmp_path / "preempt").touch()
     monkeypatch.chdir(tmp_path)
-    given = (
-        "-m",
-        "structlearn.jobs",
-        "train",
-        *RUN,
-        "--epochs=3",
-        "--callbacks=[preemption:Preempt]",
-        "--metrics=[f1]",
-    )
+    given = ("-m", "structlearn.jobs", "train", *RUN, "--epochs=3", "--metrics=[f1]")
     given += ("--loggers=[tensorboard, {name: wandb, project: mine, tags: [a]}]",)
     with serving(tmp_path) as server:
-        stopped, done = (ranks(2, *given, env=server.env) for _ in range(2))
+        stopped = ranks(2, *given, env=server.env)
+        sent_at_stop = [row["epoch"] for run in server.runs.values() for row in run[HISTORY] if "epoch" in row]
+        done = ranks(2, *given, env=server.env)
     assert (stopped.returncode, done.returncode) == (75, 0), stopped.stderr + done.stderr
     assert [json.loads(each.stdout)["epochs"] for each in (stopped, done)] == [1, 3]
+    assert set(sent_at_stop) == {1}
     assert done.stderr.count("loggers:") == done.stderr.count("loggers: wandb writes to http://127.0.0.1") == 1
     (sent,), events = server.runs.values(), curves_of_tensorboard(tmp_path / "run")
     expected = curves_of_record(tmp_path / "run")
@@ -85,6 +90,7 @@ def test_a_preempted_run_on_two_ranks_continues_the_curves_of_both_loggers(ranks
 
 @pytest.mark.slow
 def test_loggers_added_to_a_finished_run_get_all_of_it_and_wandb_goes_offline_without_a_login(train, tmp_path):
+    (tmp_path / "preemption.py").write_text(PREEMPTION)
     assert train(*RUN, "--epochs=2").returncode == 0
     before = load(tmp_path / "run").runs["run_id"][0]
     with serving(tmp_path) as server:
@@ -102,10 +108,11 @@ def test_loggers_added_to_a_finished_run_get_all_of_it_and_wandb_goes_offline_wi
 
 
 @pytest.fixture
-def attempt(tmp_path, capsys):
+def attempt(tmp_path, capsys, monkeypatch):
     """Start and end an attempt with one logger; return the lines that the user gets."""
+    monkeypatch.setattr(loggers, "FINISH_TIMEOUT_S", 1000.0)
 
-    def run(logger, stopping=False, timeout_s=60.0):
+    def run(logger, stopping=False, timeout_s=1000.0):
         with RunLoggers([asdict(logger)], tmp_path, lambda: {"epoch": 0}, lambda: stopping, timeout_s) as started:
             started.start({"epoch": 0})
             started.start({"epoch": 0})
@@ -131,22 +138,28 @@ def test_a_logger_that_cannot_start_is_reported_once(attempt, tmp_path):
     assert "loggers: tensorboard cannot start ([Errno 2]" in line
 
 
-@pytest.mark.parametrize("limits", [{"stopping": True}, {"timeout_s": 0.5}])
+@pytest.mark.parametrize("limits", [{"stopping": True}, {"timeout_s": 0.1}])
 def test_a_logger_that_hangs_is_killed(attempt, monkeypatch, limits):
     monkeypatch.setattr(loggers, "_COMMAND", ("sleep", "1000"))
-    monkeypatch.setattr(loggers, "STOP_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(loggers, "FINISH_TIMEOUT_S", 1000.0)
-    (line,) = attempt(TensorBoardLogger(), **{"timeout_s": 1000.0} | limits)
+    monkeypatch.setattr(loggers, "STOP_TIMEOUT_S", 0.1)
+    (line,) = attempt(TensorBoardLogger(), **limits)
     assert "loggers: tensorboard did not finish within" in line
     assert not [child for child in psutil.Process().children() if child.name() == "sleep"]
 
 
 def test_a_missing_library_is_named_even_beside_a_folder_of_that_name(attempt, tmp_path, monkeypatch):
     (tmp_path / "wandb").mkdir()
-    monkeypatch.delitem(sys.modules, "wandb")
+    monkeypatch.delitem(sys.modules, "wandb", raising=False)
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
     (line,) = attempt(WandbLogger(mode="offline"))
     assert "pip install 'structlearn[wandb]'" in line
+
+
+@pytest.mark.parametrize(
+    ("given", "names"), [("TensorBoard", ["tensorboard"]), ("wandb,tensorboard", ["wandb", "tensorboard"])]
+)
+def test_names_need_no_brackets(given, names):
+    assert [logger.name for logger in resolve_config({"loggers": given}).loggers] == names
 
 
 @pytest.mark.parametrize(
