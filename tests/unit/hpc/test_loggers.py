@@ -35,6 +35,9 @@ follow._EXIT_TIMEOUT_S = live_runs._CONNECT_TIMEOUT_S = 300
 follow.main()
 ''')
 
+def spread(outputs, targets):  # a built-in metric would load torchmetrics on each rank, for seconds
+    return outputs.std()
+
 class Preempt(structlearn.Callback):
     def on_epoch_end(self, *_):
         if os.path.exists("preempt"):
@@ -64,7 +67,7 @@ def test_a_preempted_run_on_two_ranks_continues_the_curves_of_both_loggers(ranks
     (tmp_path / "preemption.py").write_text(PREEMPTION)
     (tmp_path / "preempt").touch()
     monkeypatch.chdir(tmp_path)
-    given = ("-m", "structlearn.jobs", "train", *RUN, "--epochs=3", "--metrics=[f1]")
+    given = ("-m", "structlearn.jobs", "train", *RUN, "--epochs=3", "--metrics=[preemption:spread]")
     given += ("--loggers=[tensorboard, {name: wandb, project: mine, tags: [a]}]",)
     with serving(tmp_path) as server:
         stopped = ranks(2, *given, env=server.env)
@@ -76,7 +79,7 @@ def test_a_preempted_run_on_two_ranks_continues_the_curves_of_both_loggers(ranks
     assert done.stderr.count("loggers:") == done.stderr.count("loggers: wandb writes to http://127.0.0.1") == 1
     (sent,), events = server.runs.values(), curves_of_tensorboard(tmp_path / "run")
     expected = curves_of_record(tmp_path / "run")
-    assert {"epochs/valid_loss", "steps/loss"} <= expected.keys()
+    assert {"epochs/valid_loss", "epochs/valid_spread", "steps/loss"} <= expected.keys()
     for tag, points in expected.items():
         assert [number for point in events[tag] for number in point] == pytest.approx(sum(points, ()), rel=1e-6)
         if tag != "profile/checkpoint":  # a checkpoint does not hold its own duration
