@@ -30,7 +30,7 @@ _STANDARD: Final = frozenset({*REQUIRED_GROUPS["epochs"], *OPTIONAL_COLUMNS["epo
 _MODES: Final = {
     "min": re.compile(r"loss|error|perplexity|(?<![a-z])(err|ppl|r?mse|mae|nll|[wc]er|fid)(?![a-z])", re.IGNORECASE),
     "max": re.compile(
-        r"acc|auroc|precision|recall|reward|bleu|(?<![a-z])(f1|auc|m?iou|r2|dice)(?![a-z])", re.IGNORECASE
+        r"accuracy|auroc|precision|recall|reward|bleu|(acc|(?<![a-z])(f1|auc|m?iou|r2|dice))(?![a-z])", re.IGNORECASE
     ),
 }
 _VALIDATION: Final = re.compile(r"(?<![a-z])(e?val(id(ation)?)?|dev)(?![a-z])", re.IGNORECASE)

@@ -22,7 +22,7 @@ _WARNING_SIGNALS: Final = (signal.SIGUSR1, signal.SIGUSR2)
 _SWEEP_KEYS: Final = frozenset({"command", "loggers", "run_dir"})
 """Keys of a run's configuration that are not values for the script."""
 _OWN: Final = "structlearn job"
-"""The entry of a checkpoint with the generators and the position in the log."""
+"""The entry of a checkpoint with the generators, and the positions in the log and in the loop."""
 
 
 @cache
@@ -58,8 +58,8 @@ class Job:
         folder = run_dir or Path()
         self._ranks = ScriptRanks(folder / MESSAGES_DIR / os.environ.get(ATTEMPT_VARIABLE, ""))
         self._rows = RowWriter(folder)
-        self._signalled = self._listening = self._has_looped = False
-        self._reason, self._rung = "", 0
+        self._signalled = self._listening = self._has_looped = self._has_saved = False
+        self._reason, self._rung, self._finished_epochs = "", 0, 0
         self._loop_epoch: int | None = None
         if run_dir is not None:
             rung, epochs = requested_rung(), self.config.get("epochs")
@@ -95,7 +95,8 @@ class Job:
 
         check_restorable(state)
         self.begin_loop()
-        first = self._rows.epoch = self.load(**state).get(f"{_OWN} epochs", 0)
+        self.load(**state)
+        first = self._rows.epoch = self._finished_epochs
         try:
             for epoch in range(first, epochs):
                 if self.should_stop():
@@ -103,7 +104,8 @@ class Job:
                 self._loop_epoch = epoch + 1
                 yield epoch
                 self.log()
-                self.save(**state, **{f"{_OWN} epochs": epoch + 1})
+                self._finished_epochs = epoch + 1
+                self._write_checkpoint(self.run_dir, state)
         finally:
             self._loop_epoch = None
 
@@ -166,12 +168,19 @@ class Job:
         """
         if self.run_dir is None:
             return
+        if not self._has_saved:
+            self._ranks.require_all("job.save")
+            self._has_saved = True
+        self._write_checkpoint(self.run_dir, state)
+
+    def _write_checkpoint(self, run_dir: Path, state: Mapping[str, Any]) -> None:
         from structlearn.hpc.script.checkpoints import save_checkpoint
         from structlearn.hpc.script.script_state import get_rng_states, get_state
 
-        own = {"rng": get_rng_states(), "log": self._rows.state_dict() if self.rank == 0 else None}
+        log = self._rows.state_dict() if self.rank == 0 else None
+        own = {"rng": get_rng_states(), "log": log, "epochs": self._finished_epochs}
         states = {name: get_state(item) for name, item in state.items()}
-        save_checkpoint(self.run_dir, self._ranks, self._rows.epoch, states | {_OWN: own})
+        save_checkpoint(run_dir, self._ranks, self._rows.epoch, states | {_OWN: own})
         if self.rank == 0:
             self._rows.write_event("saved")
 
@@ -201,11 +210,11 @@ class Job:
         if missing := [name for name, item in state.items() if name not in saved and is_restorable(item)]:
             raise RunError(
                 f"job.load: the checkpoint in {self.run_dir} has no {', '.join(missing)}, only "
-                f"{', '.join(name for name in saved if not name.startswith(_OWN))}. Save and load the same names, or "
-                f"remove the run's checkpoints to start over"
+                f"{', '.join(saved)}. Save and load the same names, or remove the run's checkpoints to start over"
             )
         restored = {name: set_state(state.get(name), each) for name, each in saved.items()}
         set_rng_states(own["rng"])
+        self._finished_epochs = own["epochs"]
         if self.rank == 0:
             self._rows.load_state_dict(own["log"])
         return state | restored
@@ -246,12 +255,15 @@ class Job:
     def _handle_signals(self, numbers: Iterable[signal.Signals], *, replace: bool = False) -> None:
         """Take signals as requests to stop. The script's own handlers are still called, unless they are replaced."""
         for number in numbers if threading.current_thread() is threading.main_thread() else ():
-            signal.signal(number, partial(self._on_signal, None if replace else signal.getsignal(number)))
+            signal.signal(number, partial(self._on_signal, os.getpid(), None if replace else signal.getsignal(number)))
 
-    def _on_signal(self, previous: Any, number: int, frame: FrameType | None) -> None:
+    def _on_signal(self, pid: int, previous: Any, number: int, frame: FrameType | None) -> None:
         self._signalled = True
         if callable(previous):
             previous(number, frame)
+        elif number == signal.SIGTERM and os.getpid() != pid:  # multiprocessing ends a forked worker so, and joins it
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
 
     def _exit_alone(self, reason: str) -> NoReturn:
         """End rank 0, and with it the others."""

@@ -8,17 +8,22 @@ import json
 import os
 import struct
 import sys
+import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.console import print_line
+from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
 
 DEADLINE_S: Final = 1800.0
 """Longest wait for another rank, as in torch.distributed: rank 0 may be evaluating alone."""
+FIRST_CALL_S: Final = 60.0
+"""Longest wait of rank 0 in a call that the script may be making on that rank alone."""
+_ADVICE: Final = "Every rank must call job.epochs, job.load, job.save, job.should_stop and job.exit, not only rank 0"
 _VARIABLES: Final = (
     ("RANK", "WORLD_SIZE"),
     ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
@@ -66,7 +71,7 @@ class ScriptRanks:
         """Return a JSON value of each rank. Collective. Raises RunError, with `label`, if a rank does not take part."""
         if self.size == 1:
             return [value]
-        text = json.dumps(value).encode()
+        text = json.dumps([label, value]).encode()
         message = _LENGTH.pack(len(text)) + text
         gather = self._gather_gloo if _torch_distributed() else self._gather_mpi if _mpi_world() else self._gather_files
         try:
@@ -76,13 +81,37 @@ class ScriptRanks:
         except (RuntimeError, TimeoutError) as error:
             raise RunError(
                 f"rank {self.rank} could not {label}, because another rank has ended or did not take part ({error}). "
-                f"Every rank must call job.epochs, job.load, job.save, job.should_stop and job.exit"
+                f"{_ADVICE}"
             ) from error
-        return [json.loads(frame[_LENGTH.size :]) for frame in frames]
+        gathered = [json.loads(frame[_LENGTH.size :]) for frame in frames]
+        for rank, (other, _) in enumerate(gathered):
+            if other != label:
+                raise RunError(f"rank {self.rank} is to {label}, but rank {rank} is to {other}. {_ADVICE}")
+        return [each for _, each in gathered]
 
     def barrier(self, label: str) -> None:
         """Wait for all ranks. Collective."""
         self.all_gather(None, label)
+
+    def require_all(self, call: str) -> None:
+        """Wait for all ranks to make a call; if they do not soon, end rank 0, and with it the run. Collective.
+
+        The others may be waiting in the script's own collectives, and a wait inside gloo cannot be interrupted.
+        """
+
+        def give_up() -> None:
+            late = "If they do, and are only late, put a barrier before it"
+            message = f"rank 0 has been alone in {call} for {FIRST_CALL_S:.0f} s. {_ADVICE}. {late}"
+            print_line(f"structlearn: {message}", sys.stderr)
+            os._exit(ConfigError.exit_code)
+
+        timer = threading.Timer(FIRST_CALL_S, give_up)
+        if self.rank == 0 and self.size > 1:
+            timer.start()
+        try:
+            self.barrier(f"call {call}")
+        finally:
+            timer.cancel()
 
     def _gather_gloo(self, frame: bytes) -> list[bytes]:
         """Use a gloo group of our own: with NCCL, the host would wait for the device."""

@@ -31,6 +31,7 @@ from structlearn.hpc.script.protocol import ScriptLog, request_stop
 from structlearn.hpc.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants, live_children, terminate
+from structlearn.jobs.scripts.program_check import search_path
 from structlearn.jobs.scripts.rank_exits import RankExit
 from structlearn.jobs.scripts.rank_variables import node_environment, rank_environment
 
@@ -197,7 +198,8 @@ def main(arguments: Sequence[str]) -> int:
             return guard.run_launcher(launcher, env)
         launch = ScriptLaunch.read(run_dir)
         defaults = {"PYTHONUNBUFFERED": "1"}  # or a killed script's last lines would be lost
-        return guard.run_script(launch, rank, defaults | env | {"PWD": launch.working_dir} | launch.variables)
+        places = {"PWD": launch.working_dir, "PATH": search_path(env)}
+        return guard.run_script(launch, rank, defaults | env | places | launch.variables)
 
 
 if __name__ == "__main__":

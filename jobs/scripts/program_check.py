@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePath
 from typing import Final
@@ -39,6 +40,12 @@ def find_script(words: Sequence[str]) -> str:
     return words[0] if "/" in words[0] else ""
 
 
+def search_path(environ: Mapping[str, str]) -> str:
+    """Return a script's PATH. It ends with this Python's folder: `python` is found without activating it."""
+    folders = [*os.get_exec_path(environ), str(Path(sys.executable).parent)]
+    return os.pathsep.join(dict.fromkeys(folders))
+
+
 def check_program(words: Sequence[str], variables: Mapping[str, str], *, installed_here: bool) -> None:
     """Raise ConfigError if a command cannot start in the current directory.
 
@@ -51,7 +58,7 @@ def check_program(words: Sequence[str], variables: Mapping[str, str], *, install
     if PurePath(program).name in {"srun", "sbatch"}:
         raise ConfigError(f"command: it begins with {program}, which the job calls; leave it out, and set resources")
     if "/" in program or installed_here:
-        found = shutil.which(program, path=variables.get("PATH"))
+        found = shutil.which(program, path=variables.get("PATH", search_path(os.environ)))
         if found is None:
             raise ConfigError(f"command: {program}: {_explain_missing(program)}")
         is_plain = installed_here and not any(name.startswith("PYTHON") for name in variables)

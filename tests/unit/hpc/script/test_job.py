@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import h5py
 import numpy as np
 import pytest
 import torch
@@ -20,6 +21,7 @@ from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.checkpoints import manager
 from structlearn.hpc.run_folder import complete_checkpoints, is_resumable
 from structlearn.hpc.script.protocol import ScriptLog, begin_attempt, request_stop
+from structlearn.hpc.script.script_record import ScriptRecord
 from structlearn.jobs.commands.clean import _find_damage
 
 EXAMPLES = Path(__file__).parents[4] / "examples" / "scripts"
@@ -200,3 +202,44 @@ def test_the_example_has_four_added_lines_and_resumes(tmp_path, monkeypatch):
         attempt(tmp_path / name, lambda: runpy.run_path(str(EXAMPLES / "plain.py")), rung)
     assert tables(tmp_path / "run") == tables(tmp_path / "whole")
     assert tables(tmp_path / "run")[0][-1]["valid_accuracy"] > 0.8
+
+
+def test_a_save_of_the_script_keeps_the_position_of_its_loop(tmp_path):
+    def script():
+        job, seen = structlearn.job(), []
+        for epoch in job.epochs(3, seen=seen):
+            seen.append(epoch)
+        job.save(seen=seen)
+        return seen
+
+    assert [attempt(tmp_path, script) for _ in range(2)] == [[0, 1, 2]] * 2
+
+
+def test_sigterm_still_ends_a_forked_worker(tmp_path, cold):
+    program = (
+        "import multiprocessing, signal, structlearn; structlearn.job().should_stop()\n"
+        "worker = multiprocessing.get_context('fork').Process(target=signal.raise_signal, args=[signal.SIGTERM])\n"
+        "worker.start(); worker.join(); print(worker.exitcode)"
+    )
+    env = cold | begin_attempt(make_run(tmp_path))
+    assert int(subprocess.check_output([sys.executable, "-c", program], env=env)) == -signal.SIGTERM
+
+
+def test_the_script_may_write_a_config_and_checkpoints_of_its_own(tmp_path):
+    own = [tmp_path / "checkpoints" / name / "manifest.json" for name in ("step-1", "step-2", "step-3")]
+
+    def script():
+        job = structlearn.job()
+        (job.run_dir / "config.yaml").write_text("mine: 1\n")
+        for path in own:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.touch()
+        list(job.epochs(3))
+        return job.config
+
+    make_run(tmp_path, "command: python train.py {lr}\nlr: 0.5\n")
+    assert [attempt(tmp_path, script) for _ in range(2)] == [{"lr": 0.5}] * 2
+    assert all(path.exists() for path in own)
+    ScriptRecord(ScriptLog(tmp_path)).write(tmp_path, run_id="a", world_size=1, state="done")
+    with h5py.File(tmp_path / "record.h5") as record:
+        assert "lr: 0.5" in record.attrs["config"]

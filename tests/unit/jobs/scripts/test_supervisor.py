@@ -180,3 +180,21 @@ def test_halving_says_when_a_script_logs_nothing(write):
     folder = write("exit 0", sweep={"halving": {}})
     assert submit() == 1
     assert "halving needs structlearn.job().log(epoch=..., valid_loss=...)" in query_run_states(folder)[0].error
+
+
+def test_python_is_found_although_its_environment_is_not_activated(write, monkeypatch, tmp_path):
+    write("import sys\nopen('prefix', 'w').write(sys.prefix)", f"{Path(sys.executable).name} script")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert (submit(), Path("prefix").read_text()) == (0, sys.prefix)
+
+
+@pytest.mark.parametrize(
+    ("others", "message"),
+    [("job.should_stop()", "is to agree on a stop"), ("time.sleep(300)", "rank 0 has been alone in job.save")],
+)
+def test_a_save_on_rank_0_alone_fails_soon(write, others, message):
+    patience = "structlearn.hpc.script.ranks.FIRST_CALL_S = 1" if "sleep" in others else ""
+    script = f"import time, structlearn\njob = structlearn.job()\n{patience}\n{others} if job.rank else job.save(a=1)"
+    folder = write(script, "python script", resources={"ranks": 2})
+    assert submit() == 1
+    assert message in query_run_states(folder)[0].error

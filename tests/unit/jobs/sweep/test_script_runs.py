@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from structlearn.analysis.logged_values import implied_mode
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.loading import load_config
 from structlearn.hpc.errors import ConfigError
@@ -154,3 +155,12 @@ def test_commands_for_trainings_say_that_it_is_a_script_run(expand):
         load_frozen_config(Path("runs", run.id))
     with pytest.raises(ConfigError, match="the file of a script run"):
         load_config(Path("runs", run.id, "config.yaml"))
+
+
+@pytest.mark.parametrize("name", ["val_loss", "val/acc", "valid_accuracy", "eval_f1", "val-mae", "error", "grad_accum"])
+def test_a_name_implies_the_same_direction_at_submit_and_in_the_report(expand, name):
+    try:
+        mode = expand(f"command: python train.py\nmonitor: {name}").runs[0].launch.mode
+    except ConfigError:
+        mode = ""
+    assert mode == implied_mode(name)
