@@ -19,6 +19,7 @@ Only this module names the files of a run folder::
 import io
 import json
 import os
+import re
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -31,6 +32,8 @@ from structlearn.hpc.locks.lease import Lease, has_live_owner, watch_owner
 
 CONFIG_FILE: Final = "config.yaml"
 CHECKPOINTS_DIR: Final = "checkpoints"
+CHECKPOINT_NAME: Final = re.compile(r"(damaged-)?step-(r\d{5,}-)?\d{9,}-epoch-\d{5,}(\.\d+)?")
+"""Nothing with another name is ever removed from that folder: a script may keep its own checkpoints there."""
 MANIFEST_FILE: Final = "manifest.json"
 """The file of a checkpoint that is written last: a checkpoint that has it is complete."""
 STATUS_FILE: Final = "status.json"
@@ -45,7 +48,8 @@ METRICS_LOG: Final = f"{LOGS_DIR}/metrics.jsonl"
 STOP_FILE: Final = f"{LOGS_DIR}/stop"
 MESSAGES_DIR: Final = f"{LOGS_DIR}/messages"
 RESUME_DIR: Final = f"{LOGS_DIR}/resume"
-"""These four are of a script run (`script/protocol.py`)."""
+CONFIG_COPY: Final = f"{LOGS_DIR}/run_config.yaml"
+"""These five are of a script run (`script/protocol.py`)."""
 OUTPUT_LOG: Final = "output.log"
 """The file in ``logs/`` with the run's output from all attempts."""
 LOCK_FILE: Final = ".lock"

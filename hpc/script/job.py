@@ -13,7 +13,7 @@ from typing import Any, Final, NoReturn
 
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.errors import EXIT_STOPPED, RunError
-from structlearn.hpc.run_folder import CONFIG_FILE, MESSAGES_DIR, STOP_FILE
+from structlearn.hpc.run_folder import CONFIG_COPY, MESSAGES_DIR, STOP_FILE
 from structlearn.hpc.script.protocol import ATTEMPT_VARIABLE, ENDED_BY_SIGNAL, RUN_DIR_VARIABLE
 from structlearn.hpc.script.ranks import ScriptRanks
 from structlearn.hpc.script.row_writer import RowWriter, check_position, check_values
@@ -278,7 +278,7 @@ def _read_config(run_dir: Path) -> dict[str, Any]:
     import yaml
 
     try:
-        config = yaml.safe_load((run_dir / CONFIG_FILE).read_text(encoding="utf-8"))
+        config = yaml.safe_load((run_dir / CONFIG_COPY).read_text(encoding="utf-8"))
         return {key: value for key, value in config.items() if key not in _SWEEP_KEYS}
     except (OSError, ValueError, AttributeError, yaml.YAMLError) as error:
         raise RunError(

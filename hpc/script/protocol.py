@@ -31,7 +31,8 @@ from typing import Any, Final
 
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
 from structlearn.hpc.errors import EXIT_STOPPED
-from structlearn.hpc.run_folder import LOGS_DIR, MESSAGES_DIR, METRICS_LOG, STOP_FILE
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import CONFIG_COPY, CONFIG_FILE, LOGS_DIR, MESSAGES_DIR, METRICS_LOG, STOP_FILE
 
 RUN_DIR_VARIABLE: Final = "STRUCTLEARN_RUN_DIR"
 ATTEMPT_VARIABLE: Final = "STRUCTLEARN_ATTEMPT"
@@ -46,6 +47,8 @@ _BEFORE_ALL_ROWS: Final = {"epoch": 0, "step": -1}
 def begin_attempt(run_dir: Path, rung: int = 0) -> dict[str, str]:
     """Prepare a locked run folder for a start of its script; return the variables to add to its environment."""
     (run_dir / LOGS_DIR).mkdir(exist_ok=True)
+    if not (run_dir / CONFIG_COPY).exists():  # many scripts write a config.yaml of their own into their folder
+        write_atomically(run_dir / CONFIG_COPY, (run_dir / CONFIG_FILE).read_bytes())
     (run_dir / STOP_FILE).unlink(missing_ok=True)
     shutil.rmtree(run_dir / MESSAGES_DIR, ignore_errors=True)
     append_entries(run_dir, [{"event": "start"}], after_kill=True)

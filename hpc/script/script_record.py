@@ -18,7 +18,7 @@ from structlearn.hpc.config.sections.metrics import mode_by_name
 from structlearn.hpc.files.record_file import COLUMNS, OPTIONAL_COLUMNS, SCHEMA_VERSION, RecordContents
 from structlearn.hpc.files.software_versions import software_versions
 from structlearn.hpc.live_scores import live_scores
-from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE
+from structlearn.hpc.run_folder import CONFIG_COPY, RECORD_FILE
 from structlearn.hpc.script.protocol import Row, ScriptLog
 
 _POSITION: Final = ("epoch", "step", "seconds")
@@ -75,7 +75,7 @@ class ScriptRecord:
         attributes = {
             "schema_version": SCHEMA_VERSION,
             "run_id": run_id,
-            "config": (run_dir / CONFIG_FILE).read_text(encoding="utf-8"),
+            "config": (run_dir / CONFIG_COPY).read_text(encoding="utf-8"),
             "versions": json.dumps(software_versions(mpi="")),
             "world_size": world_size,
             "state": state,

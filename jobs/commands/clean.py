@@ -20,6 +20,7 @@ from typing import Final
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.console import format_bytes, print_line
 from structlearn.hpc.run_folder import (
+    CHECKPOINT_NAME,
     CHECKPOINTS_DIR,
     MANIFEST_FILE,
     complete_checkpoints,
@@ -28,6 +29,7 @@ from structlearn.hpc.run_folder import (
     try_lock_folder,
     watch_locks,
 )
+from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
 
 MAX_LISTED: Final = 40
@@ -142,7 +144,7 @@ def _remove_checkpoints(
     checkpoints = sorted(_list_checkpoints(run_dir / CHECKPOINTS_DIR))
     if links := [path.name for path in checkpoints if path.is_symlink()]:
         return CleanResult(run.id, run.label, problem=f"{CHECKPOINTS_DIR}/{links[0]} is a symbolic link")
-    kept = None if everything else max(complete_checkpoints(run_dir), default=None)
+    kept = None if everything else max(set(complete_checkpoints(run_dir)).intersection(checkpoints), default=None)
     if kept is not None and (damage := _find_damage(kept)):
         problem = f"its newest checkpoint is damaged ({damage}), so that an older one may be needed"
         return CleanResult(run.id, run.label, kept=kept.name, problem=problem)
@@ -172,7 +174,7 @@ def _list_checkpoints(folder: Path) -> list[Path]:
     """Return all checkpoints, including incomplete ones and those set aside as damaged."""
     try:
         with os.scandir(folder) as entries:
-            return [Path(entry) for entry in entries if entry.name.startswith(("step-", "damaged-step-"))]
+            return [Path(entry) for entry in entries if CHECKPOINT_NAME.fullmatch(entry.name)]
     except FileNotFoundError:
         return []
 
@@ -221,11 +223,13 @@ def _print_summary(
         f"{path}: {would} {format_bytes(freed)}: {count:,} checkpoint(s) of {runs:,} run(s) that are {which}",
         sys.stdout,
     )
-    if everything and any(each.removed and not each.paused for each in done):
+    of_scripts = all(is_script_run(path / each.id) for each in done)
+    if everything and not of_scripts and any(each.removed and not each.paused for each in done):
         can = "could not be exported any more" if dry_run else "cannot be exported any more"
         print_line(f"their models {can}, only retrained in another run_dir; their records are kept", sys.stdout)
     elif any(each.kept and not each.paused for each in done):
-        print_line("the last of each is kept: structlearn export reads it (--all removes it, too)", sys.stdout)
+        why = "" if of_scripts else ": structlearn export reads it"
+        print_line(f"the last of each is kept{why} (--all removes it, too)", sys.stdout)
     if paused:
         print_line(f"{paused:,} paused run(s) keep their last checkpoint: they may still be promoted", sys.stdout)
     if others:

@@ -47,7 +47,7 @@ from structlearn.hpc.files.checkpoints.tensorfile import FORMAT, VERSION, Damage
 from structlearn.hpc.files.writer_thread import WriterThread
 from structlearn.hpc.locks.atomic_write import sync_folder, write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
-from structlearn.hpc.run_folder import MANIFEST_FILE
+from structlearn.hpc.run_folder import CHECKPOINT_NAME, MANIFEST_FILE
 
 SHARED_FILE: Final = "shared.h5"
 
@@ -367,7 +367,8 @@ class CheckpointManager:
     # --- the folder ------------------------------------------------------------------------------------
 
     def _manifests(self) -> list[Path]:
-        return sorted(self._folder.glob(f"step-*/{MANIFEST_FILE}"))
+        found = self._folder.glob(f"step-*/{MANIFEST_FILE}")
+        return sorted(path for path in found if CHECKPOINT_NAME.fullmatch(path.parent.name))
 
     def _remove_old(self) -> None:
         """Remove all but the newest checkpoints, each manifest first: a half-removed one then counts as incomplete."""
@@ -383,7 +384,7 @@ class CheckpointManager:
                 confirm_ownership()
                 if path.name in names and path.name > chosen:
                     path.rename(_unused_path(path.with_name(f"damaged-{path.name}")))
-                elif path.name not in names:  # never completed
+                elif path.name not in names and CHECKPOINT_NAME.fullmatch(path.name):  # never completed
                     shutil.rmtree(path, ignore_errors=True)
         self._comm.barrier("set damaged checkpoints aside")
 

@@ -207,8 +207,7 @@ def test_the_example_has_four_added_lines_and_resumes(tmp_path, monkeypatch):
 def test_a_save_of_the_script_keeps_the_position_of_its_loop(tmp_path):
     def script():
         job, seen = structlearn.job(), []
-        for epoch in job.epochs(3, seen=seen):
-            seen.append(epoch)
+        seen.extend(job.epochs(3, seen=seen))
         job.save(seen=seen)
         return seen
 

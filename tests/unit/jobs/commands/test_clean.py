@@ -132,6 +132,17 @@ def test_what_is_no_checkpoint_any_more_goes_too(folder, capsys) -> None:
     assert left(folder, "a") == ["mine.txt", NEW]
 
 
+def test_the_checkpoints_that_a_script_writes_itself_stay(folder, capsys) -> None:
+    run_dir = folder.run_dir("a")
+    (run_dir / "launch.json").touch()
+    checkpoint(run_dir, "step-100", complete=False)
+    checkpoint(run_dir, "step-x")
+    (run_dir / "checkpoints" / "step-200.pt").touch()
+    assert clean_sweep(folder.path, everything=False, dry_run=False, as_json=False) == 0
+    assert left(folder, "a") == ["step-100", "step-200.pt", NEW, "step-x"]
+    assert "export" not in capsys.readouterr().out
+
+
 def test_a_clean_that_was_broken_off_is_finished(folder, capsys, monkeypatch) -> None:
     monkeypatch.setattr(cleaning.shutil, "rmtree", lambda _: (_ for _ in ()).throw(KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):

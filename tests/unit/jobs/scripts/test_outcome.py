@@ -1,6 +1,7 @@
 """The first unusual exit, and what the script has said, decide how an attempt has ended."""
 
 import pytest
+from script_attempts import make_run
 
 from structlearn.hpc.script.protocol import ScriptLog, append_entries, begin_attempt
 from structlearn.jobs.scripts.outcome import decide_outcome
@@ -28,7 +29,7 @@ OWN, TOLD = False, True
     ],
 )
 def test_the_outcome_of_two_ranks(tmp_path, exits, event, stopping, expected):
-    begin_attempt(tmp_path)
+    begin_attempt(make_run(tmp_path))
     append_entries(tmp_path, [{"event": event[0], "reason": event[1]}] if event else [])
     ranks = [RankExit(rank, code, rank, interrupted, []) for rank, (code, interrupted) in enumerate(exits)]
     outcome = decide_outcome(ranks, 2, ScriptLog(tmp_path), stopping=stopping)

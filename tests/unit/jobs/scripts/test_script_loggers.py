@@ -63,6 +63,7 @@ def test_an_attempt_starts_at_the_position_of_the_last_save(tmp_path):
     def row(**position):
         return {**position, "seconds": 1.0, "values": {"loss": 1.0}}
 
+    (tmp_path / "config.yaml").touch()
     begin_attempt(tmp_path)
     append_entries(tmp_path, [row(epoch=1)])
     begin_attempt(tmp_path)
