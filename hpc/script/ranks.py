@@ -100,9 +100,8 @@ class ScriptRanks:
         """
 
         def give_up() -> None:
-            late = "If they do, and are only late, put a barrier before it"
-            message = f"rank 0 has been alone in {call} for {FIRST_CALL_S:.0f} s. {_ADVICE}. {late}"
-            print_line(f"structlearn: {message}", sys.stderr)
+            advice = "call it on every rank. If the others are only late, put a barrier before it"
+            print_line(f"rank 0 has been alone in {call} for {FIRST_CALL_S:.0f} s; {advice}", sys.stderr)
             os._exit(ConfigError.exit_code)
 
         timer = threading.Timer(FIRST_CALL_S, give_up)

@@ -241,4 +241,4 @@ def test_the_script_may_write_a_config_and_checkpoints_of_its_own(tmp_path):
     assert all(path.exists() for path in own)
     ScriptRecord(ScriptLog(tmp_path)).write(tmp_path, run_id="a", world_size=1, state="done")
     with h5py.File(tmp_path / "record.h5") as record:
-        assert "lr: 0.5" in record.attrs["config"]
+        assert b"lr: 0.5" in record.attrs["config"]
