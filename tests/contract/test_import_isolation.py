@@ -38,7 +38,7 @@ def modules_of(*packages: str) -> list[str]:
 def methods(names: set[str]) -> set[str]:
     """Of the modules, those that a network is trained with: structlearn without options and the rest of the house."""
     rest = {"hpc", "jobs", "analysis", "methods", "step_hook", "training", "_old_names", "spellings", "method_defaults"}
-    rest |= {"huggingface", "sizes"}
+    rest |= {"huggingface", "huggingface_job", "lightning", "sizes"}
     return {name for name in names if name.startswith("structlearn.") and name.split(".")[1] not in rest}
 
 
@@ -126,6 +126,6 @@ def test_structlearn_names_torch_numpy_and_the_standard_library_only() -> None:
             for name in names:
                 named.setdefault(name.partition(".")[0], set()).add(path.name)
     assert "torch" in named
-    assert named.pop("transformers") | named.pop("safetensors") == {"huggingface.py"}
+    assert named.pop("transformers") | named.pop("safetensors") == {"huggingface.py", "huggingface_job.py"}
     assert named.pop("pydantic") | named.pop("pydantic_core") <= options
     assert {name: files for name, files in named.items() if name not in allowed} == {}
