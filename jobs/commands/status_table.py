@@ -135,6 +135,8 @@ class _Layout:
             self._draw_curves(_USUAL_CURVE_WIDTH)
             self._drop_columns([*reversed(others), "samples/s", "stops", "test"], _LABEL_WIDTH)
             self._choose_curve_width()
+            if "left" in self._shown and 0 < self._label_width - self._label_room() <= self._width("left") + _GAP:
+                self._shown.remove("left")  # wrapped labels would halve the number of runs on the screen
         else:
             self._drop_columns([*reversed(others[1:]), *(["samples/s"] if live else [])], _LABEL_WIDTH)
         self._drop_columns([*others, "samples/s", "stops", "left", "test", *live, "epoch"], _MIN_LABEL_WIDTH)

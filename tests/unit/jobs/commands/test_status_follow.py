@@ -204,6 +204,15 @@ def test_failures_and_waiting_runs_leave_room_for_those_that_train():
     assert "0.2500" in text
 
 
+@pytest.mark.parametrize(("width", "has_time_left"), [(80, False), (81, True)])
+def test_the_time_left_gives_way_if_that_keeps_a_label_on_one_line(width, has_time_left):
+    scores = live_scores({"train_loss": [0.9, 0.5541], "val_loss": [0.9, 0.6639]}, "val_loss")
+    run = RunStatus("ee8a8cda4a17", "lr=0.003 dropout=0.2", "running", epoch=20, epochs=180, seconds_left=229, **scores)
+    text = "\n".join(screen_lines([run], width, 24))
+    assert run.label in text
+    assert ("3:49" in text) == has_time_left
+
+
 def test_an_ascii_terminal_gets_ascii_curves():
     states = [replace(state, label="lr=1") for state in many_runs()]
     assert "^=-_" in "\n".join(screen_lines(states, 80, 24, "ascii"))
