@@ -114,7 +114,7 @@ def build_sections(study: ReportData) -> dict[str, Section]:
 def _rung_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
     if grouping.rung_epochs(task.runs) and len(table := rung_table(task, study.records.epochs)):
         caption = (
-            f"{metric_name(task.chosen_by).capitalize()}{' (%)' * task.in_percent} after the same number of epochs;"
+            f"{metric_name(task.chosen_by, capital=True)}{' (%)' * task.in_percent} after the same number of epochs;"
             f" {formatting.describe_spread(table['runs'])}. Halving has paused"
             f" {grouping.is_paused_at_rung(task.runs).sum()} of {len(task.runs)} runs."
             " They are in no final result, difference or front."
@@ -138,7 +138,7 @@ def _difference_sections(study: ReportData, task: ComparableRuns) -> Iterator[Se
     why = f", the best of {len(candidates)} by {metric_name(task.chosen_by)}" if len(candidates) > 1 else ""
     unit = " in percentage points" * task.in_percent
     caption = (
-        f"{metric_name(task.tested).capitalize()}{unit}, each setting minus the baseline"
+        f"{metric_name(task.tested, capital=True)}{unit}, each setting minus the baseline"
         f" ({baseline}{why}), paired by seed: mean and Student's 95 % interval, not corrected for the number of"
         " settings. Unclear does not mean equal."
     )
@@ -281,8 +281,8 @@ def _sparsity_sections(study: ReportData, task: ComparableRuns) -> Iterator[Sect
         table["line"].nunique(),
     )
     caption = (
-        f"{metric_name(tested).capitalize()} at the epoch of the lowest validation loss, in each level of a sparse run;"
-        f" the mean over {formatting.describe_seeds(table['seeds'])}. Runs that failed to learn count."
+        f"{metric_name(tested, capital=True)} at the epoch of the lowest validation loss, in each level"
+        f" of a sparse run; the mean over {formatting.describe_seeds(table['seeds'])}. Runs that failed to learn count."
     )
     heading = title + (f"; the first {MAX_LINES} of {lines} settings" if lines > MAX_LINES else "")
     draw = (

@@ -263,7 +263,7 @@ def _describe_best_setting(task: ComparableRuns) -> str:
         for name in (tested, chosen_by)
     }
     if len(task.settings) == 1:
-        return f" {metric_name(tested).capitalize()}: {values[tested]}."
+        return f" {metric_name(tested, capital=True)}: {values[tested]}."
     seeds = formatting.describe_seeds(best["seeds"])
     text = f" Best {metric_name(chosen_by)}: {values[chosen_by]} ({best.index[0]}; {seeds})"
     if tested != chosen_by:

@@ -41,9 +41,10 @@ def metric_title(measure: str) -> str:
     return METRIC_TITLES.get(measure) or (f"{split} {name}" if split else measure)
 
 
-def metric_name(measure: str) -> str:
-    """Return the name of a metric for use in a sentence."""
-    return metric_title(measure).removesuffix(" (%)")
+def metric_name(measure: str, *, capital: bool = False) -> str:
+    """Return the name of a metric for use in a sentence. With `capital` it begins one; a user's name stays as it is."""
+    name = metric_title(measure).removesuffix(" (%)")
+    return name.capitalize() if capital and name != measure else name
 
 
 def grow_figure(figure: Figure, inches: float) -> None:

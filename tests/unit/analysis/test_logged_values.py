@@ -53,6 +53,7 @@ def test_logged_names_are_columns_and_the_report_ranks_by_the_monitor(tmp_path, 
 
     page = report(tmp_path / "runs", tmp_path / "out").read_text()
     assert "2 done, 22 paused. Best val/acc: 0.9955 (lr 0.12, width 17; 1 seed). Run: run23." in page
+    assert "val/acc after the same number of epochs" in page
     assert headings(page) == [
         "Settings", "at the rungs of halving", "which key matters", "learning curves", "learning curves by step",
         "Runs", "Configuration",
@@ -114,5 +115,5 @@ def test_scripts_and_other_runs_share_a_report(tmp_path, write_run, unrendered):
     runs = load(tmp_path / "runs").runs.set_index("run")
     assert runs[["val/acc", "test_accuracy"]].notna().to_numpy().tolist() == [[False, True], [True, False]]
     page = report(tmp_path / "runs", tmp_path / "out").read_text()
-    assert "Val/acc: 0.5000" in page
+    assert " val/acc: 0.5000" in page
     assert "Test accuracy: " in page
