@@ -29,6 +29,7 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "landscapes",
         "lottery_tickets",
         "noise_scale",
+        "own_script",
         "small_methods",
         "smoothness",
         "sparse_start",
