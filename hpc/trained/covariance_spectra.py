@@ -1,4 +1,4 @@
-"""Eigenvalues of the covariance of a trained model's activations or gradients (``structlearn spectrum``)."""
+"""Eigenvalues for a trained model (``structlearn spectrum``): of a covariance, or of the Hessian of its loss."""
 
 import sys
 from collections.abc import Sequence
@@ -138,8 +138,34 @@ class RunSpectra:
                 raise RunError(f"{name}: {error}") from error
         return found
 
-    def _count_features(self, name: str, estimator: str, size: str) -> int:
-        """Return the number of a layer's features. Raises ConfigError if they cannot be measured."""
+    def hessian(self, layers: Sequence[str], k: int) -> list[dict[str, Any]]:
+        """Return the k largest eigenvalues of each layer's block of the Hessian of the loss, without penalties.
+
+        Raises:
+            ConfigError: a layer is unknown, or has fewer than k parameters.
+            RunError: the second derivatives do not exist, or are not finite.
+        """
+        sizes = {name: self._layer_size(name, "parameters") for name in layers or [WHOLE_MODEL]}
+        for name, size in sizes.items():
+            if k > size:
+                raise ConfigError(f"--hessian: got {k:,}, but {name} has {size:,} parameters; ask for fewer")
+        network, found = self._network, []
+        with seeded_global_rngs(seed_for(self._seed, "spectrum", 2)):
+            batches = [(inputs.cpu().clone(), targets.cpu().clone()) for inputs, targets in self.batches]
+        for name, size in sizes.items():
+            try:
+                top = spectrum.hessian_eigenvalues(
+                    network.model, batches, k, layer="" if name == WHOLE_MODEL else self._prefix + name,
+                    loss=self._task.loss, sparse=network.config.sparsity is not None, seed=self._seed,
+                )  # fmt: skip
+            except (ValueError, ArithmeticError) as error:
+                raise RunError(f"{name}: {error}") from error
+            values = top.eigenvalues.tolist()
+            found.append({"layer": name, "parameters": size, "eigenvalues": values, "products": top.products})
+        return found
+
+    def _layer_size(self, name: str, size: str) -> int:
+        """Return a layer's `parameters`, `units` or `values`. Raises ConfigError if it has none."""
         try:
             check_choice("layer", name, self.layers)
         except ValueError as error:
@@ -147,13 +173,18 @@ class RunSpectra:
         if not (p := getattr(self.layers[name], size)):
             why = "has no trained parameters" if size == "parameters" else "has not one output for each sample"
             raise ConfigError(f"--layer: {name} {why}; --list shows the layers that have")
+        return int(p)
+
+    def _count_features(self, name: str, estimator: str, size: str) -> int:
+        """Return the number of a layer's features. Raises ConfigError if they cannot be measured."""
+        p = self._layer_size(name, size)
         try:
             sample_covariance.check_size(p, self.samples)
             if estimator == "autoencoder":
                 denoising.check_size(p, self.samples - 1)
         except ValueError as error:
             raise ConfigError(f"{name}: {error}") from None
-        return int(p)
+        return p
 
 
 def _spectrum_to_dict(layer: str, found: spectrum.Spectrum) -> dict[str, Any]:

@@ -243,11 +243,14 @@ def spectrum(
     *,
     layer: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="May be repeated; default: the last hidden layer; all with --gradients."),
+        typer.Option(metavar="NAME", help="May be repeated; default: the last hidden layer for activations, else all."),
     ] = None,
     gradients: Annotated[
         bool, typer.Option("--gradients", help="Use per-sample gradients instead of activations.")
     ] = False,
+    hessian: Annotated[
+        int | None, typer.Option(min=1, metavar="K", help="Instead, the K largest eigenvalues of the loss's Hessian.")
+    ] = None,
     flat: Annotated[
         bool, typer.Option("--flat", help="Flatten spatial or sequence positions instead of averaging them.")
     ] = False,
@@ -263,7 +266,7 @@ def spectrum(
     listing: Annotated[bool, typer.Option("--list", help="Only list the layers and their sizes.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Estimate the eigenvalues of the covariance of a trained model's activations or gradients."""
+    """Estimate the eigenvalues of the covariance of a trained model's activations or gradients, or of its Hessian."""
     from structlearn.jobs.commands import spectrum as command
 
     command.check_options(run_dir, numbers, memory_gb, gradients=gradients, flat=flat)
@@ -271,6 +274,15 @@ def spectrum(
         if unused := [each for each in _given_options(context) if each not in {"--list", "--json"}]:
             raise ConfigError(f"--list: it measures nothing; leave out {', '.join(unused)}")
         command.list_layers(run_dir, as_json=as_json)
+        return
+    if hessian is not None:
+        of_covariances = {"--gradients", "--flat", "--estimator", "--memory-gb", "--out"}
+        if unused := [each for each in _given_options(context) if each in of_covariances]:
+            raise ConfigError(f"--hessian: it estimates no covariance and draws nothing; leave out {', '.join(unused)}")
+        command.check_writable("--numbers", numbers)
+        command.report_hessian(
+            run_dir, layer or [], hessian, part=part, samples=samples, seed=seed, numbers=numbers, as_json=as_json
+        )
         return
     if out is None and can_plot():
         out = Path("spectrum.png")

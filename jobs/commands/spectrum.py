@@ -1,4 +1,4 @@
-"""``structlearn spectrum``: eigenvalues of the covariance of a trained model's activations or gradients."""
+"""``structlearn spectrum``: eigenvalues of a trained model's activations, gradients or Hessian."""
 
 import csv
 import io
@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.jobs.commands.trained_run import check_run_and_packages
+from structlearn.jobs.commands.trained_run import check_run_and_packages, format_table
 
 Part = Literal["train", "valid", "test"]
 ESTIMATOR_TARGETS: Final = {
@@ -62,7 +62,7 @@ def list_layers(run_dir: Path, *, as_json: bool) -> None:
         )
         return
     rows = [[name, each.kind, *(f"{size:,}" if size else "-" for size in each[1:])] for name, each in layers.items()]
-    print_line(_format_table([["layer", "kind", "activations", "with --flat", "gradients"], *rows], left=2), sys.stdout)
+    print_line(format_table([["layer", "kind", "activations", "with --flat", "gradients"], *rows], left=2), sys.stdout)
 
 
 def run_spectrum(
@@ -89,6 +89,35 @@ def run_spectrum(
     }  # fmt: skip
 
 
+def report_hessian(
+    run_dir: Path,
+    layers: Sequence[str],
+    k: int,
+    *,
+    part: Part,
+    samples: int | None,
+    seed: int,
+    numbers: Path | None,
+    as_json: bool,
+) -> None:
+    """Print the k largest eigenvalues of the Hessian of the loss, for the whole model or for each given layer."""
+    from structlearn.hpc.trained.covariance_spectra import RunSpectra
+
+    run = RunSpectra(run_dir, part, samples, seed)
+    found = run.hessian(layers, k)
+    if numbers is not None:
+        values = [[each["layer"], *pair] for each in found for pair in enumerate(each["eigenvalues"], 1)]
+        _write_csv([["layer", "index", "eigenvalue"], *values], numbers)
+    if as_json:
+        about = {"run_dir": str(run_dir), "title": run.title, "of": "hessian", "part": part, "samples": run.samples}
+        print_line(json.dumps(about | {"seed": seed, "layers": found, "numbers": numbers and str(numbers)}), sys.stdout)
+        return
+    rows = [["layer", *(each["layer"] for each in found)], ["parameters", *(f"{e['parameters']:,}" for e in found)]]
+    rows += [[f"eigenvalue {i + 1}", *(f"{each['eigenvalues'][i]:.4g}" for each in found)] for i in range(k)]
+    lines = [f"{run.title}: Hessian of the loss of {run.samples:,} samples ({part})", "", format_table(rows, left=1)]
+    print_line("\n".join([*lines, *([f"\nnumbers: {numbers}"] if numbers else [])]), sys.stdout)
+
+
 def _summarize_eigenvalues(values: Sequence[float], counts: Sequence[int]) -> dict[str, float]:
     """Return the trace, and the number of directions that explain `VARIANCE_FRACTION` of it."""
     pairs = sorted(zip(values, counts, strict=True), reverse=True)
@@ -103,12 +132,16 @@ def _summarize_eigenvalues(values: Sequence[float], counts: Sequence[int]) -> di
 
 def write_eigenvalues(found: dict[str, Any], numbers: Path) -> None:
     """Write a CSV file with one row per eigenvalue, or per group of `count` equal ones."""
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(["layer", "index", "count", "sample", "estimate"])
+    rows: list[list[Any]] = [["layer", "index", "count", "sample", "estimate"]]
     for each in found["layers"]:
-        rows = zip(accumulate(each["count"], initial=1), each["count"], each["sample"], each["estimate"], strict=False)
-        writer.writerows([each["layer"], *row] for row in rows)
+        cells = zip(accumulate(each["count"], initial=1), each["count"], each["sample"], each["estimate"], strict=False)
+        rows += ([each["layer"], *row] for row in cells)
+    _write_csv(rows, numbers)
+
+
+def _write_csv(rows: Sequence[Sequence[Any]], numbers: Path) -> None:
+    text = io.StringIO()
+    csv.writer(text, lineterminator="\n").writerows(rows)
     numbers.parent.mkdir(parents=True, exist_ok=True)
     write_atomically(numbers, text.getvalue())
 
@@ -127,7 +160,7 @@ def print_spectra(found: dict[str, Any], picture: Path | None, numbers: Path | N
     lines = [
         f"{found['title']}: {found['of']} of {found['samples']:,} samples ({found['part']})",
         f"{found['estimator']}: {ESTIMATOR_TARGETS[found['estimator']]}",
-        f"\n{_format_table(rows, left=1)}\n",
+        f"\n{format_table(rows, left=1)}\n",
         *(f"warning: {each['layer']}: {text}" for each in found["layers"] for text in each["warnings"]),
         f"figure: {picture or _NO_FIGURE}",
         *([f"numbers: {numbers}"] if numbers else []),
@@ -136,10 +169,3 @@ def print_spectra(found: dict[str, Any], picture: Path | None, numbers: Path | N
 
 
 _NO_FIGURE: Final = "none; pip install 'structlearn[analysis]' for one"
-
-
-def _format_table(rows: Sequence[Sequence[str]], *, left: int) -> str:
-    """Return the rows as aligned lines; the first `left` columns are left-aligned."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    forms = [f"{'<' if index < left else '>'}{width}" for index, width in enumerate(widths)]
-    return "\n".join("  ".join(map(format, row, forms)) for row in rows)

@@ -1,5 +1,6 @@
 """Shared by the commands that use a trained model: checks before torch is imported, and wording of the output."""
 
+from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
@@ -29,7 +30,20 @@ def check_run_and_packages(run_dir: Path, command: str, extra: str, *packages: s
         raise RunError(f"{command} needs {needed}, not installed here; pip install 'structlearn[{extra}]'")
 
 
+def check_ensemble_options(others: Sequence[Path], *, ensemble: bool) -> None:
+    """Raise ConfigError if both ways to name the members of an ensemble are used."""
+    if ensemble and others:
+        raise ConfigError("--with names the members, and --ensemble finds them in a sweep; give only one of the two")
+
+
 def format_inference_time(timed: dict[str, Any]) -> str:
     """Return one line that describes a model's inference time."""
     batch = f", {timed['batch_ms']} ms for {timed['batch']}" if timed["batch_ms"] else ""
     return f"inference in torch: {timed['ms']} ms for one sample{batch} ({timed['device']})"
+
+
+def format_table(rows: Sequence[Sequence[str]], *, left: int) -> str:
+    """Return the rows as aligned lines; the first `left` columns are left-aligned."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    forms = [f"{'<' if index < left else '>'}{width}" for index, width in enumerate(widths)]
+    return "\n".join("  ".join(map(format, row, forms)) for row in rows)

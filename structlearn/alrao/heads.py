@@ -95,7 +95,7 @@ class _StackedLinear(torch.autograd.Function):
         with nullcontext() if plain else torch.autocast(z.device.type, enabled=False):
             rows = z.reshape(-1, features).to(weight.dtype)
             outputs = linear(rows, weight.view(-1, features), None if bias is None else bias.view(-1))
-        ctx.save_for_backward(rows, weight)
+        ctx.save_for_backward(z, weight)  # a second derivative reaches inputs only, not `rows`
         ctx.shape, ctx.dtype, ctx.biased, ctx.times = z.shape, z.dtype, bias is not None, times
         stacked = outputs.new_empty(times, count, len(rows), classes)
         stacked.copy_(outputs.view(1, -1, count, classes).transpose(1, 2))
@@ -103,7 +103,7 @@ class _StackedLinear(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        rows, weight = ctx.saved_tensors
+        z, weight = ctx.saved_tensors
         count, classes, features = weight.shape
         (gradient,) = gradients
         halves = gradient.reshape(ctx.times, count, -1, classes)
@@ -114,6 +114,7 @@ class _StackedLinear(torch.autograd.Function):
             # A head with infinite weights has the gradient 0, but 0 times inf is nan: the features skip this step.
             to_features = (flat @ weight.view(-1, features)).nan_to_num_(0.0, 0.0, 0.0).view(ctx.shape).to(ctx.dtype)
         if ctx.needs_input_grad[1]:
+            rows = z.reshape(-1, features).to(weight.dtype)
             to_weight = per_head.transpose(1, 2).reshape(count * classes, -1) @ rows
             to_weight = to_weight.view(weight.shape)
         if ctx.biased and ctx.needs_input_grad[2]:

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
-from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from structlearn.kernel.input_checks import Values, as_finite_tensor
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, masked_weight
-from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.model_copy import copy_model
-from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.second_derivatives import twice_differentiable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from contextlib import AbstractContextManager
 
 Select = Callable[[Any], Tensor]
 """Extracts the outputs of interest from a model's return value. The first axis must remain the batch."""
@@ -69,18 +66,9 @@ class PerSampleFunction:
             )
         self.outputs: int = together.shape[1]
 
-    @contextmanager
-    def differentiable(self) -> Iterator[None]:
-        """Enable gradients, disable autocast, select twice differentiable kernels, and preserve the RNG state."""
-        with (
-            torch.inference_mode(False),
-            torch.enable_grad(),
-            sdpa_kernel(SDPBackend.MATH),
-            torch.autocast(self.device.type, enabled=False),
-            preserve_rng_state(self.network),
-            allow_rnn_gradients(self.network),
-        ):
-            yield
+    def differentiable(self) -> AbstractContextManager[None]:
+        """Return the context in which the function has second derivatives."""
+        return twice_differentiable(self.network)
 
     def __call__(self, inputs: Tensor) -> Tensor:
         """Return the outputs for a batch, (samples, outputs)."""

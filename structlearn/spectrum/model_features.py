@@ -147,15 +147,8 @@ def gradients(
     Raises:
         ValueError: there is no such layer, or it has no parameters; in a pass, the loss does not depend on them.
     """
-    with torch.inference_mode(mode=False):
-        trial = copy_model(network)
-    parameters = [each for each in _get_module(trial, layer).parameters() if each.requires_grad]
-    if not parameters:
-        raise ValueError(f"the layer {layer!r} has no parameters that require gradients; name one that has")
-    trial.requires_grad_(requires_grad=False)
-    for each in parameters:
-        each.requires_grad_()
-    pruned = torch.cat([((each == 0) & (each.dim() > 1)).flatten() for each in parameters]).cpu() if sparse else None
+    trial, parameters = copy_for_gradients(network, layer)
+    pruned = pruned_weights(parameters) if sparse else None
     size = max(1, _BLOCK_NUMEL // sum(each.numel() for each in parameters))
 
     def one(inputs: Tensor, targets: Tensor) -> Tensor:
@@ -178,6 +171,24 @@ def gradients(
             yield block if pruned is None else block.masked_fill_(pruned, 0)
 
     return FeatureRows(trial, batches, blocks)
+
+
+def copy_for_gradients(network: nn.Module, layer: str) -> tuple[nn.Module, list[nn.Parameter]]:
+    """Return a copy in which only a layer's trained parameters require gradients, and these parameters."""
+    with torch.inference_mode(mode=False):
+        trial = copy_model(network)
+    parameters = [each for each in _get_module(trial, layer).parameters() if each.requires_grad]
+    if not parameters:
+        raise ValueError(f"the layer {layer!r} has no parameters that require gradients; name one that has")
+    trial.requires_grad_(requires_grad=False)
+    for each in parameters:
+        each.requires_grad_()
+    return trial, parameters
+
+
+def pruned_weights(parameters: Iterable[Tensor]) -> Tensor:
+    """Return a flat mask, on the CPU, of the weights that are exactly 0. Biases never are pruned."""
+    return torch.cat([((each == 0) & (each.dim() > 1)).flatten() for each in parameters]).cpu()
 
 
 def _get_module(network: nn.Module, name: str) -> nn.Module:

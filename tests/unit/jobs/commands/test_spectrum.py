@@ -225,3 +225,28 @@ def test_the_figure_takes_any_name_and_a_dead_layer():
     )
     assert render_figure(figure, "png").startswith(b"\x89PNG")
     assert figure.axes[0].get_title("left") == r"$\a$: 3 features, 3 dead"
+
+
+@pytest.mark.parametrize("name", ["alrao", "pruned", "sparse", "own", "text"])
+def test_the_hessian_of_a_run_is_that_of_its_network_and_loss(name, run_of, command):
+    said = json.loads(command(name, "--hessian", "1", "--samples", "20", "--json").out)
+    network, batches = TrainedModel(run_of(name)), RunSpectra(run_of(name), samples=20).batches
+    options = {"loss": network.task().loss, "sparse": name == "sparse", "seed": 1}
+    expected = spectrum.hessian_eigenvalues(network.model, batches, 1, **options).eigenvalues
+    assert (said["of"], said["layers"][0]["layer"]) == ("hessian", "all")
+    assert said["layers"][0]["eigenvalues"] == pytest.approx(expected, rel=1e-3)
+
+
+def test_the_hessian_of_a_regression_head_is_twice_the_second_moment_of_its_inputs(run_of, command, tmp_path):
+    out = command("prices", "--hessian", "3", "--layer", "head", "--numbers", str(tmp_path / "h.csv")).out
+    hidden = torch.cat(list(RunSpectra(run_of("prices")).rows("features", gradients=False))).double()
+    hidden = torch.nn.functional.pad(hidden, (0, 1), value=1)
+    expected = np.linalg.eigvalsh(2 * hidden.T @ hidden / len(hidden))[::-1][:3]
+    with (tmp_path / "h.csv").open() as file:
+        written = [float(row["eigenvalue"]) for row in csv.DictReader(file)]
+    assert written == pytest.approx(expected, rel=1e-4)
+    assert out.partition("eigenvalue 3")[2].split()[0] == f"{written[2]:.4g}"
+    with pytest.raises(ConfigError, match="head has 17 parameters"):
+        command("prices", "--hessian", "18", "--layer", "head")
+    with pytest.raises(ConfigError, match="leave out --gradients, --out"):
+        command("prices", "--hessian", "1", "--gradients", "--out", "h.png")
