@@ -157,7 +157,7 @@ def _write_checked(network: ExportableModel, kind: str, path: Path) -> list[str]
         raise
     except Exception as error:
         raise RunError(
-            f"this network cannot be written as {kind} and run again ({_root_cause(error)}); take --format {others}"
+            f"this network cannot be written as {kind} and run again ({root_cause(error)}); take --format {others}"
         ) from error
     if difference <= reference.tolerance:
         return []
@@ -169,7 +169,7 @@ def _write_checked(network: ExportableModel, kind: str, path: Path) -> list[str]
     )
 
 
-def _root_cause(error: BaseException) -> str:
+def root_cause(error: BaseException) -> str:
     """Return the first line of the error at the root of a chain of causes."""
     while error.__cause__ is not None:
         error = error.__cause__
@@ -200,7 +200,7 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
             reference = ReferenceOutputs(trained, resize_inputs(example, axes.batch), found or _weights)
         except Exception as error:
             raise RunError(
-                f"{run_dir}: the network fails on the CPU ({_root_cause(error)}), where an export is compared with it; "
+                f"{run_dir}: the network fails on the CPU ({root_cause(error)}), where an export is compared with it; "
                 f"let its forward pass take the device from its inputs"
             ) from error
         model = trained

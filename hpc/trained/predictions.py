@@ -1,42 +1,55 @@
 """Predictions of a run's trained model, for samples with or without known targets."""
 
-from collections.abc import Iterator
-from contextlib import nullcontext
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
+from os import PathLike
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 import torch
 
 from structlearn.hpc.config.sections.data import CustomData, TextFiles
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.batch_tree import Batch, map_tensors
-from structlearn.hpc.data.dataset import TensorSamples
+from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.prediction_inputs import read_prediction_inputs
 from structlearn.hpc.data.trees.batcher import Batcher, is_tensor_pair, sole_input
 from structlearn.hpc.data.trees.prediction_samples import JSON_LINES, SampleCollator, open_samples
 from structlearn.hpc.data.trees.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.tree_dataset import load_collate
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.task.model_call import ForwardFn
+from structlearn.hpc.trained.ensemble import Ensemble
+from structlearn.hpc.trained.ensemble_members import RunFolders, find_members
+from structlearn.hpc.trained.output_mean import OutputMean
 from structlearn.hpc.trained.prediction_columns import Predictor
 from structlearn.hpc.trained.prediction_files import Arrays, PredictionBatches, pad_batches, write_batches
 from structlearn.hpc.trained.trained_model import TrainedModel
 
 
 def predict(
-    run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False, size: float | str | None = None
+    run_dir: RunFolders,
+    inputs: Any = None,
+    *,
+    probabilities: bool = False,
+    size: float | str | None = None,
+    ensemble: bool = False,
 ) -> Arrays:
     """Return the predictions of a run's trained model.
 
     Args:
-        run_dir: the run's folder; it is not modified.
+        run_dir: the run's folder; it is not modified. A list of folders is an ensemble of these runs.
         inputs: an array with a row for each sample, in the form of the run's data, or a pandas data frame; or a path:
             a table (.csv, .jsonl, .xlsx, or .npz with an array x), an image, a folder of images, or a packed file of
             images. For a run on dicts, streams or collated batches: a list of samples, a dict of arrays, or a .jsonl or
-            .npz file. None: the run's own test samples.
+            .npz file. None: the run's own test samples; for an ensemble, those that all members share.
         probabilities: also return the probabilities of all classes.
         size: one of the run's `pruning.sizes`; None: the last.
+        ensemble: average the finished seeds of a sweep of one setting, or of the setting of this run of a sweep.
 
     Returns:
         Arrays with a row for each sample. `sample`: its index from 0, or the path of an image. For classification:
@@ -47,13 +60,13 @@ def predict(
 
     Raises:
         RunError: the run has not ended, its data have changed, or a file is damaged.
-        ConfigError: there is no run, or the inputs do not fit the model.
+        ConfigError: there is no run, the inputs do not fit the model, or the members do not fit each other.
     """
-    return predict_batches(run_dir, inputs, probabilities=probabilities, size=size).concatenate()
+    return predict_batches(run_dir, inputs, probabilities=probabilities, size=size, ensemble=ensemble).concatenate()
 
 
 def predict_to_file(
-    run_dir: Path, inputs: Any, out: Path, *, probabilities: bool, size: float | str | None = None
+    run_dir: RunFolders, inputs: Any, out: Path, *, probabilities: bool, size: float | str | None = None
 ) -> int:
     """Write the result of :func:`predict` batch by batch, as .csv or .npz, and return the number of samples."""
     found = predict_batches(run_dir, inputs, probabilities=probabilities, size=size)
@@ -62,30 +75,76 @@ def predict_to_file(
 
 
 def predict_batches(
-    run_dir: Path | str, inputs: Any = None, *, probabilities: bool = False, size: float | str | None = None
+    run_dir: RunFolders,
+    inputs: Any = None,
+    *,
+    probabilities: bool = False,
+    size: float | str | None = None,
+    ensemble: bool = False,
 ) -> PredictionBatches:
     """Return the result of :func:`predict` as lazily computed batches."""
-    network = TrainedModel(expand_user_path(run_dir), size=size)
-    config, finished = network.config.data, network.finished
     inputs = expand_user_path(inputs) if isinstance(inputs, str | Path) else inputs
-    samples = None
+    if ensemble or not isinstance(run_dir, str | PathLike):
+        return _predict_ensemble(find_members(run_dir), inputs, size, probabilities=probabilities)
+    network = TrainedModel(expand_user_path(run_dir), size=size)
     if inputs is None:
-        dataset = network.data(config)
-        if dataset is None:
+        config = network.config.data
+        if (dataset := network.data(config)) is None:
             raise RunError(f"data: the samples of {config.name} are not those that the run was trained on; name inputs")
-        samples, names = dataset.test, np.arange(len(dataset.test))
-        if not len(samples):
+        if not len(dataset.test):
             raise ConfigError("the run has no test samples; name inputs")
+        inputs = _TestSamples(dataset.test, np.arange(len(dataset.test)))
+    return _predict_model(network, inputs, probabilities=probabilities)(network.model)
+
+
+class _TestSamples(NamedTuple):
+    """Samples of a run, whose targets are known."""
+
+    samples: Samples
+    names: npt.NDArray[Any]
+
+
+def _predict_ensemble(
+    members: Sequence[Path], inputs: Any, size: float | str | None, *, probabilities: bool
+) -> PredictionBatches:
+    """Run the members one after the other, and return the predictions of their mean."""
+    runs = Ensemble(members, size)
+    shared = runs.shared_samples(None, ("test",)) if inputs is None else None
+    with ExitStack() as stack:
+        mean = stack.enter_context(OutputMean())
+        for network in runs.load_each():
+            if shared is not None:
+                (split,) = shared.splits_of(network)
+                inputs = _TestSamples(split.samples, shared.test_indices)
+            predictions = _predict_model(network, inputs, probabilities=probabilities)
+            with mean.adding(network) as model:
+                deque(predictions(model).batches, maxlen=0)
+        found, cleanup = predictions(mean.replay(network)), stack.pop_all()
+
+    def batches() -> Iterator[Arrays]:
+        with cleanup:
+            yield from found.batches
+
+    return found._replace(batches=batches())
+
+
+def _predict_model(
+    network: TrainedModel, inputs: Any, *, probabilities: bool
+) -> Callable[[ForwardFn], PredictionBatches]:
+    """Read the inputs, and return a function that predicts them with the run's model, or with one in its place."""
+    config, finished, samples = network.config.data, network.finished, None
+    with_targets = isinstance(inputs, _TestSamples)
+    if with_targets:
+        samples, names = inputs
     elif _are_tree_samples(inputs, network):
         inputs = open_samples(inputs)
         names = np.arange(len(inputs))
     else:
         samples, names = read_prediction_inputs(inputs, config, network.about)
-    predictor = Predictor(
-        network.model, network.prediction_task(), network.about["labels"], network.scaler, probabilities
-    )
+    task, labels = network.prediction_task(), network.about["labels"]
 
-    def batches() -> Iterator[Arrays]:
+    def batches(model: ForwardFn) -> Iterator[Arrays]:
+        predictor = Predictor(model, task, labels, network.scaler, probabilities)
         independent = replace(config, carry=False) if isinstance(config, TextFiles) else config
         start = 0
         for batch in _collate(inputs, network) if samples is None else network.batches(samples, independent):
@@ -93,7 +152,7 @@ def predict_batches(
             if isinstance(samples, TensorSamples):
                 exact = samples.targets[start : start + len(batch[0])]
             with network.reporting_errors("the inputs") if finished.has_trial_batch else nullcontext():
-                found = predictor.columns(batch, with_targets=inputs is None, exact_targets=exact)
+                found = predictor.columns(batch, with_targets=with_targets, exact_targets=exact)
             rows = slice(start, start := start + len(next(iter(found.values()))))
             yield {"sample": names[rows], **found}
         if start != len(names):
@@ -103,8 +162,8 @@ def predict_batches(
             )
 
     may_differ = finished.batch is not None or network.config.task is not None
-    return PredictionBatches(
-        len(names), np.array(network.about["labels"]), pad_batches(batches()) if may_differ else batches()
+    return lambda model: PredictionBatches(
+        len(names), np.array(labels), pad_batches(batches(model)) if may_differ else batches(model)
     )
 
 

@@ -1,47 +1,24 @@
 """Evaluate a run's trained model on the run's held-out samples or on other data (``structlearn evaluate``)."""
 
-import math
 import sys
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack
-from itertools import chain
-from pathlib import Path
+from collections.abc import Mapping
+from os import PathLike
 from typing import Any
 
-import numpy as np
-import torch
-from torch import Tensor
-
-from structlearn.hpc import data as datasets
-from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.loading import config_to_dict, validate_config
-from structlearn.hpc.config.overrides import set_dotted_key
-from structlearn.hpc.config.sections.data import CustomData, DataConfig, TextFiles
-from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.console import print_line
-from structlearn.hpc.data.batch_tree import Batch, label_key, split_batch
-from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MapStyleSamples
-from structlearn.hpc.data.custom.rng import seeded_global_rngs
-from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
-from structlearn.hpc.data.input_conversion import input_converter
-from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
-from structlearn.hpc.data.tables.target_classes import spell_as_trained
-from structlearn.hpc.data.trees.stream import StreamSamples
-from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
-from structlearn.hpc.data.trees.tree_samples import TreeSamples
-from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.images.image_folder import format_some
-from structlearn.hpc.task.evaluation import evaluate_model
-from structlearn.hpc.task.metrics.metric_set import build_metrics
+from structlearn.hpc.trained.ensemble import score_ensemble
+from structlearn.hpc.trained.ensemble_members import RunFolders, find_members
+from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score
 from structlearn.hpc.trained.trained_model import TrainedModel
-from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.seeding import seed_for
 
 
 def evaluate(
-    run_dir: Path | str, data: Mapping[str, Any] | None = None, *, size: float | str | None = None
+    run_dir: RunFolders,
+    data: Mapping[str, Any] | None = None,
+    *,
+    size: float | str | None = None,
+    ensemble: bool = False,
 ) -> dict[str, Any]:
     """Evaluate a run's trained model on its validation and test samples, or on other data.
 
@@ -49,215 +26,50 @@ def evaluate(
     test splits are scored; without such splits, all their samples count as the test split.
 
     Args:
-        run_dir: the run's folder; it is not modified.
+        run_dir: the run's folder; it is not modified. A list of folders is an ensemble of these runs.
         data: keys of the section `data` that differ from the run's, such as {"root": "others.csv"}.
         size: one of the run's `pruning.sizes`; None: the last.
+        ensemble: average the finished seeds of a sweep of one setting, or of the setting of this run of a sweep.
 
     Returns:
         `test_loss`, `test_accuracy`, `test_top5_accuracy` and `test_samples`, and the same for `valid`. Metrics that do
         not apply, such as the accuracy of a regression, are None. With a custom loss, `test_task_loss` is the
-        cross-entropy or the mean squared error. The run's metrics are `test_NAME` and `valid_NAME`.
+        cross-entropy or the mean squared error. The run's metrics are `test_NAME` and `valid_NAME`. An ensemble
+        is scored on samples that no member was trained on. It adds `members`, the scores of each on these samples, and
+        `members_mean`.
 
     Raises:
         RunError: the run has not ended, or its data have changed.
-        ConfigError: there is no run, or the data do not fit the model.
+        ConfigError: there is no run, or the data do not fit the model, or the members do not fit each other.
     """
+    if ensemble or not isinstance(run_dir, str | PathLike):
+        return score_ensemble(find_members(run_dir), data, size)
     return {"run_dir": str(run_dir), **score_model(TrainedModel(expand_user_path(run_dir), size=size), data)}
 
 
 def score_model(network: TrainedModel, data: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Return the scores of :func:`evaluate` for a model that is already loaded."""
-    values = config_to_dict(network.config)
-    for key, value in (data or {}).items():
-        set_dotted_key(values, f"data.{key}", value)
-    config = validate_config(normalize_input(values)).data
     found: dict[str, Any] = {}
     task = None
-    for part, (count, batches) in _splits_to_score(network, config, given=bool(data)).items():
-        with ExitStack() as stack:
-            if isinstance(config, CustomData) or network.finished.has_trial_batch:
-                stack.enter_context(network.reporting_errors(f"the {part} samples"))
-            if network.finished.has_trial_batch:  # a VAE draws in evaluation, too
-                stack.enter_context(seeded_global_rngs(seed_for(network.config.seed, "forward")))
-            first = next(batches)
-            task = task or network.task(first if network.finished.batch is None else None)
-            metrics = build_metrics(network.config, task, network.scaler)
-            score = evaluate_model(network.model, chain([first], batches), task, SingleProcess(), part, metrics)
-        numbers = {"samples": count, **score.by_name()}
-        if network.config.loss is None:  # it is the loss itself
-            del numbers["task_loss"]
-        found |= {f"{part}_{key}": value if math.isfinite(value) else None for key, value in numbers.items()}
+    for split in splits_to_score(network, data):
+        if not split.is_held_out:
+            _warn_if_trained_on(split)
+        task = task or split.task()
+        found |= split.score(network.model, task)
     return found
 
 
-def _splits_to_score(
-    network: TrainedModel, config: DataConfig, *, given: bool
-) -> dict[PartName, tuple[int, Iterator[Batch]]]:
-    """Return the number of samples and the batches of each split that is scored."""
-    try:
-        run_data = network.data(config)
-    except (ConfigError, RunError):
-        if not given:
-            raise
-        run_data = None  # too few to be split, say
-    if run_data is not None and (not given or _has_same_encoding(run_data, network.about)):
-        held_out: dict[PartName, Samples] = {"valid": run_data.valid, "test": run_data.test}
-        return {
-            name: (len(part), network.batches(part, config, network.scaler)) for name, part in held_out.items() if part
-        }
-    if not given:
-        raise RunError(
-            f"data: the samples of {config.name} are not those that the run was trained on, so its test samples are "
-            f"not known; put the data back, or name others to score, for example with --data.root"
+def _warn_if_trained_on(split: ScoredSplit) -> None:
+    these = f"these {len(split.samples):,} {split.name} samples"
+    if count := int(split.network.trained_on(split.samples).sum()):
+        print_line(
+            f"structlearn: {count:,} of {these} were trained on, so the score is too good; without other data, "
+            f"evaluate scores the run's own held-out samples",
+            sys.stderr,
         )
-    prior = datasets.PriorTraining.for_evaluation(network.about)
-    source = datasets.read_dataset(config, network.about["split"]["data_seed"], prior, limits=network.read_limits)
-    for note in source.notes if isinstance(config, CustomData | ImageFolders) else ():
-        print_line(f"structlearn: {note}", sys.stderr)
-    published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}
-    parts = {name: part for name, part in published.items() if part} or {"test": _all_samples(source, network)}
-    numbers = _output_indices(source, parts.values(), config, network.about)
-    parts = {name: _convert_samples(part, name, network, source, numbers) for name, part in parts.items()}
-    for name, part in parts.items():
-        if count := network.count_trained_on(part):
-            print_line(
-                f"structlearn: {count:,} of these {len(part):,} {name} samples were trained on, so the score is too "
-                f"good; without other data, evaluate scores the run's own held-out samples",
-                sys.stderr,
-            )
-        elif len(part) == network.about["split"].get("samples"):
-            print_line(
-                f"structlearn: these {len(part):,} {name} samples are as many as the run had in all. If they are "
-                f"edited or resized copies of those, the score includes training samples and is too good",
-                sys.stderr,
-            )
-    in_order = source.task == "regression" or numbers.tolist() == list(range(len(numbers)))
-    classes = None if in_order else numbers.to(network.device)
-    return {
-        name: (
-            len(part),
-            _renumber_batches(network.batches(part, config, network.scaler), classes, config, source.task),
+    elif len(split.samples) == split.network.about["split"].get("samples"):
+        print_line(
+            f"structlearn: {these} are as many as the run had in all. If they are edited or resized copies of those, "
+            f"the score includes training samples and is too good",
+            sys.stderr,
         )
-        for name, part in parts.items()
-    }
-
-
-def _all_samples(source: RawDataset, network: TrainedModel) -> Samples:
-    """Return the samples of data without held-out parts; of a stream, the first ones."""
-    if not isinstance(source.train, StreamSamples):
-        return source.train
-    samples, notes = read_evaluation_stream(source.train.stream, network.config.evaluation.samples)
-    for note in notes:
-        print_line(f"structlearn: {note}", sys.stderr)
-    return samples
-
-
-def _has_same_encoding(run_data: DataSet, about: Mapping[str, Any]) -> bool:
-    """Return whether samples with the run's checksum also have its classes, column order, categories and offsets."""
-    known = tuple(about["labels"])
-    numbers_only = all(map(str.isdecimal, known)) and set(run_data.labels).isdisjoint(known)
-    same_labels = numbers_only or run_data.labels == known or spell_as_trained(run_data.labels, known) == known
-    names = [(run_data.details.get(key, []), about.get(key, [])) for key in ("columns", "input_names", "target_names")]
-    reordered = any(ours != theirs and set(ours) == set(theirs) for ours, theirs in names)
-    columns = zip(run_data.details.get("encoding", ()), about.get("encoding", ()), strict=False)
-    recoded = any(ours.get(key) != theirs.get(key) for ours, theirs in columns for key in ("minus", "values"))
-    return same_labels and not reordered and not recoded
-
-
-def _output_indices(
-    source: RawDataset, scored: Iterable[Samples], config: DataConfig, about: Mapping[str, Any]
-) -> Tensor:
-    """Return the model's index for each class of other data; without classes, the target column for each output.
-
-    Raises:
-        ConfigError: the task differs, or the model does not know a class of the `scored` samples.
-    """
-    known: list[str] = about["labels"]
-    if source.task != about["task"]:
-        raise ConfigError(f"data: this is a {source.task}, but the network was trained for a {about['task']}")
-    if source.task == "multilabel":
-        if sorted(source.labels) != sorted(known):
-            raise ConfigError(
-                f"data: the labels are {format_some(source.labels)}, but the model predicts {format_some(known)}; give "
-                f"these, in any order"
-            )
-        return torch.tensor([source.labels.index(name) for name in known])
-    is_numbered = list(source.labels) == [str(number) for number in range(len(source.labels))]
-    if isinstance(source.train, TreeSamples | StreamSamples) and (is_numbered or source.task == "custom"):
-        return torch.arange(len(source.labels))  # the model may have outputs beyond those that training has seen
-    if source.task == "regression":
-        if len(source.labels) != len(known) or (source.labels != tuple(known) and not getattr(config, "target", None)):
-            raise ConfigError(
-                f"data.target: the targets are {', '.join(source.labels)}, but the model predicts "
-                f"{', '.join(known)}; name the columns that hold these"
-            )
-        columns = match_labels(known, [canonical_label(label) for label in source.labels])
-        renamed = (i for i in range(len(known)) if i not in columns)  # they keep their order
-        return torch.tensor([column if column >= 0 else next(renamed) for column in columns])
-    position = {name: i for i, name in reversed(list(enumerate(known)))}
-    numbers = list(range(len(known))) if list(source.labels) == known else [position.get(x, -1) for x in source.labels]
-    used = _used_classes(scored, len(numbers), text=isinstance(config, TextFiles))
-    if unknown := [source.labels[i] for i in used if numbers[i] < 0]:
-        raise ConfigError(
-            f"data: the network does not know the class {unknown[0]!r} ({len(unknown)} of {len(used)} are "
-            f"unknown); it was trained on {format_some(known)}; leave the others out, or call them as in training"
-        )
-    return torch.tensor(numbers)
-
-
-def _used_classes(parts: Iterable[Samples], count: int, *, text: bool) -> list[int]:
-    """Return the classes that occur in samples, or all `count` if unknown. For text, input tokens count too."""
-    used = set[int]()
-    for part in parts:
-        if not isinstance(part, TensorSamples):
-            used.update(range(count) if part.strata is None else np.unique(part.strata).tolist())
-        elif text or part.targets.dim() == 1:
-            used.update(part.targets.unique().tolist(), part.inputs[0, :1].tolist() if text else ())
-        else:
-            used.update(range(count))
-    return sorted(used - {IGNORE_INDEX})
-
-
-def _convert_samples(part: Samples, name: str, network: TrainedModel, source: RawDataset, numbers: Tensor) -> Samples:
-    """Return samples of other data, converted to the dtype and target order used in training.
-
-    Raises:
-        ConfigError: their shape differs.
-    """
-    about, what = network.about, f"data: the inputs of {name!r}"
-    if isinstance(part, MapStyleSamples):
-        examples = torch.cat(
-            [
-                part.select(torch.tensor([i])).read_evenly_spaced(1).inputs.flatten()
-                for i in range(len(part))[:FINGERPRINT_SAMPLES]
-            ]
-        )
-        return part.with_converter(input_converter(examples, network.config.data, about, what))
-    if not isinstance(part, TensorSamples):
-        return part
-    if list(part.inputs.shape[1:]) != list(about["input_shape"]):
-        raise ConfigError(
-            f"data: a sample is {tuple(part.inputs.shape[1:])}, but the network takes {tuple(about['input_shape'])}; "
-            f"make them alike"
-        )
-    inputs = input_converter(part.inputs, network.config.data, about, what)(part.inputs)
-    return TensorSamples(inputs, part.targets[..., numbers] if source.task == "regression" else part.targets)
-
-
-def _renumber_batches(
-    batches: Iterator[Batch], numbers: Tensor | None, config: DataConfig, kind: str
-) -> Iterator[Batch]:
-    """Yield batches with classes, labels, and the tokens of a text, mapped to the model's indices."""
-    for batch in batches:
-        if numbers is None:
-            yield batch
-            continue
-        inputs, targets = split_batch(batch)
-        if kind == "multilabel":
-            targets = targets[:, numbers]
-        else:
-            targets = torch.where(targets == IGNORE_INDEX, IGNORE_INDEX, numbers[targets.clamp(min=0)])
-        if isinstance(batch, Mapping):
-            yield {**batch, label_key(batch): targets}
-        else:
-            yield (numbers[inputs], targets) if isinstance(config, TextFiles) else (*batch[:-1], targets)

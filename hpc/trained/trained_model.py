@@ -4,9 +4,12 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import numpy.typing as npt
 import torch
 
 from structlearn.hpc import data
@@ -16,7 +19,7 @@ from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.console import print_line
 from structlearn.hpc.data.batch_tree import Batch, map_tensors
 from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
-from structlearn.hpc.data.sample_history import SampleRole, sample_keys
+from structlearn.hpc.data.sample_history import SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
@@ -38,6 +41,7 @@ class TrainedModel:
         size: one of the run's `pruning.sizes`; None: the last.
 
     Attributes:
+        run_dir: the run's folder.
         finished: the loaded run, which shares its model with this object.
         config: the run's configuration.
         about: metadata of the training data.
@@ -58,7 +62,7 @@ class TrainedModel:
         self.device = device or default_device()
         self.model = finished.model.to(self.device)
         self.fingerprint, self.keep_eval = finished.fingerprint, finished.keep_eval
-        self._run_dir = run_dir
+        self.run_dir = run_dir
 
     def task(self, batch: Batch | None = None) -> Task:
         """Return the task that calls and scores the model as the run did.
@@ -82,7 +86,7 @@ class TrainedModel:
             is_tensor = isinstance(self._example_output(), torch.Tensor | None)
         if not is_tensor:
             raise ConfigError(
-                f"{self._run_dir}: {command} needs a model from one tensor to one tensor, with (inputs, targets) "
+                f"{self.run_dir}: {command} needs a model from one tensor to one tensor, with (inputs, targets) "
                 f"samples by index and no custom task; evaluate, predict and export work for this run"
             )
         task = self.task()
@@ -134,17 +138,21 @@ class TrainedModel:
 
     def data(self, config: DataConfig) -> DataSet | None:
         """Return the run's samples with their original split; None if ``config`` yields different samples."""
-        inherited, labels = data_inheritance.load_inheritance(self._run_dir), self.about["labels"]
+        inherited, labels = data_inheritance.load_inheritance(self.run_dir), self.about["labels"]
         prior = data.PriorTraining(inherited, resumed=True, classes=labels)
         found = data.load_dataset(config, self.config.seed, prior, check_files=False, limits=self.read_limits)
         return found if fingerprints_match(found.fingerprint(), self.fingerprint) else None
 
-    def count_trained_on(self, samples: Samples) -> int:
-        """Return how many of these samples the weights were trained on; 0 if that cannot be known."""
-        history = data_inheritance.sample_history(self._run_dir, self.about, self.config, self.config.data)
-        if history is None or not history.identifies_samples:
-            return 0
-        return int((history.roles_of(sample_keys(samples)) == SampleRole.TRAIN).sum())
+    @cached_property
+    def history(self) -> SampleHistory | None:
+        """The samples that the weights have seen, also in earlier runs; None if they are not known."""
+        return data_inheritance.sample_history(self.run_dir, self.about, self.config, self.config.data)
+
+    def trained_on(self, samples: Samples) -> npt.NDArray[np.bool_]:
+        """Return a mask of the samples that the weights were trained on; all False if that cannot be known."""
+        if self.history is None or not self.history.identifies_samples:
+            return np.zeros(len(samples), np.bool_)
+        return np.equal(self.history.roles_of(sample_keys(samples)), SampleRole.TRAIN)
 
     def batches(self, samples: Samples, config: DataConfig, scaler: TargetScaler | None = None) -> Iterator[Batch]:
         """Yield batches of samples in order, normalized as in training.

@@ -11,6 +11,12 @@ from structlearn.jobs.commands.export import ExportFormat, export_command
 SizeOption = Annotated[
     str | None, typer.Option(help="One of the run's pruning.sizes, such as 0.25; default: the last.")
 ]
+EnsembleFlag = Annotated[
+    bool, typer.Option("--ensemble", help="Average the seeds of a sweep, or those of one of its runs' setting.")
+]
+MembersOption = Annotated[
+    list[Path] | None, typer.Option("--with", metavar="RUN_DIR", help="Average with this run; may be repeated.")
+]
 
 
 def init(
@@ -69,9 +75,12 @@ def export(
         typer.Option("--format", help="Default: inferred from the extension.", case_sensitive=False),
     ] = None,
     size: SizeOption = None,
+    int8: Annotated[
+        bool, typer.Option("--int8", help="Quantize the ONNX file, and compare it with the float one.")
+    ] = False,
 ) -> None:
     """Export a run's final model, pruned and with standard layers only, for torch, ONNX or safetensors."""
-    typer.echo(export_command(run_dir, kind, out, size))
+    typer.echo(export_command(run_dir, kind, out, size, int8=int8))
 
 
 def evaluate(
@@ -79,6 +88,9 @@ def evaluate(
     run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run, or of a sweep.")],
     as_json: JsonFlag = False,
     size: SizeOption = None,
+    *,
+    ensemble: EnsembleFlag = False,
+    others: MembersOption = None,
 ) -> None:
     """Evaluate a run's final model on its own data or, with --data.KEY VALUE, on other data.
 
@@ -87,11 +99,13 @@ def evaluate(
     from structlearn.jobs.commands.evaluate import evaluate_command
 
     overrides = override_args(context, context.args, "data")
-    raise typer.Exit(evaluate_command(run_dir, overrides, as_json=as_json, size=size))
+    raise typer.Exit(
+        evaluate_command(run_dir, overrides, as_json=as_json, size=size, ensemble=ensemble, others=others or ())
+    )
 
 
 def predict(
-    run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run.")],
+    run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run; with --ensemble, also of a sweep.")],
     out: Annotated[Path, typer.Option(help="The output file, .csv or .npz (overwritten).")],
     inputs: Annotated[
         Path | None,
@@ -101,11 +115,18 @@ def predict(
         bool, typer.Option("--probabilities", help="Also write the probability of every class.")
     ] = False,
     size: SizeOption = None,
+    *,
+    ensemble: EnsembleFlag = False,
+    others: MembersOption = None,
 ) -> None:
     """Write the predictions of a run's final model for samples, which need no targets."""
     from structlearn.jobs.commands.predict import predict_command
 
-    typer.echo(predict_command(run_dir, inputs, out, probabilities=probabilities, size=size))
+    typer.echo(
+        predict_command(
+            run_dir, inputs, out, probabilities=probabilities, size=size, ensemble=ensemble, others=others or ()
+        )
+    )
 
 
 def models(as_json: JsonFlag = False) -> None:

@@ -2,7 +2,7 @@
 
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,13 +15,26 @@ from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.console import SafeOutput, message_stream, print_line
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import read_status
-from structlearn.jobs.commands.trained_run import SPLIT_NAMES, check_run_and_packages, format_inference_time
+from structlearn.jobs.commands.trained_run import (
+    SPLIT_NAMES,
+    check_ensemble_options,
+    check_run_and_packages,
+    format_inference_time,
+)
 from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, SweepFolder
 
 _SPLITS: Final = {split: SPLIT_NAMES[split] for split in ("valid", "test")}
 
 
-def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool, size: str | None = None) -> int:
+def evaluate_command(
+    run_dir: Path,
+    overrides: Sequence[str],
+    *,
+    as_json: bool,
+    size: str | None = None,
+    ensemble: bool = False,
+    others: Sequence[Path] = (),
+) -> int:
     """Print scores and inference time. Return 0, or 1 if a finished run of a sweep cannot be evaluated.
 
     Args:
@@ -29,6 +42,8 @@ def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool, 
         overrides: ``--data PATH`` or ``--data.KEY VALUE``, to evaluate on other data than the run's.
         as_json: print one JSON object.
         size: one of the run's `pruning.sizes`; None: the last.
+        ensemble: average the seeds of each setting of a sweep, or of this run's setting.
+        others: runs to average with this one.
 
     Raises:
         ConfigError: the folder does not exist, or an override is not a key of `data`.
@@ -40,17 +55,29 @@ def evaluate_command(run_dir: Path, overrides: Sequence[str], *, as_json: bool, 
         data = given.pop("data")
         section = data if isinstance(data, dict) else {"root": data}
         given = {f"data.{key}": value for key, value in section.items()} | given
-    if others := [key for key in given if not key.startswith("data.")]:
-        raise ConfigError(f"--{others[0]}: only the data can differ from the run's: --data.KEY VALUE")
+    if unknown := [key for key in given if not key.startswith("data.")]:
+        raise ConfigError(f"--{unknown[0]}: only the data can differ from the run's: --data.KEY VALUE")
     keys = {key.removeprefix("data."): value for key, value in given.items()}
-    if (run_dir / METADATA_DIR / RUNS_FILE).exists():
+    check_ensemble_options(others, ensemble=ensemble)
+    is_sweep = (run_dir / METADATA_DIR / RUNS_FILE).exists()
+    if ensemble and is_sweep:
+        return _evaluate_settings(run_dir, keys, size, as_json=as_json)
+    if ensemble or others:
+        from structlearn.hpc.trained.score_samples import evaluate
+
+        found = evaluate([run_dir, *others] if others else run_dir, keys, size=size, ensemble=True)
+        if as_json:
+            print_line(json.dumps(found), sys.stdout)
+        else:
+            _print_ensemble(found, "")
+        return 0
+    if is_sweep:
         return _evaluate_sweep(SweepFolder(run_dir), keys, size, as_json=as_json)
     found = _evaluate_run(run_dir, keys, size)
     if as_json:
         print_line(json.dumps(found), sys.stdout)
-    elif sys.stdout is not None:
-        console = Console(file=SafeOutput(sys.stdout), highlight=False)  # type: ignore[arg-type]
-        console.print(scores_table(found))
+    else:
+        _print_table(scores_table(found))
         if found["inference"]:
             print_line(format_inference_time(found["inference"]), sys.stdout)
     return 0
@@ -94,6 +121,39 @@ def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], size: str | None,
     return 1 if errors else 0
 
 
+def _evaluate_settings(sweep: Path, data: dict[str, Any], size: str | None, *, as_json: bool) -> int:
+    """Evaluate one ensemble for each setting of a sweep. Return 1 if one of several cannot be evaluated."""
+    from structlearn.hpc.trained.ensemble_members import group_seeds
+    from structlearn.hpc.trained.score_samples import evaluate
+
+    settings, scored, errors = group_seeds(sweep), [], []
+    for setting in settings:
+        try:
+            found = evaluate(setting.members(), data, size=size)
+        except RunError as error:
+            if len(settings) == 1:
+                raise
+            errors.append({"setting": setting.label, "error": str(error)})
+            print_line(f"structlearn: {setting.label}: {error}", sys.stderr)
+        else:
+            scored.append({"setting": setting.label, **found})
+            if not as_json:
+                _print_ensemble(found, setting.label)
+    if as_json:
+        print_line(json.dumps({"folder": str(sweep), "ensembles": scored, "errors": errors}), sys.stdout)
+    return 1 if errors else 0
+
+
+def _print_ensemble(found: dict[str, Any], label: str) -> None:
+    print_line(f"ensemble of {len(found['members']):,} runs{f': {label}' * bool(label)}", sys.stdout)
+    _print_table(scores_table(found, {"ensemble": found, "members' mean": found["members_mean"]}))
+
+
+def _print_table(table: Table) -> None:
+    if sys.stdout is not None:
+        Console(file=SafeOutput(sys.stdout), highlight=False).print(table)  # type: ignore[arg-type]
+
+
 def _format_scores(found: dict[str, Any]) -> str:
     """Return one line with the accuracy (or else the loss) of each split, and the inference time for one sample."""
     words = []
@@ -105,8 +165,8 @@ def _format_scores(found: dict[str, Any]) -> str:
     return "  ".join([*words, f"{found['inference']['ms']:7.3f} ms" if found["inference"] else "not timed"])
 
 
-def scores_table(found: dict[str, Any]) -> Table:
-    """Return the scores as a table with one row per split, omitting empty columns."""
+def scores_table(found: dict[str, Any], models: Mapping[str, Mapping[str, Any]] | None = None) -> Table:
+    """Return the scores as a table, omitting empty columns. A split has one row, or one for each of `models`."""
     forms = {"samples": "{:,}", "loss": "{:.4g}", "accuracy": "{:.2%}", "top5_accuracy": "{:.2%}"}
     forms |= {key.partition("_")[2]: "{:.4g}" for key in metric_scores(found) if not key.endswith("_samples")}
     shown = {
@@ -114,7 +174,10 @@ def scores_table(found: dict[str, Any]) -> Table:
     }
     table = Table("", *(key.replace("top5_accuracy", "top 5") for key in shown), box=box.SIMPLE, pad_edge=False)
     for part, name in _SPLITS.items():
-        if f"{part}_samples" in found:
-            cells = [(form, found.get(f"{part}_{key}")) for key, form in shown.items()]
-            table.add_row(name, *("" if value is None else form.format(value) for form, value in cells))
+        for model, scores in (models or {"": found}).items() if f"{part}_samples" in found else ():
+            cells = [(form, scores.get(f"{part}_{key}")) for key, form in shown.items()]
+            table.add_row(
+                f"{name}, {model}" if model else name,
+                *("" if value is None else form.format(value) for form, value in cells),
+            )
     return table

@@ -1,10 +1,16 @@
 """``structlearn export``: write the final model of a run to one file."""
 
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from structlearn.hpc.errors import ConfigError
-from structlearn.jobs.commands.trained_run import check_run_and_packages, format_inference_time
+from structlearn.jobs.commands.trained_run import (
+    SPLIT_NAMES,
+    check_run_and_packages,
+    format_inference_time,
+    format_table,
+)
 
 ExportFormat = Literal["pt2", "onnx", "safetensors"]
 REQUIRED_PACKAGES: Final[dict[ExportFormat, tuple[str, ...]]] = {
@@ -13,9 +19,13 @@ REQUIRED_PACKAGES: Final[dict[ExportFormat, tuple[str, ...]]] = {
     "safetensors": ("safetensors",),
 }
 """Packages that each format needs besides torch."""
+LOSS_RISE: Final = 0.01
+"""Relative rise of the loss from which a quantized file gets a warning."""
 
 
-def export_command(run_dir: Path, kind: ExportFormat | None, out: Path, size: str | None = None) -> str:
+def export_command(
+    run_dir: Path, kind: ExportFormat | None, out: Path, size: str | None = None, *, int8: bool = False
+) -> str:
     """Export the model, and return a description of the file. Checks that do not need torch run before it is imported.
 
     Args:
@@ -23,15 +33,21 @@ def export_command(run_dir: Path, kind: ExportFormat | None, out: Path, size: st
         kind: the file format; None infers it from the extension of `out`.
         out: the file to write.
         size: one of the run's `pruning.sizes`; None: the last.
+        int8: quantize the file, and describe it beside the float one.
 
     Raises:
         ConfigError: `run_dir` is not a folder, `out` is one, or the format cannot be inferred.
         RunError: a package is missing, or the export fails.
     """
     kind = kind or _format_from_suffix(out)
-    check_run_and_packages(run_dir, f"export --format {kind}", "export", *REQUIRED_PACKAGES[kind])
+    if int8 and kind != "onnx":
+        raise ConfigError(f"--int8: got the format {kind}, but only ONNX files are quantized; give --out FILE.onnx")
+    packages = (*REQUIRED_PACKAGES[kind], *["onnxruntime"] * int8)
+    check_run_and_packages(run_dir, f"export --format {kind}{' --int8' * int8}", "export", *packages)
     if out.is_dir():
         raise ConfigError(f"--out: {out} is a folder; give the name of a file in it, such as {out / f'network.{kind}'}")
+    if int8:
+        return _export_int8(run_dir, out, size)
     from structlearn.hpc.trained.export_model import load_exportable, write_export
     from structlearn.hpc.trained.latency import record_latency
 
@@ -42,6 +58,53 @@ def export_command(run_dir: Path, kind: ExportFormat | None, out: Path, size: st
     if timed := record_latency(run_dir, lambda: model, again=False, store=not model.is_earlier_size):
         lines.append(format_inference_time(timed))
     return "\n".join(lines)
+
+
+def _export_int8(run_dir: Path, out: Path, size: str | None) -> str:
+    from structlearn.hpc.config.sections.metrics import metric_scores
+    from structlearn.hpc.trained.int8_export import export_int8
+
+    done, samples, device, files = export_int8(run_dir, out, size)
+    before, after = files["float"], files["int8"]
+    forms = {
+        f"{part}_{key}": (f"{name} {key}", form)
+        for part, name in SPLIT_NAMES.items()
+        for key, form in (("accuracy", ".2%"), ("loss", ".4g"))
+    }
+    for part, _, metric in (key.partition("_") for key in metric_scores(before) if not key.endswith("_samples")):
+        forms[f"{part}_{metric}"] = (f"{SPLIT_NAMES[part]} {metric}", ".4g")
+    forms |= {"bytes": ("bytes", ","), "ms": ("ms for one sample", "g"), "batch_ms": (f"ms for {after['batch']}", "g")}
+    rows = [
+        [name, *("not finite" if each[key] is None else format(each[key], form) for each in (before, after))]
+        for key, (name, form) in forms.items()
+        if before.get(key) is not None
+    ]
+    return "\n".join(
+        [
+            *(f"structlearn: {text}" for text in done.notes),
+            f"export: {out} (onnx, int8, {done.parameters:,} parameters, {done.bytes:,} bytes)",
+            f"calibrated on {samples:,} training samples; CPU time in ONNX Runtime ({device})\n",
+            format_table([["", "float", "int8"], *rows], left=1),
+            *(f"warning: {text}" for text in int8_warnings(before, after)),
+        ]
+    )
+
+
+def int8_warnings(before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a sentence for each respect in which the quantized file is worse than the float one."""
+    for part, name in SPLIT_NAMES.items():
+        accuracy, loss = before.get(f"{part}_accuracy"), before.get(f"{part}_loss")
+        if loss is not None and after[f"{part}_loss"] is None:
+            yield f"the {name} loss of int8 is not finite; use the float file"
+        elif accuracy is not None and (lost := accuracy - after[f"{part}_accuracy"]) > 0:
+            yield f"int8 loses {100 * lost:.2g} points of {name} accuracy, on {before[f'{part}_samples']:,} samples"
+        elif loss and (rise := (after[f"{part}_loss"] - loss) / abs(loss)) > LOSS_RISE:
+            yield f"int8 raises the {name} loss by {rise:.1%}"
+    for key, what in (("ms", "one sample"), ("batch_ms", f"{before['batch']} samples")):
+        if before[key] and after[key] > before[key]:
+            yield f"int8 is slower on this processor: {after[key] / before[key]:.2f} times the time for {what}"
+    if after["bytes"] >= before["bytes"]:
+        yield "the int8 file is no smaller: the model has too few weights"
 
 
 def _format_from_suffix(out: Path) -> ExportFormat:

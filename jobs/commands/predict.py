@@ -1,16 +1,24 @@
 """``structlearn predict``: write the predictions of a run's final model to a file."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.errors import ConfigError
-from structlearn.jobs.commands.trained_run import check_run_and_packages
+from structlearn.jobs.commands.trained_run import check_ensemble_options, check_run_and_packages
 
 OUTPUT_SUFFIXES: Final = (".csv", ".npz")
 
 
 def predict_command(
-    run_dir: Path, inputs: Path | None, out: Path, *, probabilities: bool, size: str | None = None
+    run_dir: Path,
+    inputs: Path | None,
+    out: Path,
+    *,
+    probabilities: bool,
+    size: str | None = None,
+    ensemble: bool = False,
+    others: Sequence[Path] = (),
 ) -> str:
     """Write the predictions, and return a description of the file.
 
@@ -21,6 +29,8 @@ def predict_command(
         out: the file to write, .csv or .npz.
         probabilities: also write the probability of every class.
         size: one of the run's `pruning.sizes`; None: the last.
+        ensemble: average the seeds of a sweep, or of this run's setting.
+        others: runs to average with this one.
 
     Raises:
         ConfigError: the folder does not exist, or a file has an unsupported type.
@@ -29,7 +39,10 @@ def predict_command(
     check_run_and_packages(run_dir, "predict", "train")
     if out.suffix.lower() not in OUTPUT_SUFFIXES or out.is_dir():
         raise ConfigError(f"--out: got {out}; give a file that ends in {' or '.join(OUTPUT_SUFFIXES)}")
+    check_ensemble_options(others, ensemble=ensemble)
+    from structlearn.hpc.trained.ensemble_members import find_members
     from structlearn.hpc.trained.predictions import predict_to_file
 
-    samples = predict_to_file(run_dir, inputs, out, probabilities=probabilities, size=size)
-    return f"predict: {out} ({samples:,} samples)"
+    members = find_members([run_dir, *others] if others else run_dir) if ensemble or others else []
+    samples = predict_to_file(members or run_dir, inputs, out, probabilities=probabilities, size=size)
+    return f"predict: {out} ({samples:,} samples{f', the mean of {len(members):,} runs' * bool(members)})"

@@ -1,0 +1,192 @@
+"""An ensemble of finished runs: whether they fit together, the samples that all have held out, and its scores.
+
+Each seed has its own split, and so its own normalization and its own encoding of a table. Every member therefore reads
+the samples itself. Members are loaded one after the other, and only the sum of their predictions is kept.
+"""
+
+import hashlib
+import sys
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+
+from structlearn.hpc.console import print_line
+from structlearn.hpc.data.dataset import PartName, TensorSamples
+from structlearn.hpc.data.sample_history import SampleRole, sample_keys
+from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.task.target_kinds import TARGET_KINDS
+from structlearn.hpc.trained.output_mean import OutputMean
+from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score, task_of_outputs
+from structlearn.hpc.trained.trained_model import TrainedModel
+
+
+@dataclass
+class SharedSamples:
+    """The samples of each split that all members have there, and that none was trained on.
+
+    Attributes:
+        data: keys of the section `data` that differ from the runs'.
+        positions: for each split that has such samples, their indices in the data.
+        test_indices: the indices of the shared test samples among those of the first member.
+    """
+
+    data: Mapping[str, Any] | None
+    positions: dict[PartName, Indices]
+    test_indices: Indices
+    _digests: dict[PartName, bytes] = field(default_factory=dict)
+
+    def splits_of(self, network: TrainedModel) -> list[ScoredSplit]:
+        """Return them as a member reads them. Raises ConfigError if an earlier member has read other samples."""
+        splits = splits_to_score(network, self.data, quiet=True)
+        splits = [each.at(self.positions[each.name]) for each in splits if each.name in self.positions]
+        for split in splits:
+            if self._digests.setdefault(split.name, digest := _sample_digest(split)) != digest:
+                raise ConfigError(
+                    f"{network.run_dir}: its {split.name} samples are not those of the members before it: the data "
+                    f"differ, or depend on the seed; give samples that do not, to evaluate with --data or to predict"
+                )
+        return splits
+
+
+class Ensemble:
+    """Finished runs whose predictions are averaged.
+
+    Args:
+        members: their folders; they are not modified.
+        size: one of the `pruning.sizes` of each; None: the last.
+    """
+
+    def __init__(self, members: Sequence[Path], size: float | str | None = None) -> None:
+        self._members, self._size = members, size
+
+    def load_each(self) -> Iterator[TrainedModel]:
+        """Yield the members. Raises ConfigError if one does not fit the first."""
+        first: dict[str, Any] = {}
+        for run_dir in self._members:
+            network = TrainedModel(run_dir, size=self._size)
+            if network.config.task is not None or network.about["task"] not in TARGET_KINDS:
+                raise ConfigError(
+                    f"{run_dir}: it has a custom task, whose outputs need not be predictions that can be averaged; an "
+                    f"ensemble takes runs for {', '.join(TARGET_KINDS)}"
+                )
+            interface = _interface(network)
+            first = first or interface
+            for what, value in interface.items():
+                if value != first[what]:
+                    raise ConfigError(
+                        f"{run_dir} does not fit {self._members[0]}: they differ in their {what} "
+                        f"({_first_difference(value, first[what])}); an ensemble takes runs that agree in this"
+                    )
+            yield network
+
+    def shared_samples(self, data: Mapping[str, Any] | None, names: Collection[PartName]) -> SharedSamples:
+        """Find the samples of these splits that may be scored, and say if any are left out.
+
+        Raises:
+            ConfigError: there are none.
+        """
+        first: dict[PartName, Indices] = {}
+        shared: dict[PartName, Indices] = {}
+        for number, network in enumerate(self.load_each()):
+            splits = [each for each in splits_to_score(network, data, quiet=number > 0) if each.name in names]
+            unseen = {each.name: each.positions[~_trained_on(each)] for each in splits}
+            if not number:
+                first, shared = {each.name: each.positions for each in splits}, unseen
+            shared = {name: ours[np.isin(ours, unseen.get(name, ()))] for name, ours in shared.items()}
+        if not any(map(len, shared.values())):
+            raise ConfigError(
+                f"no {' or '.join(names)} sample is held out by all {len(self._members):,} members, since each seed "
+                f"splits the data in its own way; give new samples (to evaluate: --data PATH), or train on data with "
+                f"a test part of their own"
+            )
+        for name, positions in shared.items():
+            if len(positions) < len(first[name]):
+                print_line(
+                    f"structlearn: the ensemble takes {len(positions):,} of {len(first[name]):,} {name} samples; the "
+                    f"others were trained on by a member, or are in another part of its split",
+                    sys.stderr,
+                )
+        test_indices = np.flatnonzero(np.isin(first.get("test", ()), shared.get("test", ())))
+        return SharedSamples(data, {name: each for name, each in shared.items() if len(each)}, test_indices)
+
+
+def score_ensemble(
+    members: Sequence[Path], data: Mapping[str, Any] | None = None, size: float | str | None = None
+) -> dict[str, Any]:
+    """Return the scores of the members' mean prediction and, on the same samples, `members` and `members_mean`."""
+    ensemble, scores = Ensemble(members, size), list[dict[str, Any]]()
+    shared = ensemble.shared_samples(data, ("valid", "test"))
+    with ExitStack() as stack:
+        means = {name: stack.enter_context(OutputMean()) for name in shared.positions}
+        for network in ensemble.load_each():
+            splits = shared.splits_of(network)
+            task = task_of_outputs(splits[0].task())
+            scores.append({})
+            for split in splits:
+                with means[split.name].adding(network, carry_state=True) as model:
+                    scores[-1] |= split.score(model, task)
+        found: dict[str, Any] = {}
+        for split in splits:
+            found |= split.score(means[split.name].replay(network), task)
+    found = {key: value for key, value in found.items() if all(key in each for each in scores)}  # metrics may differ
+    return found | {
+        "members": [{"run_dir": str(run), **each} for run, each in zip(members, scores, strict=True)],
+        "members_mean": {key: _mean([each[key] for each in scores]) for key in found},
+    }
+
+
+def _mean(values: Sequence[float | None]) -> float | None:
+    """Return the mean; None if a value is. Equal counts stay integers."""
+    known = [each for each in values if each is not None]
+    return None if len(known) < len(values) else known[0] if len(set(known)) == 1 else fmean(known)
+
+
+def _interface(network: TrainedModel) -> dict[str, Any]:
+    """Return what all members must agree in, by its name in messages."""
+    about = network.about
+    is_table, is_tree = bool(about.get("encoding")), network.finished.batch is not None
+    return {
+        "task": about["task"],
+        "targets" if about["task"] == "regression" else "classes": list(about["labels"]),
+        # A category that only some seeds have trained on changes the encoded inputs, but not the table's columns.
+        "columns": [each["name"] for each in about["encoding"]] if is_table else list(about.get("input_names", ())),
+        "input shape": None if is_table or is_tree else tuple(about["input_shape"]),
+        "loss": network.config.loss,
+    }
+
+
+def _first_difference(ours: Any, theirs: Any) -> str:
+    if isinstance(ours, list):
+        for number, pair in enumerate(zip(ours, theirs, strict=False), 1):
+            if pair[0] != pair[1]:
+                return f"number {number} is {pair[0]!r} against {pair[1]!r}"
+        return f"{len(ours):,} against {len(theirs):,}"
+    return f"{'the default' if ours is None else ours} against {'the default' if theirs is None else theirs}"
+
+
+def _trained_on(split: ScoredSplit) -> np.ndarray[Any, np.dtype[np.bool_]]:
+    """Return a mask of the samples that the member was trained on; of held-out ones, before its run began."""
+    history = split.network.history
+    if split.is_held_out:
+        roles = np.zeros(len(split.positions)) if history is None else history.roles[split.positions]
+        return np.equal(roles, SampleRole.TRAIN)
+    if history is not None and not history.identifies_samples:
+        keys = sample_keys(split.samples)  # many inputs are equal, so only their order shows the run's own data
+        if len(keys) == history.count and 2 * int((keys == history.keys[: history.count]).sum()) > len(keys):
+            return np.equal(history.roles[: history.count], SampleRole.TRAIN)
+    return split.network.trained_on(split.samples)
+
+
+def _sample_digest(split: ScoredSplit) -> bytes:
+    """Return a checksum of a split's inputs. Those of a table depend on the seed, so its targets stand for them."""
+    samples, about = split.samples, split.network.about
+    if about.get("encoding") and isinstance(samples, TensorSamples):
+        rows = about["split"].get("samples") if split.is_held_out else len(samples)
+        return hashlib.blake2b(str(rows).encode() + samples.targets.float().numpy().tobytes()).digest()
+    return hashlib.blake2b(sample_keys(samples).tobytes()).digest()

@@ -1,0 +1,283 @@
+"""The samples that a trained model is scored on, the run's held-out ones or other data, and its scores on them."""
+
+import math
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from structlearn.hpc import data as datasets
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.loading import config_to_dict, validate_config
+from structlearn.hpc.config.overrides import set_dotted_key
+from structlearn.hpc.config.sections.data import CustomData, DataConfig, TextFiles
+from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.config.user_input import normalize_input
+from structlearn.hpc.console import print_line
+from structlearn.hpc.data.batch_tree import Batch, label_key, split_batch
+from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MapStyleSamples
+from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.input_conversion import input_converter
+from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
+from structlearn.hpc.data.tables.target_classes import spell_as_trained
+from structlearn.hpc.data.trees.stream import StreamSamples
+from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
+from structlearn.hpc.data.trees.tree_samples import TreeSamples
+from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.images.image_folder import format_some
+from structlearn.hpc.task.evaluation import evaluate_model
+from structlearn.hpc.task.metrics.metric_set import build_metrics
+from structlearn.hpc.task.model_call import ForwardFn
+from structlearn.hpc.task.supervised import SupervisedTask
+from structlearn.hpc.task.task import Task
+from structlearn.hpc.trained.trained_model import TrainedModel
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.seeding import seed_for
+
+
+@dataclass(frozen=True)
+class ScoredSplit:
+    """The validation or test samples for one model.
+
+    Attributes:
+        network: the model.
+        name: `valid` or `test`.
+        samples: the samples, encoded as in its training.
+        config: the section ``data`` that names them.
+        positions: the index of each sample in the data, which does not depend on the seed.
+        is_held_out: whether they are the run's own, not other data.
+        classes: the model's index for each class of other data; None: they are numbered alike.
+    """
+
+    network: TrainedModel
+    name: PartName
+    samples: Samples
+    config: DataConfig
+    positions: Indices
+    is_held_out: bool
+    classes: Tensor | None = None
+
+    def at(self, positions: Indices) -> "ScoredSplit":
+        """Return the samples at some of the `positions`."""
+        if np.array_equal(positions, self.positions):
+            return self
+        order = np.argsort(self.positions)
+        index = order[np.searchsorted(self.positions, positions, sorter=order)]
+        config = replace(self.config, carry=False) if isinstance(self.config, TextFiles) else self.config
+        return replace(self, samples=self.samples.select(torch.from_numpy(index)), config=config, positions=positions)
+
+    def batches(self) -> Iterator[Batch]:
+        """Yield the batches, with targets as the loss takes them."""
+        batches = self.network.batches(self.samples, self.config, self.network.scaler)
+        return _renumber_batches(batches, self.classes, self.config, self.network.about["task"])
+
+    def task(self) -> Task:
+        """Return the run's task, set up for these samples."""
+        network = self.network
+        with self._evaluating():
+            needs_batch = network.finished.has_trial_batch and network.finished.batch is None
+            return network.task(next(self.batches()) if needs_batch else None)
+
+    def score(self, model: ForwardFn, task: Task) -> dict[str, Any]:
+        """Return the scores of the model, or of a function in its place, under keys such as `test_loss`."""
+        network = self.network
+        with self._evaluating():
+            metrics = build_metrics(network.config, task, network.scaler)
+            score = evaluate_model(model, self.batches(), task, SingleProcess(), self.name, metrics)
+        numbers = {"samples": len(self.samples), **score.by_name()}
+        if network.config.loss is None:  # it is the loss itself
+            del numbers["task_loss"]
+        return {f"{self.name}_{key}": value if math.isfinite(value) else None for key, value in numbers.items()}
+
+    @contextmanager
+    def _evaluating(self) -> Iterator[None]:
+        network = self.network
+        with ExitStack() as stack:
+            if isinstance(self.config, CustomData) or network.finished.has_trial_batch:
+                stack.enter_context(network.reporting_errors(f"the {self.name} samples"))
+            if network.finished.has_trial_batch:  # a VAE draws in evaluation, too
+                stack.enter_context(seeded_global_rngs(seed_for(network.config.seed, "forward")))
+            yield
+
+
+def task_of_outputs(task: Task) -> SupervisedTask:
+    """Return a task that scores outputs. An ensemble or a file does not compute a loss of its own, as a model may."""
+    if isinstance(task, SupervisedTask):
+        return task
+    return SupervisedTask(task.kind, task.device, task.precision, task.outputs, call=task.call)
+
+
+def splits_to_score(
+    network: TrainedModel, data: Mapping[str, Any] | None = None, *, quiet: bool = False
+) -> list[ScoredSplit]:
+    """Return the splits that a model is scored on. None of them is empty.
+
+    Args:
+        network: the model.
+        data: keys of the section `data` that differ from the run's.
+        quiet: do not print the reader's notes on other data.
+    """
+    values = config_to_dict(network.config)
+    for key, value in (data or {}).items():
+        set_dotted_key(values, f"data.{key}", value)
+    config = validate_config(normalize_input(values)).data
+    try:
+        run_data = network.data(config)
+    except (ConfigError, RunError):
+        if not data:
+            raise
+        run_data = None  # too few to be split, say
+    if run_data is not None and (not data or _has_same_encoding(run_data, network.about)):
+        assert run_data.split is not None
+        return [
+            ScoredSplit(network, name, part, config, positions, is_held_out=True)
+            for (name, part), positions in zip(run_data.parts().items(), run_data.split.indices, strict=True)
+            if part and name != "train"
+        ]
+    if not data:
+        raise RunError(
+            f"data: the samples of {config.name} are not those that the run was trained on, so its test samples are "
+            f"not known; put the data back, or name others to score, for example with --data.root"
+        )
+    prior = datasets.PriorTraining.for_evaluation(network.about)
+    source = datasets.read_dataset(config, network.about["split"]["data_seed"], prior, limits=network.read_limits)
+    for note in source.notes if isinstance(config, CustomData | ImageFolders) and not quiet else ():
+        print_line(f"structlearn: {note}", sys.stderr)
+    published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}
+    parts = {name: part for name, part in published.items() if part} or {"test": _all_samples(source, network)}
+    numbers = _output_indices(source, parts.values(), config, network.about)
+    parts = {name: _convert_samples(part, name, network, source, numbers) for name, part in parts.items()}
+    in_order = source.task == "regression" or numbers.tolist() == list(range(len(numbers)))
+    classes = None if in_order else numbers.to(network.device)
+    return [
+        ScoredSplit(network, name, part, config, np.arange(len(part)), is_held_out=False, classes=classes)
+        for name, part in parts.items()
+    ]
+
+
+def _all_samples(source: RawDataset, network: TrainedModel) -> Samples:
+    """Return the samples of data without held-out parts; of a stream, the first ones."""
+    if not isinstance(source.train, StreamSamples):
+        return source.train
+    samples, notes = read_evaluation_stream(source.train.stream, network.config.evaluation.samples)
+    for note in notes:
+        print_line(f"structlearn: {note}", sys.stderr)
+    return samples
+
+
+def _has_same_encoding(run_data: DataSet, about: Mapping[str, Any]) -> bool:
+    """Return whether samples with the run's checksum also have its classes, column order, categories and offsets."""
+    known = tuple(about["labels"])
+    numbers_only = all(map(str.isdecimal, known)) and set(run_data.labels).isdisjoint(known)
+    same_labels = numbers_only or run_data.labels == known or spell_as_trained(run_data.labels, known) == known
+    names = [(run_data.details.get(key, []), about.get(key, [])) for key in ("columns", "input_names", "target_names")]
+    reordered = any(ours != theirs and set(ours) == set(theirs) for ours, theirs in names)
+    columns = zip(run_data.details.get("encoding", ()), about.get("encoding", ()), strict=False)
+    recoded = any(ours.get(key) != theirs.get(key) for ours, theirs in columns for key in ("minus", "values"))
+    return same_labels and not reordered and not recoded
+
+
+def _output_indices(
+    source: RawDataset, scored: Iterable[Samples], config: DataConfig, about: Mapping[str, Any]
+) -> Tensor:
+    """Return the model's index for each class of other data; without classes, the target column for each output.
+
+    Raises:
+        ConfigError: the task differs, or the model does not know a class of the `scored` samples.
+    """
+    known: list[str] = about["labels"]
+    if source.task != about["task"]:
+        raise ConfigError(f"data: this is a {source.task}, but the network was trained for a {about['task']}")
+    if source.task == "multilabel":
+        if sorted(source.labels) != sorted(known):
+            raise ConfigError(
+                f"data: the labels are {format_some(source.labels)}, but the model predicts {format_some(known)}; give "
+                f"these, in any order"
+            )
+        return torch.tensor([source.labels.index(name) for name in known])
+    is_numbered = list(source.labels) == [str(number) for number in range(len(source.labels))]
+    if isinstance(source.train, TreeSamples | StreamSamples) and (is_numbered or source.task == "custom"):
+        return torch.arange(len(source.labels))  # the model may have outputs beyond those that training has seen
+    if source.task == "regression":
+        if len(source.labels) != len(known) or (source.labels != tuple(known) and not getattr(config, "target", None)):
+            raise ConfigError(
+                f"data.target: the targets are {', '.join(source.labels)}, but the model predicts "
+                f"{', '.join(known)}; name the columns that hold these"
+            )
+        columns = match_labels(known, [canonical_label(label) for label in source.labels])
+        renamed = (i for i in range(len(known)) if i not in columns)  # they keep their order
+        return torch.tensor([column if column >= 0 else next(renamed) for column in columns])
+    position = {name: i for i, name in reversed(list(enumerate(known)))}
+    numbers = list(range(len(known))) if list(source.labels) == known else [position.get(x, -1) for x in source.labels]
+    used = _used_classes(scored, len(numbers), text=isinstance(config, TextFiles))
+    if unknown := [source.labels[i] for i in used if numbers[i] < 0]:
+        raise ConfigError(
+            f"data: the network does not know the class {unknown[0]!r} ({len(unknown)} of {len(used)} are "
+            f"unknown); it was trained on {format_some(known)}; leave the others out, or call them as in training"
+        )
+    return torch.tensor(numbers)
+
+
+def _used_classes(parts: Iterable[Samples], count: int, *, text: bool) -> list[int]:
+    """Return the classes that occur in samples, or all `count` if unknown. For text, input tokens count too."""
+    used = set[int]()
+    for part in parts:
+        if not isinstance(part, TensorSamples):
+            used.update(range(count) if part.strata is None else np.unique(part.strata).tolist())
+        elif text or part.targets.dim() == 1:
+            used.update(part.targets.unique().tolist(), part.inputs[0, :1].tolist() if text else ())
+        else:
+            used.update(range(count))
+    return sorted(used - {IGNORE_INDEX})
+
+
+def _convert_samples(part: Samples, name: str, network: TrainedModel, source: RawDataset, numbers: Tensor) -> Samples:
+    """Return samples of other data, converted to the dtype and target order used in training.
+
+    Raises:
+        ConfigError: their shape differs.
+    """
+    about, what = network.about, f"data: the inputs of {name!r}"
+    if isinstance(part, MapStyleSamples):
+        examples = torch.cat(
+            [
+                part.select(torch.tensor([i])).read_evenly_spaced(1).inputs.flatten()
+                for i in range(len(part))[:FINGERPRINT_SAMPLES]
+            ]
+        )
+        return part.with_converter(input_converter(examples, network.config.data, about, what))
+    if not isinstance(part, TensorSamples):
+        return part
+    if list(part.inputs.shape[1:]) != list(about["input_shape"]):
+        raise ConfigError(
+            f"data: a sample is {tuple(part.inputs.shape[1:])}, but the network takes {tuple(about['input_shape'])}; "
+            f"make them alike"
+        )
+    inputs = input_converter(part.inputs, network.config.data, about, what)(part.inputs)
+    return TensorSamples(inputs, part.targets[..., numbers] if source.task == "regression" else part.targets)
+
+
+def _renumber_batches(
+    batches: Iterator[Batch], numbers: Tensor | None, config: DataConfig, kind: str
+) -> Iterator[Batch]:
+    """Yield batches with classes, labels, and the tokens of a text, mapped to the model's indices."""
+    for batch in batches:
+        if numbers is None:
+            yield batch
+            continue
+        inputs, targets = split_batch(batch)
+        if kind == "multilabel":
+            targets = targets[:, numbers]
+        else:
+            targets = torch.where(targets == IGNORE_INDEX, IGNORE_INDEX, numbers[targets.clamp(min=0)])
+        if isinstance(batch, Mapping):
+            yield {**batch, label_key(batch): targets}
+        else:
+            yield (numbers[inputs], targets) if isinstance(config, TextFiles) else (*batch[:-1], targets)
