@@ -128,4 +128,5 @@ def test_structlearn_names_torch_numpy_and_the_standard_library_only() -> None:
     assert "torch" in named
     assert named.pop("transformers") | named.pop("safetensors") == {"huggingface.py", "huggingface_job.py"}
     assert named.pop("pydantic") | named.pop("pydantic_core") <= options
+    assert named.pop("scipy") == {"hessian.py"}
     assert {name: files for name, files in named.items() if name not in allowed} == {}
