@@ -103,7 +103,7 @@ def table_in_order(states: Sequence[RunStatus], width: int, levels: str) -> Tabl
     layout = _Layout(states, width if levels else width - 2, levels)  # a table with rules has edges
     rows, widths = layout.rows, layout.widths()
     style = {"box": None, "padding": (0, _GAP, 0, 0)} if levels else {"box": box.SIMPLE, "padding": (0, 1, 0, 0)}
-    table = Table(pad_edge=False, **style)  # type: ignore[arg-type]
+    table = Table(pad_edge=False, **style)
     for name, size in widths.items():
         folds = name == "label"
         table.add_column(
@@ -191,7 +191,7 @@ def _shorten_ids(rows: Sequence[_Row]) -> None:
 def _score_names(states: Sequence[RunStatus]) -> tuple[list[str], list[str]]:
     """Return the names of the loss and the monitored metric, and of other metrics: test scores if there are any."""
     pairs = Counter(tuple(state.latest) for state in states if state.latest)
-    live = list(max(pairs, key=lambda names: (len(names), pairs[names]), default=()))
+    live = [*max(pairs, key=lambda names: (len(names), pairs[names]))] if pairs else []
     live += [name for names in pairs for name in names]  # runs of one sweep may monitor different metrics
     names = {name: None for state in states for name, value in state.metrics.items() if value is not None}
     monitors = [state.monitor for state in states if state.monitor in names]
