@@ -109,7 +109,7 @@ def _predict_ensemble(
 ) -> PredictionBatches:
     """Run the members one after the other, and return the predictions of their mean."""
     runs = Ensemble(members, size)
-    shared = runs.shared_samples(None, ("test",)) if inputs is None else None
+    shared = runs.shared_samples(None, ["test"]) if inputs is None else None
     with ExitStack() as stack:
         mean = stack.enter_context(OutputMean())
         for network in runs.load_each():

@@ -100,7 +100,7 @@ def _lanczos(product: Callable[[Array], Array], k: int, start: Array) -> tuple[A
         return np.zeros(k), np.eye(len(start), k)
     twice = product(once / (length := float(np.linalg.norm(once))))
     scale = float(np.linalg.norm(twice))
-    _check_symmetry(abs(start @ twice - length), scale + length)  # v'H(Hv) = |Hv|^2
+    _check_symmetry(abs(float(start @ twice) - length), scale + length)  # v'H(Hv) = |Hv|^2
     # ARPACK's tolerance is relative to each eigenvalue, which those near 0 never meet in float32. So it gets the
     # Hessian in units of its own scale, plus the identity.
     shifted = LinearOperator((len(start),) * 2, lambda x: product(x.ravel()) / scale + x.ravel(), dtype=np.float64)
@@ -128,7 +128,7 @@ class _HessianProduct:
     ) -> None:
         kept = list(batches)
         for batch in kept:
-            if not (isinstance(batch, tuple | list) and len(batch) == 2 and getattr(batch[1], "ndim", 0)):
+            if not (isinstance(batch, tuple | list) and len(batch) == 2 and getattr(batch[1], "ndim", 0) > 0):
                 raise ValueError(
                     f"a batch must be a pair of inputs and a tensor of targets, got {type(batch).__name__}; for one "
                     f"batch, give [(inputs, targets)]"

@@ -150,7 +150,7 @@ def test_commands_options_and_keys_exist(page: Path) -> None:
         options = {option for parameter in found.params for option in parameter.opts} | {"--help"}
         given = [word.partition("=")[0] for word in words if re.match(r"--[a-z]", word)]
         others = [word[2:] for word in given if word not in options]
-        if command in {"train", "submit", "evaluate", "signal"}:
+        if command in {"train", "submit", "evaluate", "signal", "init"}:
             others = [key for key in others if f"`{key}`" not in reference and f"`{key}: " not in reference]
         if command in {"submit", "doctor"}:  # what a sweep file has
             others = [key for key in others if key not in SWEEP_KEYS]

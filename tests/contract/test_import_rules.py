@@ -150,7 +150,7 @@ def test_rules_with_lists_name_all_that_there_are(rules: dict[str, dict[str, Any
     assert set(rules["the methods are torch and numpy only"]["source_modules"]) == {
         f"structlearn.{path.stem}"
         for path in ours
-        if path.stem not in {"methods", "training", "huggingface"}  # options: pydantic
+        if path.stem not in {"methods", "training", "huggingface", "huggingface_job", "lightning"}  # options: pydantic
     }
     assert set(rules["models are independent"]["modules"]) == {build.__module__ for build in MODELS.values()}
     strategies = [tagged.__metadata__[0].tag for tagged in get_args(get_args(ExchangeConfig)[0])]

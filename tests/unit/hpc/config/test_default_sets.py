@@ -66,7 +66,7 @@ def upgraded_adapter():
         @options.section
         class LaterConfig(Config):
             optimizer: LaterSgd = LaterSgd()
-            loggers: tuple[str, ...] = ("loss",)
+            trackers: tuple[str, ...] = ("loss",)
             tracing: Tracing | None = None
 
     return TypeAdapter(LaterConfig)
@@ -77,13 +77,13 @@ def test_an_added_key_needs_no_entry(tmp_path, monkeypatch, upgraded_adapter):
     begun = begin_run(values)
     monkeypatch.setattr(loading, "_config_adapter", lambda: upgraded_adapter)
     resumed = resolve_run_config(values)
-    assert (resumed.optimizer.dampening, resumed.loggers, resumed.tracing) == (0.0, ("loss",), None)
+    assert (resumed.optimizer.dampening, resumed.trackers, resumed.tracing) == (0.0, ("loss",), None)
     assert resumed == load_frozen_config(tmp_path)
     assert compute_run_id(resumed) == compute_run_id(resolve_config(values)) == compute_run_id(begun)
     check_run_folder(resumed)
     for more, key in (
         ({"optimizer": {"lr": 0.1, "dampening": 0.5}}, "optimizer.dampening"),
-        ({"loggers": []}, "loggers"),
+        ({"trackers": []}, "trackers"),
         ({"tracing": {}}, "tracing"),
         ({"tracing": {"every": 1}}, "tracing.every"),
     ):
@@ -91,7 +91,7 @@ def test_an_added_key_needs_no_entry(tmp_path, monkeypatch, upgraded_adapter):
         assert line.startswith(f"{key}: '(not set)' in the folder")
     added = added_key_defaults(resolve_config({"optimizer": {"dampening": 0.5}}))
     assert added["optimizer.name=sgd"]["optimizer.dampening"] == 0.0
-    assert (added[""]["loggers"], added[""]["tracing"]) == (["loss"], None)
+    assert (added[""]["trackers"], added[""]["tracing"]) == (["loss"], None)
 
 
 @pytest.fixture
