@@ -41,6 +41,8 @@ def _reject_bool(value: Any) -> Any:
 OneOrTwo = Annotated[Literal[1, 2], BeforeValidator(_reject_bool)]
 Layers = Annotated[tuple[Text, ...], Field(min_length=1)] | None
 """Layer names; None selects the method's default layers."""
+LayerFactors = Annotated[dict[Text, NonNegative], Field(min_length=1)]
+"""A factor for each layer, by its name."""
 SECTIONS: Final[dict[str, type]] = {}
 """All sections by class name, which is also their name in the JSON schema."""
 

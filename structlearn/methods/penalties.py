@@ -1,12 +1,10 @@
 """The methods that add a weight penalty to the loss: L1, L2 and the group lassos."""
 
-from typing import TYPE_CHECKING, Annotated, Any, Literal
-
-from pydantic import Field
+from typing import TYPE_CHECKING, Any, Literal
 
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, overridden_share, unwrap_alrao
-from structlearn.methods.options import Flag, Fraction, NonNegative, Positive, Text, section
+from structlearn.methods.options import Flag, Fraction, LayerFactors, NonNegative, Positive, section
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -15,7 +13,7 @@ if TYPE_CHECKING:
 
     from structlearn.penalties import NetworkPenalty
 
-Factors = Literal["bayesian", "usual"] | Annotated[dict[Text, NonNegative], Field(min_length=1)]
+Factors = Literal["bayesian", "usual"] | LayerFactors
 
 
 @section

@@ -2,8 +2,8 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn.methods.method import Method, Setting
-from structlearn.methods.options import Flag, NonNegative, section
+from structlearn.methods.method import Method, Setting, resolve_layer_names
+from structlearn.methods.options import Flag, LayerFactors, NonNegative, section
 
 if TYPE_CHECKING:
     from torch import nn
@@ -22,6 +22,10 @@ class shade(Method):
     logits: Flag = False
     """Whether the term has the outputs of the last layer, too (before the softmax; Blot 2018, section 4.3.2). Not with
     Alrao, which has several last layers."""
+    factors: LayerFactors | None = None
+    """``{LAYER: factor, ...}``: a factor on `strength` for each layer (Blot 2018, equation 4.4), and layers that are
+    not named are left out; null: 1 for all. Name the linear layer or convolution before a rectifier, and with `logits`
+    the output layer."""
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
@@ -29,4 +33,7 @@ class shade(Method):
 
         if self.logits and setting.task == "regression":
             raise ValueError("logits are the scores of classes, and this is a regression; leave logits out")
-        return regularizers.Shade(model, setting.example, strength=self.strength, logits=self.logits)
+        factors = self.factors and dict(
+            zip(resolve_layer_names(list(self.factors), model) or (), self.factors.values(), strict=True)
+        )
+        return regularizers.Shade(model, setting.example, strength=self.strength, logits=self.logits, factors=factors)

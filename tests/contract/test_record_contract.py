@@ -78,9 +78,21 @@ def test_reports_compare_sections_in_lists_as_identities_do():
         "regularizers": [{"name": "shade"}, {"name": "shade", "logits": True}, {"name": "dropconnect"}],
     }
     config = validate_config(sections)
-    for key, given in config_to_dict(config).items():
-        if key in sections:
-            assert _as_before(given) == run_identity(config)[key]
+    values = config_to_dict(config)
+    for shade in values["regularizers"][:2]:
+        del shade["factors"]  # a later key, which `added_keys` covers
+    for key in sections:
+        assert _as_before(values[key]) == run_identity(config)[key]
+
+
+@pytest.mark.parametrize("lacking", [["factors"], ["factors", "logits"]])
+def test_reports_pool_records_across_a_key_added_in_a_list(lacking):
+    config = validate_config({"regularizers": [{"name": "shade"}]})
+    old, new = config_to_dict(config), config_to_dict(config)
+    for key in lacking:
+        del old["regularizers"][0][key]
+    columns = config_columns([old, new], ["", json.dumps(added_key_defaults(config))])
+    assert differing_columns(columns.assign(world_size=1)) == []
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -49,6 +50,12 @@ _CHANNELS_LAST_LAYERS: Final = (
 )
 """Layers that have their units on the last axis."""
 
+_WEIGHT_LAYERS: Final = (
+    nn.Linear, nn.Bilinear, TransposedLinear, nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d,
+    nn.ConvTranspose3d, nn.RNNBase, nn.RNNCellBase, nn.Embedding, nn.MultiheadAttention,
+)  # fmt: skip
+"""Layers after which the units before a rectifier are named."""
+
 
 @dataclass
 class RectifierCalls:
@@ -57,10 +64,13 @@ class RectifierCalls:
     Attributes:
         modules: For each rectifying module, by name, the (units, axis) of its calls, in their order.
         functions: The (units, axis) of calls of functions outside these modules.
+        layers: For each rectifying module ("" for the functions), the name of the layer that each call belongs to: the
+            one that returned the rectifier's input, or else the last one that ran before it; None if none did.
     """
 
     modules: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
     functions: list[tuple[int, int]] = field(default_factory=list)
+    layers: dict[str, list[str | None]] = field(default_factory=dict)
 
 
 def find_rectifier_calls(model: nn.Module, example: Example) -> RectifierCalls:
@@ -123,6 +133,8 @@ def _observe_forward(model: nn.Module, arguments: tuple[Any, ...], rectifiers: s
             module.register_forward_hook(observer.leave)
         elif next(module.children(), None) is None and next(module.parameters(), None) is not None:
             module.register_forward_hook(observer.on_layer_output)
+        if isinstance(module, _WEIGHT_LAYERS):
+            module.register_forward_hook(partial(observer.on_weight_layer, name))
     with torch.no_grad(), RectifierFunctionMode(observer.on_function_call):
         call_with_arguments(model, arguments)
     return observer.found
@@ -139,10 +151,13 @@ class _Observer:
         self._axes: dict[tuple[int, ...], int] = {}
         self._kinds: dict[tuple[int, ...], set[int]] = {}
         self._inside = 0
+        self._outputs: list[tuple[weakref.ref[Tensor], str]] = []
+        self._last_layer: str | None = None
 
     def enter(self, name: str, _: nn.Module, inputs: tuple[Any, ...]) -> None:
         """Record a call of a rectifying module."""
         self.found.modules.setdefault(name, []).append(self._units_and_axis(inputs[0]))
+        self._record_layer(name, inputs[0])
         self._inside += 1
 
     def leave(self, *_: Any) -> None:
@@ -153,6 +168,7 @@ class _Observer:
         """Record a call of a rectifying function, and return its input."""
         if not self._inside:
             self.found.functions.append(self._units_and_axis(y))
+            self._record_layer("", y)
         return y
 
     def on_layer_output(self, layer: nn.Module, _: Any, output: Any) -> None:
@@ -162,6 +178,16 @@ class _Observer:
             axis = -1 if isinstance(layer, _CHANNELS_LAST_LAYERS) else 1
             self._axes[tuple(first.shape)] = axis
             self._kinds.setdefault(tuple(first.shape), set()).add(axis)
+
+    def on_weight_layer(self, name: str, _layer: nn.Module, _inputs: Any, output: Any) -> None:
+        """Record which layer has returned a tensor."""
+        self._last_layer = name
+        if isinstance(output, Tensor):
+            self._outputs.append((weakref.ref(output), name))
+
+    def _record_layer(self, rectifier: str, y: Tensor) -> None:
+        layer = next((name for output, name in reversed(self._outputs) if output() is y), self._last_layer)
+        self.found.layers.setdefault(rectifier, []).append(layer)
 
     def _units_and_axis(self, y: Tensor) -> tuple[int, int]:
         if len(self._kinds.get(tuple(y.shape), ())) > 1 and y.dim() > 2 and y.shape[1] == y.shape[-1]:

@@ -5,6 +5,7 @@ See Blot 2018, chapter 4.
 
 from __future__ import annotations
 
+from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
@@ -19,8 +20,9 @@ from structlearn.regularizers.shade.variance import Moments, latent_variance
 from structlearn.torch_utils.reductions import upcast
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
+    from structlearn.regularizers.output_layer import OutputLayer
     from structlearn.regularizers.shade.rectifiers import RectifierCalls
     from structlearn.torch_utils.example_inputs import Example
 
@@ -93,6 +95,9 @@ class Averages(nn.Module):
 class Sites(nn.ModuleList):
     """The averages of one rectifier, one for each of its calls in a forward pass, and their terms of the loss."""
 
+    factors: list[float] | None = None
+    """The factor on the strength for each call; None: 1. A call with the factor 0 is skipped."""
+
     def __init__(self, places: list[tuple[int, int]], strength: float) -> None:
         super().__init__(Averages(units, axis) for units, axis in places)
         self.strength = strength
@@ -109,12 +114,13 @@ class Sites(nn.ModuleList):
                 f"a rectifier is called more often than the {len(self)} time(s) of SHADE's example in one forward "
                 f"pass of the model: give an example of the same length, or a rectifier of its own to each call"
             )
-        seen: Tensor
-        seen, term = self[self._call](y, self.strength, overwritten=overwritten)
-        if torch.is_grad_enabled():
-            self._terms[self._call] = term
+        factor = 1.0 if self.factors is None else self.factors[self._call]
+        if factor:
+            y, term = self[self._call](y, self.strength * factor, overwritten=overwritten)
+            if torch.is_grad_enabled():
+                self._terms[self._call] = term
         self._call += 1
-        return seen
+        return y
 
     def begin(self) -> None:
         """Start a new forward pass, however the last one ended."""
@@ -150,16 +156,27 @@ class Shade(Regularizer):
             of sequences matters, too, where a rectifier is called once per step.
         strength: The factor in the loss of a mini-batch.
         logits: Also cover the outputs of the last layer, which a softmax follows.
+        factors: A factor on the strength for each layer, by its name (beta_l of equation 4.4); layers that are not
+            named are left out. None: 1 for all. A rectifier belongs to the linear, convolutional, recurrent, attention
+            or embedding layer that returned its input, or else to the last such layer that ran before it.
 
     Raises:
         ValueError: the strength is below 0, the model cannot be run with the example, it has no rectifier, or it has
-            SHADE already; or with `logits`, there is not one output layer. In a forward pass: a rectifier is called
-            more often than with the example.
+            SHADE already; or with `logits`, there is not one output layer; or `factors` names a layer that SHADE does
+            not cover. In a forward pass: a rectifier is called more often than with the example.
         RuntimeError: in a backward pass: a rectifier's input was changed in place after the rectifier (which itself may
             do so), or second derivatives of SHADE's own term are asked for.
     """
 
-    def __init__(self, model: nn.Module, example: Example, *, strength: float, logits: bool = False) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        example: Example,
+        *,
+        strength: float,
+        logits: bool = False,
+        factors: Mapping[str, float] | None = None,
+    ) -> None:
         super().__init__(model)
         self._strength = check_positive("strength", strength, zero=True)
         found = find_rectifier_calls(model, example)
@@ -170,9 +187,19 @@ class Shade(Regularizer):
             )
         if self.sites:
             raise ValueError("this model has SHADE already; attach it once")
+        output = find_output_layer(model) if logits else None
+        if output is not None and output.alrao is not None:
+            raise ValueError("SHADE covers the logits of one output layer, and Alrao has several; leave logits out")
+        head = next((name for name, each in model.named_modules() if output and each is output.layer), None)
+        layers = found.layers | ({} if head is None else {head: [head]})
+        if factors is not None:
+            _check_factors(factors, layers, head)
         watch = self._register_hooks(found)
-        if logits:
-            self._attach_to_logits(watch)
+        if output is not None:
+            self._attach_to_logits(output, watch)
+        if factors is not None:
+            for name, sites in self.sites.items():
+                sites.factors = [0.0 if layer is None else float(factors.get(layer, 0)) for layer in layers[name]]
 
     def loss(self, targets: Tensor | None = None) -> Tensor | None:
         """Return the term for the last forward pass, or None if there was none in training; targets are not used."""
@@ -209,10 +236,7 @@ class Shade(Regularizer):
         for module in self.model.modules():
             remove_hooks(module, _ForwardHooks)
 
-    def _attach_to_logits(self, watch: _ForwardHooks) -> None:
-        output = find_output_layer(self.model)
-        if output.alrao is not None:
-            raise ValueError("SHADE covers the logits of one output layer, and Alrao has several; leave logits out")
+    def _attach_to_logits(self, output: OutputLayer, watch: _ForwardHooks) -> None:
         weight = output.layer.weight
         sites = Sites([(output.classes, output.axis)], self.strength).to(weight.device, weight.dtype)
         output.layer.add_module(NAME, sites)
@@ -238,6 +262,26 @@ class Shade(Regularizer):
                 layer.register_forward_pre_hook(watch.enter)
                 layer.register_forward_hook(watch.leave, always_call=True)
         return watch
+
+
+def _check_factors(factors: Mapping[str, float], layers: dict[str, list[str | None]], head: str | None) -> None:
+    """Raise ValueError unless `factors` names layers that SHADE covers, among them `head`, the layer of the logits."""
+    known = list(dict.fromkeys(layer for calls in layers.values() for layer in calls if layer is not None))
+    if not factors:
+        raise ValueError(f"factors names no layer, so SHADE would do nothing; name some of: {', '.join(known)}")
+    for layer, factor in factors.items():
+        if layer not in known:
+            near = get_close_matches(layer, known, n=1)
+            hint = f" (did you mean {near[0]!r}?)" if near else ""
+            raise ValueError(
+                f"factors names {layer!r}{hint}, which is no layer before a rectifier; name some of: "
+                f"{', '.join(known)}{' (the output layer needs logits: true)' if head is None else ''}"
+            )
+        check_positive(f"the factor of {layer!r}", factor, zero=True)
+    if head is not None and head not in factors:
+        raise ValueError(
+            f"logits is set, but factors does not name the output layer {head!r}; name it, or leave logits out"
+        )
 
 
 def _logits_hook(layer: nn.Module, _: Any, logits: Tensor) -> Tensor:

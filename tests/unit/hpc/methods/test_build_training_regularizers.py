@@ -80,6 +80,12 @@ RUNS = {each["name"]: {"regularizers": [each]} for each in ALL} | {
         "pruning": {"name": "scalp", "threshold": 0.02, "strength": 0.08},
         "optimizer": {"name": "sgd", "lr": 1.0, "momentum": 0.5},
     },
+    "SHADE by layer, cut": {"regularizers": [{"name": "shade", "factors": {"features.3": 2}}], "pruning": CUT},
+    "SHADE by layer, with logits, sorted and cut": {
+        "regularizers": [{"name": "shade", "logits": True, "factors": {"features.1.0": 0.5, "head": 2}}],
+        "pruning": {"name": "scalp", "threshold": 0.02, "strength": 0.08},
+        "optimizer": {"name": "sgd", "lr": 1.0, "momentum": 0.5},
+    },
     "all of them": {"regularizers": ALL},
     "all, cut": {"regularizers": ALL, "pruning": {**CUT, "threshold": 1.0}},
     "all, sorted and cut": {
