@@ -1,12 +1,16 @@
 """The `variational` method: variational inference with a Gaussian posterior over the weights."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from pydantic import BeforeValidator
+from pydantic_core import PydanticCustomError
 
 from structlearn import method_defaults as defaults
 from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, overridden_share, resolve_layer_names
 from structlearn.methods.options import Count, Layers, NonNegative, Positive, section
 from structlearn.methods.task_kinds import refuse_tasks
+from structlearn.prior_data import prior_data
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -14,6 +18,19 @@ if TYPE_CHECKING:
     from torch import nn
 
     from structlearn.regularizers import Regularizer
+
+
+def _as_plain_prior(prior: Any) -> Any:
+    """Return a prior's name, or the plain data of a found prior."""
+    if isinstance(prior, str) and prior in {"gaussian", "laplace"}:
+        return prior
+    try:
+        return prior_data(prior)
+    except ValueError as error:
+        raise PydanticCustomError("prior", "{reason}", {"reason": str(error)}) from None
+
+
+PriorOption = Annotated[Literal["gaussian", "laplace"] | dict[str, list[float]], BeforeValidator(_as_plain_prior)]
 
 
 @section
@@ -34,8 +51,10 @@ class variational(Method):
     for a regression it corresponds to a likelihood of variance 1/2, in units of the targets' variance if the run
     standardizes them. Smaller values train better with few samples.
     """
-    prior: Literal["gaussian", "laplace"] = defaults.VARIATIONAL_PRIOR
-    """Prior distribution of each weight, with mean 0."""
+    prior: PriorOption = defaults.VARIATIONAL_PRIOR
+    """Prior distribution of each weight, scaled to `prior_deviation`. gaussian and laplace have the mean 0. A prior
+    that ``structlearn.priors`` has found is given as its ``to_dict()``: ``{polynomial: [c0, c1, ...]}`` for the density
+    exp(-(c0 + c1 w + ...)), or ``{points: [...], log_density: [...]}``. In Python, the result itself will do."""
     prior_deviation: Positive | None = None
     """Standard deviation of the prior; null: 1 over the square root of the number of a unit's incoming weights, so that
     weights could be drawn from it (with scaling layers: 1)."""

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from structlearn.checks import check_count
+from structlearn.priors.polynomials import recognize_polynomial
 from structlearn.priors.quadrature import Array, log_integral
+from structlearn.priors.tabulation import tabulate
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -70,6 +72,28 @@ class Prior:
             return self.second_moment / self.dimension
         mean = self.mean
         return self.moment(2, about=mean) if isfinite(mean) else inf
+
+    def to_dict(self) -> dict[str, list[float]]:
+        """Return the prior as plain data, for the option `prior` of `variational` in a run's configuration.
+
+        A log density that is a polynomial is kept exactly; any other becomes a table that is within 1e-3 of it.
+
+        Raises:
+            ValueError: the prior is on several weights, has no variance, or is 0 somewhere.
+        """
+        if self.dimension > 1:
+            raise ValueError(
+                f"this prior is on groups of {self.dimension} weights, and variational takes one on single weights; "
+                "find it with Dirac() or a Gaussian"
+            )
+        if not (isfinite(self.log_kappa) and isfinite(self.variance)):
+            raise ValueError(
+                "this prior has no finite variance, by which variational scales it; use a penalty that grows faster"
+            )
+        if (coefficients := recognize_polynomial(lambda theta: -self.log_weight(theta))) is not None:
+            return {"polynomial": [0.0, *coefficients[1:].tolist()]}
+        points, heights = tabulate(self.log_density, self.mean, self.variance**0.5)
+        return {"points": points.tolist(), "log_density": heights.tolist()}
 
     def _log_moment(self, order: int, about: float) -> tuple[float, float]:
         """Integrate exp(log_weight) (theta - about)^order.

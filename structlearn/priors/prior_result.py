@@ -61,6 +61,14 @@ class Answer:
         points = np.asarray(theta, dtype=np.float64)
         return {"theta": points, "density": self.prior.density(points), "log_density": self.prior.log_density(points)}
 
+    def to_dict(self) -> dict[str, list[float]]:
+        """Return the prior as plain data: see :meth:`Prior.to_dict`. Raises ValueError unless it is known to exist."""
+        if self.prior is None:
+            raise ValueError(f"no prior was found: {self.why}")
+        if not self.exists:
+            raise ValueError(f"only a candidate for a prior was found: {self.why}; to use it, give answer.prior")
+        return self.prior.to_dict()
+
     def __str__(self) -> str:
         says = {True: "exists", False: "does not exist", None: "not known: outside the theorem's conditions"}
         rows = [

@@ -14,6 +14,7 @@ from torch.nn.functional import logsigmoid
 
 from structlearn import method_defaults as defaults
 from structlearn.checks import check_choice, check_count, check_positive
+from structlearn.regularizers.found_priors import PolynomialPrior, standardize_prior
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.regularizers.shadow import chosen
 from structlearn.scala import Scaled
@@ -23,7 +24,9 @@ from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from structlearn.priors import Answer, Prior
 
 PARAMETER_NAME: Final = "log_deviation"
 """Name of the parameter that a layer gets beside its weight, which is the mean."""
@@ -46,7 +49,9 @@ class Variational(Regularizer):
         strength: The factor in the loss of a mini-batch.
         prior: "gaussian" or "laplace", with mean 0 (Wolinski 2020, example 1.3.4; the divergence has a closed form); or
             a function that returns ln prior of each weight, up to a constant, for weights in units of
-            `prior_deviation`. The drawn weights then give an estimate of its mean.
+            `prior_deviation`. The drawn weights then give an estimate of its mean. Or a result of
+            :mod:`structlearn.priors`, or its `to_dict()`, which is scaled to `prior_deviation`: the divergence from
+            exp(-polynomial) has a closed form, and any other is estimated from the drawn weights.
         prior_deviation: The prior's standard deviation. None: 1 / sqrt(P), with P the number of a unit's incoming
             weights (Glorot's condition; Wolinski 2020, section 4.5.1), or 1 for scaled layers, whose weights are drawn
             with deviation 1.
@@ -67,7 +72,11 @@ class Variational(Regularizer):
         model: nn.Module,
         *,
         strength: float,
-        prior: str | Callable[[Tensor], Tensor] = defaults.VARIATIONAL_PRIOR,
+        prior: str
+        | Callable[[Tensor], Tensor]
+        | Answer
+        | Prior
+        | Mapping[str, Sequence[float]] = defaults.VARIATIONAL_PRIOR,
         prior_deviation: float | None = None,
         deviation: float = defaults.VARIATIONAL_DEVIATION,
         samples: int = defaults.VARIATIONAL_SAMPLES,
@@ -76,14 +85,14 @@ class Variational(Regularizer):
     ) -> None:
         super().__init__(model)
         self.strength = check_positive("strength", strength, zero=True)
-        if not callable(prior):
+        if isinstance(prior, str):
             check_choice("prior", prior, ("gaussian", "laplace"))
         check_positive("deviation", deviation)
         if prior_deviation is not None:
             check_positive("prior_deviation", prior_deviation)
         check_count("samples", samples)
         check_choice("task", task, ("classification", "sequence", "regression", "multilabel", "segmentation"))
-        self.prior = prior
+        self.prior = prior if isinstance(prior, str) or callable(prior) else standardize_prior(prior)
         names = chosen(model, layers, VARIATIONAL_LAYERS, "variational inference", every=VARIATIONAL_LAYERS)
         _check_untied(model, names)
         if has_hook_of(model, _WeightSampler):
@@ -114,7 +123,8 @@ class Variational(Regularizer):
     def divergence(self) -> Tensor:
         """Return KL(posterior || prior) in nats, a scalar that gradients flow from.
 
-        If the prior is a function, a draw gives an estimate, without that function's constant.
+        If the prior is a function, a draw gives an estimate, without that function's constant. So it does
+        for a found prior that is a table, with the constant.
         """
         drawn = self._draws.sample_weights()
         self._draws.restore_weights()
@@ -132,7 +142,10 @@ class Variational(Regularizer):
         parts = []
         for (layer, scale), weight in zip(self._draws.layers, drawn, strict=True):
             log_sigma = upcast(layer.log_deviation) - math.log(scale)
-            if callable(self.prior):
+            if isinstance(self.prior, PolynomialPrior):
+                cross_entropy = self.prior.cross_entropy(upcast(layer.weight) / scale, log_sigma)
+                parts.append(cross_entropy - (log_sigma + _HALF_LOG_2PIE).sum())
+            elif callable(self.prior):
                 parts.append(-self.prior(upcast(weight) / scale).sum() - (log_sigma + _HALF_LOG_2PIE).sum())
             else:
                 divergence = _gaussian_kl if self.prior == "gaussian" else _laplace_kl

@@ -213,7 +213,7 @@ def test_the_code_in_priors_md_prints_what_stands_below_it() -> None:
     """Words to the letter; numbers to five digits, and what is rounding must be rounding."""
     text = (ROOT / "docs" / "priors.md").read_text(encoding="utf-8")
     pairs = re.findall(r"^```python\n(.*?)^```\n\n```text\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-    assert len(pairs) == len(blocks(ROOT / "docs" / "priors.md", {"python"})) == 5
+    assert len(pairs) == len(blocks(ROOT / "docs" / "priors.md", {"python"})) == 6
     assert sum(said.count("residual ") for _, said in pairs) == 3
     names: dict[str, Any] = {}
     for code, said in pairs:

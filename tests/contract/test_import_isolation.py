@@ -38,7 +38,7 @@ def modules_of(*packages: str) -> list[str]:
 def methods(names: set[str]) -> set[str]:
     """Of the modules, those that a network is trained with: structlearn without options and the rest of the house."""
     rest = {"hpc", "jobs", "analysis", "methods", "step_hook", "training", "_old_names", "spellings", "method_defaults"}
-    rest |= {"huggingface", "huggingface_job", "lightning", "sizes"}
+    rest |= {"huggingface", "huggingface_job", "lightning", "prior_data", "sizes"}
     return {name for name in names if name.startswith("structlearn.") and name.split(".")[1] not in rest}
 
 
@@ -109,6 +109,7 @@ def test_structlearn_loads_nothing_of_ours_beside_itself() -> None:
         "structlearn.sizes",
         "structlearn.spellings",
         "structlearn.method_defaults",
+        "structlearn.prior_data",
         "structlearn._old_names",
     }
     assert not loaded & {"mpi4py", "h5py", "pydantic", "yaml", "typer"}

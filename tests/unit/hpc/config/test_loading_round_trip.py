@@ -24,6 +24,7 @@ from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.size_target import AnySize, FlopsSize, LatencySize, ParametersSize
 from structlearn.methods.unit_pruning import UnitRemoval
+from structlearn.methods.variational import PriorOption
 
 PLAIN = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text()
 JSON = st.recursive(
@@ -37,6 +38,12 @@ SIZES = {
     LatencySize: ("2ms", "500 us"),
     AnySize: ("20M", "2ms"),
 }
+PRIORS = (
+    "gaussian",
+    "laplace",
+    {"polynomial": [0, -1e-7, 0.1]},
+    {"points": [-1e4, 0, 1 / 3], "log_density": [-30, 0, -1e-5]},
+)
 
 
 def values_of(hint: Any, limits: tuple[Any, ...] = ()) -> st.SearchStrategy[Any]:
@@ -44,6 +51,8 @@ def values_of(hint: Any, limits: tuple[Any, ...] = ()) -> st.SearchStrategy[Any]
     origin, inner = get_origin(hint), get_args(hint)
     if hint in list(SIZES):
         made = st.floats(1e-9, 1) | st.sampled_from(SIZES[hint])
+    elif hint == PriorOption:
+        made = st.sampled_from(PRIORS)
     elif origin is Annotated:
         made = values_of(inner[0], (*limits, *inner[1:]))
     elif origin is Literal:

@@ -86,6 +86,15 @@ RUNS = {each["name"]: {"regularizers": [each]} for each in ALL} | {
         "pruning": {"name": "scalp", "threshold": 0.02, "strength": 0.08},
         "optimizer": {"name": "sgd", "lr": 1.0, "momentum": 0.5},
     },
+    "a polynomial prior, cut": {
+        "regularizers": [{"name": "variational", "samples": 2, "prior": {"polynomial": [0, 0, 0.88, 0, 2]}}],
+        "pruning": CUT,
+    },
+    "a tabulated prior": {
+        "regularizers": [
+            {"name": "variational", "samples": 2, "prior": {"points": [-3, -1, 0, 2], "log_density": [-3, -2, 0, -3]}}
+        ]
+    },
     "all of them": {"regularizers": ALL},
     "all, cut": {"regularizers": ALL, "pruning": {**CUT, "threshold": 1.0}},
     "all, sorted and cut": {
