@@ -540,7 +540,7 @@ def test_the_choices_of_the_command_line_are_those_that_there_are() -> None:
 
 def test_home_is_replaced_in_paths_where_a_shell_leaves_it(structlearn: Called, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(cli.run_commands, "export_command", lambda *given: " ".join(map(str, given)))
+    monkeypatch.setattr(cli.run_commands, "export_command", lambda *given, **_: " ".join(map(str, given)))
     told = structlearn("export", "$HOME/run", "--out=~/net", "--format", "ONNX")
     assert told == (0, f"{tmp_path}/run onnx {tmp_path}/net None\n", "")
     (tmp_path / "~" / "run").mkdir(parents=True)  # a run that lies there is still found
