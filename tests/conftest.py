@@ -30,7 +30,9 @@ Started = subprocess.CompletedProcess[str]
 WARM = ROOT / "tests" / "support" / "warm"
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored, where a shell has started this in the background
 signal.signal(signal.SIGTERM, signal.default_int_handler)  # whatever ends the tests, they put away what they started
-hypothesis.settings.register_profile("seeded", derandomize=True)
+hypothesis.settings.register_profile(  # no test asserts a time
+    "seeded", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
 hypothesis.settings.load_profile("seeded")
 BEGUN = time.monotonic()
 OWN = pytest.StashKey[str]()
