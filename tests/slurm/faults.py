@@ -105,7 +105,7 @@ class Sweep:
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, KeyError):
                 words = process.cmdline()
-                if words[1:3] == ["-m", "structlearn.hpc.rank"] and words[3] == str(self.folder / run):
+                if words[1:4] == ["-m", "structlearn.hpc.rank", str(self.folder / run)]:
                     found[int(process.environ()["SLURM_PROCID"])] = process
         return [found[rank] for rank in sorted(found)]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -138,11 +139,12 @@ class Machine:
         return most
 
 
-def is_of(process: psutil.Process, *words: str) -> bool:
+def is_of(process: psutil.Process, *words: str, folder: Path | str = "") -> bool:
     try:
-        return set(words) <= set(process.cmdline())
+        line = process.cmdline()
     except psutil.Error:
         return False
+    return set(words) <= set(line) and str(folder) in " ".join(line)
 
 
 def of_run(run_dir: Path) -> set[psutil.Process]:
@@ -168,8 +170,9 @@ def _own_tokens(tmp_path, monkeypatch, environment):
     monkeypatch.setenv(FOLDER_VARIABLE, str(tmp_path / "machine"))
     yield
     for process in psutil.process_iter():
-        if is_of(process, "structlearn.jobs.clusters.local_runner") and str(tmp_path) in " ".join(process.cmdline()):
-            process.kill()
+        if is_of(process, "structlearn.jobs.clusters.local_runner", folder=tmp_path):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
 
 
 @pytest.fixture
@@ -497,8 +500,7 @@ def test_a_sweep_goes_on_after_a_kill_and_a_cancel(sweep, tmp_path) -> None:
     first, second = folder.runs()
     until(lambda: read_status(folder.run_dir(first)).get("epoch", 0) > 2)  # the second checkpoint waits for the first
     (job,) = [each for each in psutil.process_iter()
-              if is_of(each, "structlearn.jobs.clusters.local_runner", "job", "0")
-              and str(tmp_path) in " ".join(each.cmdline())]  # fmt: skip
+              if is_of(each, "structlearn.jobs.clusters.local_runner", "job", "0", folder=tmp_path)]  # fmt: skip
     ranks = of_run(folder.run_dir(first))
     assert len(ranks) >= 4
     assert job not in ranks
