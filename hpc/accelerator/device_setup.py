@@ -3,6 +3,7 @@
 import math
 import os
 import socket
+import sys
 
 import torch
 from torch import nn
@@ -10,6 +11,7 @@ from torch import nn
 from structlearn.hpc.accelerator.gpu_check import check_gpu
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.compute import Compute
+from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, count_cuda_devices, usable_cores
 from structlearn.torch_utils.backend_precision import set_tf32
@@ -25,10 +27,12 @@ def select_device(config: Compute, comm: Communicator) -> torch.device:
     if config.device == "cuda" and not cuda:
         raise RunError("compute.device: got cuda, but torch finds no CUDA device here; use cpu or auto")
     kind, version = ("ROCm", torch.version.hip) if torch.version.hip else ("CUDA", torch.version.cuda)
-    if config.device == "auto" and not cuda and version and (found := count_cuda_devices()):
-        raise RunError(
-            f"compute.device: auto finds {found} {kind} device(s) here, which torch cannot use: it is built for {kind} "
-            f"{version}; give it a newer driver, take a torch for an older {kind}, or set compute.device: cpu"
+    if config.device == "auto" and not cuda and version and not comm.local_rank and (found := count_cuda_devices()):
+        print_line(
+            f"structlearn: warning: this runs on the CPU. compute.device: auto finds {found} {kind} device(s) here, "
+            f"which torch cannot use: it is built for {kind} {version}; give it a newer driver, take a torch for an "
+            f"older {kind}, or set compute.device: cpu",
+            sys.stderr,
         )
     if not cuda:
         device, identity = torch.device("cpu"), f"cpu of rank {comm.rank}"

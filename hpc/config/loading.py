@@ -1,6 +1,7 @@
 """Load a :class:`Config` from a YAML file and command-line overrides, and serialize it again."""
 
 import json
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from functools import cache
@@ -26,6 +27,7 @@ from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY
 from structlearn.hpc.config.sections.optimizer import ParamGroup
 from structlearn.hpc.config.user_input import normalize_input
+from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import ConfigError
 from structlearn.methods.options import add_field_descriptions
 from structlearn.spellings import ALIASES, KeyAlias, ValueAlias
@@ -112,7 +114,8 @@ def load_raw_values(path: Path | None, overrides: Sequence[str] = ()) -> dict[st
         except OSError as error:
             raise ConfigError(f"{path}: cannot be read ({error.strerror}); give the path of a YAML file") from None
         if values is None:
-            raise ConfigError(f"{path}: there is no key in this file; write one, such as epochs: 10, or give no file")
+            _warn_of_empty_file(path)
+            values = {}
     if not isinstance(values, dict):
         advice = "; write them as epochs: 10, with a colon and a space" if isinstance(values, str) else ""
         raise ConfigError(
@@ -121,6 +124,11 @@ def load_raw_values(path: Path | None, overrides: Sequence[str] = ()) -> dict[st
     for key, value in parse_overrides(overrides):
         set_dotted_key(values, key, value)
     return values
+
+
+@cache  # a command may load its file several times
+def _warn_of_empty_file(path: Path) -> None:
+    print_line(f"structlearn: warning: {path}: there is no key in this file; write {{}} if that is meant", sys.stderr)
 
 
 def validate_config(values: Mapping[str, Any]) -> Config:

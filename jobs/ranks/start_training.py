@@ -66,12 +66,15 @@ def run_training(
 
 
 def _print_config(config: Config, ranks: int | None) -> None:
-    """Print a configuration, then check it as ``submit`` does, without devices: it may be meant for another machine."""
+    """Print a configuration, and warn of what ``submit`` would refuse. Devices may be those of another machine."""
     print(config_to_yaml(config), end="", flush=True)  # noqa: T201 - the output
-    check_rank_count(ranks)
-    check_config(config, None, ranks or 1)
-    if not is_done_without_checkpoint(Path(config.run_dir)):
-        check_can_resume(config)
+    try:
+        check_rank_count(ranks)
+        check_config(config, None, ranks or 1)
+        if not is_done_without_checkpoint(Path(config.run_dir)):
+            check_can_resume(config)
+    except ConfigError as error:
+        print_line(f"structlearn: warning: this configuration could not be trained here:\n{error}", sys.stderr)
 
 
 def _check_and_train(

@@ -6,7 +6,7 @@ from structlearn.methods.method import Method, Setting, resolve_layer_names
 from structlearn.methods.options import Flag, Fraction, Layers, section
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from torch import nn
 
@@ -30,7 +30,7 @@ class dropconnect(Method):
     first_layer: Flag = False
     """With `layers: null`, act on the first linear layer, too, if there are others."""
 
-    def overridden_options(self) -> "Iterator[tuple[str, str]]":
+    def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `first_layer` if `layers` are named, too."""
         if self.first_layer and self.layers is not None:
             yield "first_layer", "got true beside layers, which overrides it; name the first layer in layers instead"

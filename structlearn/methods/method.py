@@ -144,7 +144,10 @@ class Method:
         return False
 
     def overridden_options(self) -> "Iterator[tuple[str, str]]":
-        """Yield (option, reason) for each option that another option overrides. New trainings reject these."""
+        """Yield (option, reason) for each option that another option overrides. New trainings reject these.
+
+        A pair of options that a release has accepted belongs in :meth:`unused_options`.
+        """
         yield from ()
 
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":

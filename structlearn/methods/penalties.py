@@ -7,7 +7,7 @@ from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, overridde
 from structlearn.methods.options import Flag, Fraction, LayerFactors, NonNegative, Positive, section
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from torch import nn
 
@@ -46,7 +46,7 @@ class LayerPenalty(Method):
         """Whether `strength` is `auto`, which `l1` and `l2` allow."""
         return isinstance(self.strength, str)
 
-    def overridden_options(self) -> "Iterator[tuple[str, str]]":
+    def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `share` if `strength` is given, too."""
         return overridden_share(self)
 

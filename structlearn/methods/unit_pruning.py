@@ -1,5 +1,6 @@
 """Base classes of the structured pruning methods, with their common options."""
 
+import warnings
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeGuard
 
@@ -143,9 +144,10 @@ class UnitPruning(UnitRemoval):
             if self.min_lr is not None:
                 raise ValueError("min_lr is for fine_tuning=False; leave it out")
             if self.until_epoch is not None and self.until_epoch < self.every_epochs:
-                raise ValueError(
-                    f"until_epoch is {self.until_epoch}, but units are first removed after epoch {self.every_epochs} "
-                    f"(every_epochs); give that or more"
+                warnings.warn(
+                    f"{self.name}: until_epoch is {self.until_epoch}, but units are first removed after epoch "
+                    f"{self.every_epochs} (every_epochs), so none will be; give that or more",
+                    stacklevel=2,
                 )
             return {"patience": self.patience}
         if self.until_epoch is not None:

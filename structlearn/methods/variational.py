@@ -13,7 +13,7 @@ from structlearn.methods.task_kinds import refuse_tasks
 from structlearn.prior_data import prior_data
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from torch import nn
 
@@ -68,7 +68,7 @@ class variational(Method):
     undecayed = "the deviations of weights"
     first = True  # it draws weights, and others that change weights for a pass must change the drawn ones
 
-    def overridden_options(self) -> "Iterator[tuple[str, str]]":
+    def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `share` if `strength` is given, too."""
         return overridden_share(self)
 

@@ -48,7 +48,7 @@ def prepare(
     call ``run.finish()`` after the loop (:class:`~structlearn.DistributedTraining`).
 
     - Methods that conflict with each other, with the model or with the optimizer are refused. So is an option that
-      another one overrides; an option without effect causes a warning.
+      a `target` overrides; any other option without effect causes a warning.
     - Create the optimizer with ``run.optimizer(...)``, or pass your own to ``run.begin(optimizer)``. If a method acts
       on steps or on the loss, any other update of the model's parameters is an error. So is a step whose gradients
       bypass ``run.loss``, if there is a regularizer. Copies of ``run.model`` are not guarded.
@@ -69,8 +69,8 @@ def prepare(
         task: The task, which determines the loss: cross-entropy, or the mean squared error. In a "sequence", each
             position has a class, on the last axis; in a "segmentation" each pixel, on axis 1; "multilabel" has a yes or
             no for each output. By default it is the task of a model of transformers, or the shapes decide between
-            classification and sequence; if they are ambiguous, or the targets are not classes, the loss raises an
-            error.
+            classification and sequence; if they are ambiguous, the loss warns, and if the targets cannot be classes,
+            it raises an error.
         criterion: A custom loss, called with the model's outputs and the targets.
         samples: Number of training samples, for strengths that are defined relative to a prior.
         steps: Number of optimizer steps that the training will take, for methods that prune to a size.

@@ -1,5 +1,6 @@
 """The default loss function of each task."""
 
+import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -46,41 +47,55 @@ class InferredTaskLoss:
     """The cross-entropy for a training without an explicit task; the class axis is inferred from the shapes.
 
     torch expects classes on axis 1, while a sequence model has them last. If the shapes fit both, the last unambiguous
-    batch decides; without one it is an error. Float targets must be probabilities, as they would otherwise indicate a
-    regression. Only the first batch of them is checked, because the check synchronizes with the device.
+    batch decides; without one it is axis 1, with a warning.
+
+    Float targets should be probabilities. Other weights of classes, such as counts, cause a warning, because they may
+    be those of a regression. Targets that cannot be weights of classes are an error. Only the first batch of them is
+    checked, because the check synchronizes with the device.
     """
 
     def __init__(self) -> None:
         self._task: str | None = None
-        self._probabilities_seen = False
+        self._float_targets_seen = False
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the loss of a batch."""
         return self.criterion(outputs, targets)(outputs, targets)
 
     def criterion(self, outputs: Tensor, targets: Tensor) -> Criterion:
-        """Return the loss function for these outputs and targets. Raise ValueError if it is ambiguous."""
+        """Return the loss function for these outputs and targets. Raise ValueError if they are a regression's."""
         if outputs.dim() > 1 and not targets.is_floating_point():
             fitting = [task for task, axis in _class_axes(outputs) if _shape_without(outputs, axis) == [*targets.shape]]
-        elif outputs.dim() and targets.shape == outputs.shape and not (self._probabilities_seen or targets.is_meta):
+        elif outputs.dim() and targets.shape == outputs.shape and not (self._float_targets_seen or targets.is_meta):
             fitting = [task for task, axis in _class_axes(outputs) if _are_probabilities(targets, axis)]
             if not fitting:
-                raise ValueError(
-                    f"no task was given, so this is taken for a classification, but the {targets.dtype} targets of the "
-                    f"shape {tuple(targets.shape)} are not probabilities of classes; give "
-                    f'prepare(..., task="regression"), a criterion, or task="classification" if cross-entropy is meant'
-                )
-            self._probabilities_seen = True
+                _check_class_weights(targets)
+            self._float_targets_seen = True
         else:
             fitting = []
         if len(fitting) == 1:
             self._task = fitting[0]
         elif fitting and self._task is None:
-            raise ValueError(
-                f"outputs of the shape {tuple(outputs.shape)} could have their classes on axis 1 or on the last axis; "
-                f'give prepare(..., task="sequence") for the last one, or task="classification" for axis 1'
+            warnings.warn(
+                f"outputs of the shape {tuple(outputs.shape)} could have their classes on axis 1 or on the last axis, "
+                f'and axis 1 is taken; give prepare(..., task="sequence") for the last one, or task="classification" '
+                f"for axis 1",
+                stacklevel=2,
             )
+            self._task = "classification"
         return TASK_LOSSES[self._task or "classification"]
+
+
+def _check_class_weights(targets: Tensor) -> None:
+    """Warn of float targets that are no probabilities. Raise ValueError if their cross-entropy has no meaning."""
+    problem = (
+        f"no task was given, so this is taken for a classification, but the {targets.dtype} targets of the shape "
+        f'{tuple(targets.shape)} are not probabilities of classes; give prepare(..., task="regression"), '
+        f'task="multilabel", a criterion, or task="classification" if cross-entropy is meant'
+    )
+    if targets.dim() < 2 or targets.shape[1] < 2 or bool((targets < 0).any()):
+        raise ValueError(problem)
+    warnings.warn(problem, stacklevel=2)
 
 
 def _class_axes(outputs: Tensor) -> list[tuple[str, int]]:

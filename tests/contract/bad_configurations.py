@@ -137,7 +137,7 @@ FILES: Final = [
     ),
     config("invalid YAML", "data: {name: digits\nepochs: 3", "bad.yaml, line 2", "not valid YAML"),
     config("a tab", "data:\n\tname: digits", "bad.yaml, line 2", "begins with a tab; use spaces"),
-    config("a file without keys", "# epochs: 5", "bad.yaml: there is no key in this file; write one"),
+    config("a file with only a number", "5", "bad.yaml: got int, but a configuration is a mapping"),
     config(
         "aliases that multiply",
         "a: &a [1, 1]\n"

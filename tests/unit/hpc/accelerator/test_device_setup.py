@@ -146,15 +146,16 @@ def test_without_asking_nothing_is_made_deterministic(called):
 # --- kinds of devices --------------------------------------------------------------------------------------
 
 
-def test_devices_that_torch_cannot_use_are_told_and_not_passed_over_in_silence(cuda, monkeypatch):
+def test_devices_that_torch_cannot_use_are_told_and_not_passed_over_in_silence(cuda, monkeypatch, capsys):
     cuda()
     monkeypatch.setattr(device_setup, "count_cuda_devices", lambda: 4)
     monkeypatch.setattr(torch.version, "cuda", "13.0")
-    with pytest.raises(RunError, match=r"finds 4 CUDA device\(s\) here, which torch cannot use: .* newer driver"):
-        device_setup.select_device(Compute(), SingleProcess())
+    assert device_setup.select_device(Compute(), SingleProcess()).type == "cpu"
+    assert "finds 4 CUDA device(s) here, which torch cannot use" in capsys.readouterr().err
     assert device_setup.select_device(Compute(device="cpu"), SingleProcess()).type == "cpu"
     monkeypatch.setattr(torch.version, "cuda", None)  # a torch without CUDA was installed on purpose
     assert device_setup.select_device(Compute(), SingleProcess()).type == "cpu"
+    assert not capsys.readouterr().err
 
 
 def test_ranks_on_devices_of_two_kinds_are_refused(cuda):

@@ -41,9 +41,12 @@ def test_no_file_is_all_defaults(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "null"])
-def test_an_empty_file_is_a_mistake(text: str, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"config\.yaml: there is no key in this file; write one"):
-        load_config(written(tmp_path, text), ["--epochs=3"])
+def test_an_empty_file_has_the_defaults_and_one_warning(
+    text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for _ in range(2):
+        assert load_config(written(tmp_path, text), ["--epochs=3"]) == Config(epochs=3)
+    assert capsys.readouterr().err.count("config.yaml: there is no key in this file") == 1
 
 
 def test_a_file_is_read(tmp_path: Path) -> None:

@@ -68,11 +68,11 @@ def test_without_a_file_the_first_override_is_no_file(arguments: list[str], stru
         (("--loss.name", "nowhere:loss"), "loss.name: no module 'nowhere'"),
     ],
 )
-def test_a_printed_configuration_that_would_be_refused_is_an_error(
+def test_a_printed_configuration_that_would_be_refused_has_a_warning(
     keys: tuple[str, ...], problem: str, structlearn: Called
 ) -> None:
     code, out, err = structlearn("train", *keys, "--print-config")
-    assert (code, yaml.safe_load(out)["epochs"]) == (2, 10)
+    assert (code, yaml.safe_load(out)["epochs"]) == (0, 10)
     assert problem in err
 
 

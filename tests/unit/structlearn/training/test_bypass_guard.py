@@ -202,10 +202,10 @@ def test_a_model_that_fails_on_its_example_is_folded_with_a_warning():
         assert run.plain()(INPUTS.double()).shape == (12, 3)
 
 
-def test_without_a_task_the_shapes_tell_a_sequence_and_an_ambiguous_one_is_refused():
+def test_without_a_task_the_shapes_tell_a_sequence_and_an_ambiguous_one_is_warned():
     run = prepared(model=nn.Linear(6, 3))
     square, longer = run.model(INPUTS.view(4, 3, 6)), run.model(INPUTS.view(3, 4, 6))
-    with pytest.raises(ValueError, match=r'give prepare\(\.\.\., task="sequence"\)'):
+    with pytest.warns(UserWarning, match=r'give prepare\(\.\.\., task="sequence"\)'):
         run.loss(square, CLASSES.view(4, 3))
     expected = cross_entropy(run.model(INPUTS), CLASSES)
     torch.testing.assert_close(run.loss(longer, CLASSES.view(3, 4)), expected)
@@ -215,11 +215,11 @@ def test_without_a_task_the_shapes_tell_a_sequence_and_an_ambiguous_one_is_refus
     torch.testing.assert_close(prepared(model=nn.Linear(6, 3)).loss(longer.mT, CLASSES.view(3, 4)), expected)
 
 
-@pytest.mark.parametrize("outputs", [1, 3])
-def test_a_regression_without_a_task_is_refused(outputs):
-    run = prepared(model=nn.Linear(6, outputs))
+@pytest.mark.parametrize("targets", [INPUTS[:, :1].abs(), INPUTS[:, :3]])
+def test_a_regression_without_a_task_is_refused(targets):
+    run = prepared(model=nn.Linear(6, targets.shape[1]))
     with pytest.raises(ValueError, match=r'not probabilities of classes; give prepare\(\.\.\., task="regression"\)'):
-        run.loss(run.model(INPUTS), INPUTS[:, :outputs].abs())
+        run.loss(run.model(INPUTS), targets)
 
 
 def test_a_regression_without_a_task_is_refused_with_squeezed_outputs_and_with_alrao():
@@ -231,20 +231,6 @@ def test_a_regression_without_a_task_is_refused_with_squeezed_outputs_and_with_a
         mixture.loss(mixture.model(INPUTS), INPUTS[:, :3])
     soft = mixture.loss(mixture.model(INPUTS), one_hot(CLASSES).float())
     torch.testing.assert_close(soft, mixture.loss(mixture.model(INPUTS), CLASSES))
-
-
-@pytest.mark.parametrize(
-    ("method", "message"),
-    [
-        (m.l1_penalty(strength=0.01, share=1.0), "l1: share: got 1 beside strength: 0.01"),
-        (m.variational(strength=0.01, share=0.5), "variational: share: got 0.5 beside strength"),
-        (m.dropconnect(layers=("2",), first_layer=True), "dropconnect: first_layer: got true beside layers"),
-        (m.norm(until_epoch=1, every_epochs=2), "until_epoch is 1, but units are first removed after epoch 2"),
-    ],
-)
-def test_an_option_that_another_overrides_is_refused(method, message):
-    with pytest.raises(ValueError, match=message):
-        prepared(method).optimizer()
 
 
 @pytest.mark.parametrize(
