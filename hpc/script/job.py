@@ -6,10 +6,10 @@ import signal
 import sys
 import threading
 from collections.abc import Iterable, Iterator, Mapping
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.errors import EXIT_STOPPED, RunError
@@ -18,11 +18,14 @@ from structlearn.hpc.script.protocol import ATTEMPT_VARIABLE, ENDED_BY_SIGNAL, R
 from structlearn.hpc.script.ranks import ScriptRanks
 from structlearn.hpc.script.row_writer import RowWriter, check_position, check_values
 
+if TYPE_CHECKING:
+    from structlearn.hpc.script.script_objects import ScriptObjects
+
 _WARNING_SIGNALS: Final = (signal.SIGUSR1, signal.SIGUSR2)
 _SWEEP_KEYS: Final = frozenset({"command", "loggers", "run_dir"})
 """Keys of a run's configuration that are not values for the script."""
 _OWN: Final = "structlearn job"
-"""The entry of a checkpoint with the generators, and the positions in the log and in the loop."""
+"""The entry of a checkpoint with the generators, the positions in the log and in the loop, and notes on containers."""
 
 
 @cache
@@ -95,6 +98,12 @@ class Job:
         """The number of ranks."""
         return self._ranks.size
 
+    @cached_property
+    def _objects(self) -> "ScriptObjects":
+        from structlearn.hpc.script.script_objects import ScriptObjects  # loads torch
+
+        return ScriptObjects()
+
     def epochs(self, epochs: int, /, **state: Any) -> Iterator[int]:
         """Yield the numbers of ``range(epochs)`` that are left to train.
 
@@ -109,11 +118,17 @@ class Job:
         if self.run_dir is None:
             yield from range(epochs)
             return
-        from structlearn.hpc.script.script_state import check_restorable
+        from structlearn.hpc.script.script_objects import check_restorable
 
         check_restorable(state)
         self.begin_loop()
-        self.load(**state)
+        restored = self.load(**state)
+        for name, item in state.items():
+            if item is not None and restored[name] is not item:
+                raise RunError(
+                    f"job.epochs: {name} cannot take its saved state in place, which has another shape or type; "
+                    f"pass it in a dict or a list"
+                )
         first = self._rows.epoch = self._finished_epochs
         try:
             for epoch in range(first, epochs):
@@ -184,7 +199,7 @@ class Job:
 
         Args:
             **state: objects with `state_dict` (models, optimizers, schedulers, gradient scalers), random number
-                generators, and tensors, arrays, numbers and text in dicts, lists, tuples and sets.
+                generators, tensors, arrays, numbers and text; also in dicts, lists, tuples, deques and sets.
 
         Raises:
             TypeError: something can only be stored with pickle.
@@ -199,11 +214,11 @@ class Job:
 
     def _write_checkpoint(self, run_dir: Path, state: Mapping[str, Any]) -> None:
         from structlearn.hpc.script.checkpoints import save_checkpoint
-        from structlearn.hpc.script.script_state import get_rng_states, get_state
+        from structlearn.hpc.script.script_state import get_rng_states
 
         log = self._rows.state_dict() if self.rank == 0 else None
-        own = {"rng": get_rng_states(), "log": log, "epochs": self._finished_epochs}
-        states = {name: get_state(item) for name, item in state.items()}
+        states, notes = self._objects.state_dict(state)
+        own = {"rng": get_rng_states(), "log": log, "epochs": self._finished_epochs, "notes": notes}
         save_checkpoint(run_dir, self._ranks, self._rows.epoch, states | {_OWN: own})
         if self.rank == 0:
             self._rows.write_event("saved")
@@ -214,10 +229,12 @@ class Job:
         For example, ``first = job.load(model=model, step=0)["step"]`` after ``job.save(model=model, step=step + 1)``.
 
         Args:
-            **state: the objects to restore in place, and defaults for plain values.
+            **state: the objects to restore in place, and defaults for plain values. What containers hold is restored
+                in place too, at any depth. A tensor that the script had replaced or added comes back on its device.
 
         Returns:
-            All that was saved, by name, with tensors on the CPU. Without a checkpoint, `state` itself.
+            All that was saved, by name; what is not in `state` has its tensors on the CPU. Without a checkpoint,
+            `state` itself.
 
         Raises:
             RunError: the checkpoint lacks an object, or none can be used.
@@ -225,9 +242,11 @@ class Job:
         if self.run_dir is None:
             return state
         from structlearn.hpc.script.checkpoints import load_checkpoint
-        from structlearn.hpc.script.script_state import is_restorable, set_rng_states, set_state
+        from structlearn.hpc.script.script_objects import is_restorable, restore
+        from structlearn.hpc.script.script_state import set_rng_states
 
         self._listen()
+        self._objects.remember(state)
         if (saved := load_checkpoint(self.run_dir, self._ranks)) is None:
             return state
         own = saved.pop(_OWN)
@@ -236,7 +255,7 @@ class Job:
                 f"job.load: the checkpoint in {self.run_dir} has no {', '.join(missing)}, only "
                 f"{', '.join(saved)}. Save and load the same names, or remove the run's checkpoints to start over"
             )
-        restored = {name: set_state(state.get(name), each) for name, each in saved.items()}
+        restored = restore(state, saved, own.get("notes", {}))
         set_rng_states(own["rng"])
         self._finished_epochs = own["epochs"]
         if self.rank == 0:

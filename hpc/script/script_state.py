@@ -13,60 +13,6 @@ import numpy as np
 import torch
 
 _COLLECTIONS: Final[dict[str, type]] = {"Size": torch.Size, "tuple": tuple, "set": set, "frozenset": frozenset}
-_GENERATORS: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any, Any], Any]]]] = {
-    torch.Generator: (torch.Generator.get_state, torch.Generator.set_state),
-    random.Random: (random.Random.getstate, random.Random.setstate),
-    np.random.RandomState: (np.random.RandomState.get_state, np.random.RandomState.set_state),
-    np.random.Generator: (
-        lambda each: each.bit_generator.state,
-        lambda each, state: setattr(each.bit_generator, "state", state),
-    ),
-}
-"""How to get and to set the state of each kind of random number generator."""
-
-
-def get_state(item: Any) -> Any:
-    """Return the state of an object with `state_dict`, or of a generator. Any other value is its own state."""
-    if hasattr(item, "state_dict"):
-        return item.state_dict()
-    return next((get(item) for kind, (get, _) in _GENERATORS.items() if isinstance(item, kind)), item)
-
-
-def is_restorable(item: Any) -> bool:
-    """Return whether :func:`set_state` changes an item in place."""
-    return hasattr(item, "load_state_dict") or isinstance(item, (*_GENERATORS, torch.Tensor, np.ndarray, dict, list))
-
-
-def check_restorable(state: Mapping[str, Any]) -> None:
-    """Raise TypeError for an argument of `job.epochs` that a resume would not bring back."""
-    for name, item in state.items():
-        if item is not None and not is_restorable(item):
-            raise TypeError(
-                f"job.epochs: {name} is a {type(item).__name__}, which cannot be restored in place. Pass an object "
-                f"with load_state_dict, a generator, a tensor, an array, or a dict or list that holds it"
-            )
-        if isinstance(item, dict) and (hasattr(item, "_metadata") or item.keys() == {"state", "param_groups"}):
-            raise TypeError(f"job.epochs: {name} is a state dict, so its owner would not be restored; pass the owner")
-
-
-def set_state(item: Any, state: Any) -> Any:
-    """Give an item its saved state and return it; if it is immutable, as a number is, return the state."""
-    if not is_restorable(item):
-        return state
-    if hasattr(item, "load_state_dict"):
-        item.load_state_dict(state)
-    elif isinstance(item, torch.Tensor):
-        item.detach().copy_(state)
-    elif isinstance(item, np.ndarray):
-        item[...] = state
-    elif isinstance(item, list):
-        item[:] = state
-    elif isinstance(item, dict):
-        item.clear()
-        item.update(state)
-    else:
-        next(put for kind, (_, put) in _GENERATORS.items() if isinstance(item, kind))(item, state)
-    return item
 
 
 def get_rng_states() -> dict[str, Any]:
@@ -126,7 +72,7 @@ def _encode_leaf(value: Any, path: str) -> tuple[str, Any]:
             return name, str(value)
     raise TypeError(
         f"{path}: a {type(value).__name__} cannot be saved without pickle. Allowed: tensors, numpy arrays, numbers and "
-        f"text in dicts, lists, tuples and sets; and as arguments of their own, generators and objects with state_dict"
+        f"text, generators and objects with state_dict, in dicts, lists, tuples and sets"
     )
 
 
