@@ -31,6 +31,7 @@ from structlearn.regularizers.shadow import Shadowed
 from structlearn.schedule_free import AutoRate, ScheduleFreeAverage
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.restore_state import override_attribute, preserve_values
+from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
 from structlearn.training import Training
 from structlearn.training.model_conventions import model_inputs
 
@@ -198,7 +199,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             return
 
         def clip(*_: Any) -> None:
-            nn.utils.clip_grad_norm_(self.run.model.parameters(), limit)
+            clip_gradient_norm(self.run.model.parameters(), limit)
 
         with self._average.optimizer.register_step_pre_hook(clip), override_attribute(self.args, "max_grad_norm", 0.0):
             yield

@@ -44,6 +44,7 @@ from structlearn.methods.options import initial_decay
 from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.seeding import seed_for
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
+from structlearn.torch_utils.sparse_gradients import densify_gradients
 from structlearn.training import Training
 from structlearn.training.compatibility import check_optimizer
 
@@ -114,10 +115,28 @@ def _build_part(part: OptimizerPart) -> Optimizer:
         optimizer = _build_prodigy(part.section, groups)
     else:
         optimizer = _build_builtin(part.section, groups)
+    if isinstance(optimizer, torch.optim.SparseAdam):
+        optimizer.register_step_pre_hook(_make_gradients_sparse)
+    elif not isinstance(part.section, CustomOptimizer | ScheduleFreeMethod):
+        optimizer.register_step_pre_hook(_make_gradients_dense)
     factors = {parameter: each.lr_factor for each in part.groups for parameter in each.parameters.values()}
     for group in optimizer.param_groups:
         group["lr"] = float(group["lr"]) * next((factors.get(each, 1) for each in group["params"]), 1)
     return optimizer
+
+
+def _make_gradients_dense(optimizer: Optimizer, *_: Any) -> None:
+    """Convert sparse gradients, which fused kernels and weight decay do not take."""
+    for group in optimizer.param_groups:
+        densify_gradients(group["params"])
+
+
+def _make_gradients_sparse(optimizer: Optimizer, *_: Any) -> None:
+    """Convert gradients back that an all-reduce or a penalty has made dense."""
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if parameter.grad is not None and not parameter.grad.is_sparse:
+                parameter.grad = parameter.grad.to_sparse(1)
 
 
 def _build_builtin(config: OptimizerConfig, groups: list[dict[str, Any]]) -> Optimizer:

@@ -17,6 +17,7 @@ from structlearn.alrao.learning_rates import draw_rates, rate_grid
 from structlearn.alrao.model_wrapper import Alrao
 from structlearn.alrao.step_clipping import StepClipper
 from structlearn.checks import check_positive
+from structlearn.torch_utils.sparse_gradients import densify_gradients
 from structlearn.unit_table import UnitTable, build_unit_table, max_abs_per_unit
 from structlearn.weight_decay import no_decay_parameters
 
@@ -113,9 +114,8 @@ class PerUnit(Optimizer):
         (group,) = self.param_groups
         positions = [position for position, parameter in enumerate(group["params"]) if parameter.grad is not None]
         parameters = [group["params"][position] for position in positions]
+        densify_gradients(parameters)
         gradients = [parameter.grad for parameter in parameters]
-        if any(gradient.is_sparse for gradient in gradients):
-            raise RuntimeError("Alrao takes dense gradients only; make the embedding with sparse=False")
         if self._alrao is not None:
             self._handle_divergence(self._alrao, gradients)
         if parameters:

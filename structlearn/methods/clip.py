@@ -15,6 +15,7 @@ class clip(Method):
     """Clip the gradient to a maximum global norm, after penalties have added their gradients.
 
     Alrao's heads are excluded: each learns from its own loss, whose gradient is unrelated to the norm of the others.
+    Sparse gradients stay sparse.
     """
 
     name: Literal["clip"] = "clip"
@@ -45,9 +46,9 @@ class Clipping(StepHook):
 
     def regularise(self) -> "Tensor | None":
         """Clip the gradients, and return the factor by which proximal steps are shortened."""
-        from torch.nn.utils import clip_grad_norm_
+        from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
 
-        length = clip_grad_norm_(self.parameters, self._norm)
+        length = clip_gradient_norm(self.parameters, self._norm)
         if not self._shorten:
             return None
         return (self._norm / (length + 1e-6)).clamp(max=1.0)  # the factor that torch has taken

@@ -11,6 +11,7 @@ import torch
 
 from structlearn.penalties.penalty import Penalty, existing_gradients, is_moved
 from structlearn.torch_utils.reductions import upcast
+from structlearn.torch_utils.sparse_gradients import densify_gradients
 
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
@@ -37,6 +38,7 @@ class L1(Penalty):
 
     def add_gradient(self, strength: float) -> None:
         """Add `strength` times f sign(w)."""
+        densify_gradients(self._weights)
         for weight, factor in zip(self._weights, self._factors, strict=True):  # all signs at once take more memory
             if weight.grad is not None:
                 weight.grad.add_(weight.detach().sign(), alpha=strength * factor)

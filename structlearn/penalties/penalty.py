@@ -5,6 +5,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
+from structlearn.torch_utils.sparse_gradients import densify_gradients
+
 if TYPE_CHECKING:
     from collections.abc import Container, Sequence
 
@@ -46,5 +48,6 @@ def is_moved(weight: Tensor, moved: Container[Tensor] | None) -> bool:
 
 
 def existing_gradients(weights: Sequence[Tensor]) -> list[Tensor]:
-    """Return the gradients of the weights that have one."""
+    """Return the gradients of the weights that have one. Sparse ones become dense, as a penalty's gradient is."""
+    densify_gradients(weights)
     return [weight.grad for weight in weights if weight.grad is not None]

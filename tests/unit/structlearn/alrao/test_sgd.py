@@ -208,13 +208,9 @@ def test_what_makes_no_sense_is_refused(options: dict[str, object]) -> None:
         SGD(nn.Linear(2, 2), **options)
 
 
-def test_a_network_without_parameters_and_sparse_gradients_are_refused() -> None:
+def test_a_network_without_parameters_is_refused() -> None:
     with pytest.raises(ValueError, match="no parameter that can be trained"):
         SGD(nn.ReLU())
-    model = nn.Embedding(3, 2, sparse=True)
-    model(torch.tensor([1])).sum().backward()
-    with pytest.raises(RuntimeError, match="sparse=False"):
-        SGD(model).step()
 
 
 @pytest.mark.parametrize("nesterov", [False, True])

@@ -1,0 +1,30 @@
+"""Gradients that may be sparse, as those of ``nn.Embedding(sparse=True)`` are."""
+
+from collections.abc import Iterable
+
+from torch import Tensor
+from torch.nn.utils import clip_grads_with_norm_, get_total_norm
+
+
+def densify_gradients(parameters: Iterable[Tensor]) -> None:
+    """Replace the sparse gradients of some parameters by dense ones."""
+    for parameter in parameters:
+        if parameter.grad is not None and parameter.grad.is_sparse:
+            parameter.grad = parameter.grad.to_dense()
+
+
+def clip_gradient_norm(parameters: Iterable[Tensor], max_norm: float) -> Tensor:
+    """Clip as torch's `clip_grad_norm_` does, and return the norm from before. Sparse gradients stay sparse."""
+    parameters = list(parameters)
+    norm = get_total_norm([_entries(parameter.grad) for parameter in parameters if parameter.grad is not None])
+    clip_grads_with_norm_(parameters, max_norm, norm)
+    return norm
+
+
+def _entries(gradient: Tensor) -> Tensor:
+    """Return a dense tensor with the norm of a gradient. A sparse one may hold several terms for one entry."""
+    if not gradient.is_sparse:
+        return gradient
+    if gradient.is_cpu:
+        return gradient.coalesce().values()
+    return gradient.to_dense()  # to coalesce, the host would wait for the number of entries
