@@ -292,6 +292,7 @@ MOVED_MODULES: Final = {
     "structlearn.jobs.ranks.train": "structlearn.jobs.ranks.start_training",
     "structlearn.jobs.ranks.watch": "structlearn.jobs.ranks.rank_monitor",
     "structlearn.jobs.ranks.worker": "structlearn.jobs.ranks.fork_server",
+    "structlearn.jobs.starter.script_options": "structlearn.jobs.scripts.script_options",
     "structlearn.jobs.sweep.code": "structlearn.jobs.sweep.code_changes",
     "structlearn.jobs.sweep.collected": "structlearn.jobs.sweep.collected_file",
     "structlearn.jobs.sweep.folder": "structlearn.jobs.sweep.sweep_folder",

@@ -64,7 +64,7 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         )
     if expanded.halving and expanded.kind.loss_columns(expanded.runs):
         print_line(f"structlearn: {LOSSES_DIFFER}", sys.stderr)
-    _warn_of_missing_loggers(expanded.runs)
+    _print_warnings(expanded)
     launches = _describe_launches(expanded.runs, cluster)
     if dry_run:
         expanded = draw_first_settings(search) if search else expanded
@@ -101,8 +101,9 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
     return 1 if unfinished else 0
 
 
-def _warn_of_missing_loggers(runs: Sequence[Run]) -> None:
-    for text in missing_library_warnings(name for run in runs for name in run.logger_names).values():
+def _print_warnings(expanded: ExpandedSweep) -> None:
+    missing = missing_library_warnings(name for run in expanded.runs for name in run.logger_names)
+    for text in (*expanded.kind.warnings(expanded.runs), *missing.values()):
         print_line(f"structlearn: {text}", sys.stderr)
 
 

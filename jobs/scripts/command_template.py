@@ -8,10 +8,10 @@ import os
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import dropwhile, takewhile
 from pathlib import PurePath
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self
 
 from structlearn.hpc.errors import ConfigError
 from structlearn.jobs.scripts.process_tree import SHELLS
@@ -24,7 +24,29 @@ _QUOTED: Final = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\"""", re.DOTALL)
 _OPERATOR: Final = re.compile(r"[|&;<>]+|\n(?=[\w./][^\s=]*(?:\s|$))")
 """A shell's operators, and a line that begins like another command."""
 _EXPANSION: Final = re.compile(r"\$(?:\w+|\{[^}]*\}|\()|`")
+_FLAG: Final = re.compile(r"--?[^\W\d][\w.-]*")
+_NAMED_VALUE: Final = re.compile(rf"(?P<name>[^=\s{{}}]+)=\{{(?P<key>{_KEY})\}}")
 _SHELL_ADVICE: Final = """sh -c 'python train.py --lr "$1" | tee "$2"/out.txt' sh {lr} {run_dir}"""
+
+
+@dataclass(frozen=True)
+class Argument:
+    """A part of a command with a run's values.
+
+    Attributes:
+        words: its words for a script of which nothing is known.
+        form: `flag` for ``{--x}``, `separate` for ``--x {x}``, `joined` for ``--x={x}``, `assignment` for ``x={x}``,
+            `positional` for ``{x}``, and `text` for anything else.
+        key: the key of its value.
+        value: that value.
+        flag: the option that gets the value; empty if there is none.
+    """
+
+    words: list[str]
+    form: Literal["flag", "separate", "joined", "assignment", "positional", "text"] = "text"
+    key: str = ""
+    value: Any = None
+    flag: str = ""
 
 
 @dataclass(frozen=True)
@@ -67,7 +89,18 @@ class CommandTemplate:
         """Return (the environment variables, the program and its arguments), given a value for each of `keys`."""
         pairs = (each.split("=", 1) for each in self.assignments)
         variables = {name: _fill_text(text, values) for name, text in pairs}
-        return variables, [filled for word in self.words for filled in _fill_word(word, values)]
+        return variables, [word for argument in self.arguments(values) for word in argument.words]
+
+    def arguments(self, values: Mapping[str, Any]) -> list[Argument]:
+        """Return the program and its arguments in parts, so that an option and its value are one."""
+        arguments: list[Argument] = []
+        for previous, word in zip(("", *self.words), self.words, strict=False):
+            argument = _fill_argument(word, values)
+            if argument.form == "positional" and _FLAG.fullmatch(previous):
+                arguments[-1] = replace(argument, words=[previous, *argument.words], form="separate", flag=previous)
+            else:
+                arguments.append(argument)
+        return arguments
 
 
 def escape_placeholders(text: str) -> str:
@@ -87,6 +120,21 @@ def _matches(word: str) -> list[re.Match[str]]:
 def _fill_text(text: str, values: Mapping[str, Any]) -> str:
     home = os.path.expanduser(text) if text.startswith("~/") else text  # noqa: PTH111 - the rest stays as it was typed
     return _PLACEHOLDER.sub(lambda match: match["escaped"] or format_value(values[match["key"]]), home)
+
+
+def _fill_argument(word: str, values: Mapping[str, Any]) -> Argument:
+    words = _fill_word(word, values)
+    if (match := _PLACEHOLDER.fullmatch(word)) and match["key"]:
+        key = match["key"]
+        if match["flag"]:
+            return Argument(words, "flag", key, values[key], f"--{key}")
+        return Argument(words, "positional", key, values[key])
+    if match := _NAMED_VALUE.fullmatch(word):
+        key = match["key"]
+        if _FLAG.fullmatch(match["name"]):
+            return Argument(words, "joined", key, values[key], match["name"])
+        return Argument(words, "assignment", key, values[key])
+    return Argument(words)
 
 
 def _fill_word(word: str, values: Mapping[str, Any]) -> list[str]:

@@ -36,7 +36,7 @@ from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants, live_children, terminate
 from structlearn.jobs.scripts.program_check import search_path
 from structlearn.jobs.scripts.rank_exits import RankExit
-from structlearn.jobs.scripts.rank_variables import node_environment, rank_environment
+from structlearn.jobs.scripts.rank_variables import lone_environment, node_environment, rank_environment
 
 NODE: Final = "node"
 """The role of a guard whose child starts the ranks of a node. Other roles name the launcher that started the guard."""
@@ -200,6 +200,8 @@ def main(arguments: Sequence[str]) -> int:
         if launcher:
             return guard.run_launcher(launcher, env)
         launch = ScriptLaunch.read(run_dir)
+        if not launch.rank_variables:
+            env = lone_environment(os.environ)
         defaults = {"PYTHONUNBUFFERED": "1"}  # or a killed script's last lines would be lost
         places = {"PWD": launch.working_dir, "PATH": search_path(env)}
         return guard.run_script(launch, rank, defaults | env | places | launch.variables)

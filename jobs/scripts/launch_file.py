@@ -25,6 +25,8 @@ class ScriptLaunch:
         mode: min or max, for the monitor.
         max_requeues: how often in a row it is requeued without a new checkpoint; None: the default.
         loggers: the entries of the key `loggers`.
+        rank_variables: False if the only rank starts as by hand, without a launcher's variables.
+        answer: `monitor.answer`; empty: as the monitor's name implies.
     """
 
     words: list[str]
@@ -36,6 +38,8 @@ class ScriptLaunch:
     mode: str = ""
     max_requeues: int | None = None
     loggers: list[dict[str, Any]] = field(default_factory=list)
+    rank_variables: bool = True
+    answer: str = ""
 
     @classmethod
     def read(cls, run_dir: Path) -> Self:

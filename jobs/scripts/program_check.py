@@ -40,6 +40,11 @@ def find_script(words: Sequence[str]) -> str:
     return words[0] if "/" in words[0] else ""
 
 
+def find_module(words: Sequence[str]) -> str:
+    """Return the module of ``python -m``; empty for other commands, and for a launcher's own module."""
+    return "" if starts_own_ranks(words) else _interpreter_target(words)[1]
+
+
 def search_path(environ: Mapping[str, str]) -> str:
     """Return a script's PATH. It ends with this Python's folder: `python` is found without activating it."""
     folders = [*os.get_exec_path(environ), str(Path(sys.executable).parent)]

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from structlearn.hpc.errors import RunError
+from structlearn.hpc.machine.launcher import TORCH_VARIABLES
 
 _PORTS: Final = range(20_000, 29_000)
 """Below the ports that Linux gives to outgoing connections, and below PyTorch's default."""
@@ -16,6 +17,8 @@ _RANK_SOURCES: Final = {
 }  # fmt: skip
 _TASK_VARIABLES: Final = ("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NTASKS_PER_NODE", "SLURM_PROCID", "SLURM_LOCALID")
 """They describe srun's one task on a node. Ranks that this task starts must not take them for their own."""
+_STEP_PREFIXES: Final = ("PMI_", "PMIX_", "SLURM_STEP_", "SLURM_STEPID")
+"""Open MPI refuses to start in a step without the first two, so they go together."""
 
 
 @contextlib.contextmanager
@@ -53,6 +56,12 @@ def rank_environment(environ: Mapping[str, str], launcher: str, ranks: int, node
         "NODE_RANK": node,
     }  # fmt: skip
     return rank, {**environ, **{name: str(value) for name, value in place.items()}}
+
+
+def lone_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment of a script that is to run as by hand: nothing in it says that it is a rank."""
+    hidden = {*TORCH_VARIABLES, *_TASK_VARIABLES}
+    return {name: value for name, value in environ.items() if not (name in hidden or name.startswith(_STEP_PREFIXES))}
 
 
 def node_environment(environ: Mapping[str, str], ranks: int, nodes: int) -> tuple[int, dict[str, str]]:

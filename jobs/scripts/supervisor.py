@@ -94,7 +94,8 @@ class Supervisor:
             self._loggers.start(self._log.position)
             try:
                 with reserve_master_address(self._layout.nodes) as address:
-                    code = self._run_launcher(launcher, os.environ | self._variables | address)
+                    variables = self._variables | (address if self._launch.rank_variables else {})
+                    code = self._run_launcher(launcher, os.environ | variables)
                 outcome = self._decide(launcher, code)
             except (OSError, RunError) as error:
                 outcome = failure(1, "the script was not started", str(error))

@@ -83,5 +83,8 @@ class RunKind(Protocol[RunT]):
     def loss_columns(self, runs: Sequence[RunT]) -> dict[str, str] | None:
         """Return the loss by which halving compares each run, by id; None if all have comparable `valid_loss`."""
 
+    def warnings(self, runs: Sequence[RunT]) -> list[str]:
+        """Return each reason why runs may not do what the file says."""
+
     def source_checksums(self, runs: Sequence[RunT]) -> dict[str, str]:
         """Return a checksum of each file or module of the user's that the runs execute."""

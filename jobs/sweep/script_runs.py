@@ -26,10 +26,13 @@ from structlearn.hpc.config.source_checksums import source_checksum
 from structlearn.hpc.config.user_input import match_spelling, normalize_input
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, LOGS_DIR
-from structlearn.jobs.scripts.command_template import CommandTemplate
-from structlearn.jobs.scripts.launch_file import ScriptLaunch
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, LOGS_DIR, read_status
+from structlearn.jobs.scripts.command_template import Argument, CommandTemplate
+from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.scripts.program_check import check_program, find_script, starts_own_ranks
+from structlearn.jobs.scripts.rank_needs import needs_rank_variables
+from structlearn.jobs.scripts.script_arguments import ArgumentWriter, Passed
+from structlearn.jobs.scripts.script_source import entry_point, read_source
 from structlearn.jobs.sweep.halving_rule import Halving
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.methods.options import Natural, PathText, Text, section
@@ -64,6 +67,11 @@ class ScriptOptions:
     | `[64, 32]` | two arguments | `x=[64,32]` | `--x 64 32` |
     | `{a: 1}` | `{"a":1}` | `x={"a":1}` | `--x {"a":1}` |
 
+    `submit` reads a Python script and its local imports, without running them. If it finds how an option is parsed, it
+    writes the value so that the script gets it, also in `--x {x}` and `--x={x}`: false becomes `--no-x` for a
+    `BooleanOptionalAction`, `--x ''` for `type=bool`, and `False` for fire or nanoGPT. It knows argparse, click, typer,
+    absl, fire, Hydra, `HfArgumentParser` and `LightningCLI`, and warns if it cannot tell. `--dry-run` shows the result.
+
     - `{run_dir}` is the run's folder, as an absolute path. `status.json`, `launch.json`, `record.h5` and
       `logs/metrics.jsonl` in it are reserved.
     - `sweep.seeds` sets `{seed}`. `{optimizer.lr}` is a nested key. `{{x}}` is the text `{x}`.
@@ -77,7 +85,10 @@ class ScriptOptions:
     ```
 
     **Launchers.** Each rank gets `RANK`, `WORLD_SIZE`, `LOCAL_RANK`, `LOCAL_WORLD_SIZE`, `MASTER_ADDR` and
-    `MASTER_PORT`, also if it is the only one. Each run reserves its own port, from 20000 to 28999.
+    `MASTER_PORT`. Each run reserves its own port, from 20000 to 28999. With `launcher: auto`, a single rank starts as
+    by hand, without these and without SLURM's and MPI's variables for a task. It does get them if its source needs
+    them: it calls `init_process_group` or reads one, and never checks whether they are set. To be sure of them, name a
+    launcher.
 
     | `launcher` | on SLURM | with `--cluster local` or `debug` |
     |---|---|---|
@@ -140,6 +151,8 @@ class ScriptRun:
         template: the command's words.
         values: the script's keys, nested.
         launch: how the script starts.
+        warnings: why the script may get other values.
+        plain_words: the command as it would be without knowledge of the script.
     """
 
     id: str
@@ -149,6 +162,8 @@ class ScriptRun:
     template: CommandTemplate
     values: Mapping[str, Any]
     launch: ScriptLaunch
+    warnings: Sequence[str] = ()
+    plain_words: Sequence[str] = ()
 
     @property
     def epochs(self) -> int:
@@ -183,7 +198,11 @@ class ScriptRun:
         try:
             for name in (CHECKPOINTS_DIR, LOGS_DIR):
                 (run_dir / name).mkdir(parents=True, exist_ok=True)
-            self.launch.write(run_dir)
+            begun = _begun_launch(run_dir)
+            if begun and begun.rank_variables:  # its checkpoints may be those of a distributed model
+                replace(self.launch, rank_variables=True).write(run_dir)
+            else:
+                self.launch.write(run_dir)
             write_atomically(run_dir / CONFIG_FILE, yaml_io.dump_yaml(dict(self.config)))
         except OSError as error:
             raise RunError(
@@ -193,6 +212,10 @@ class ScriptRun:
 
 class ScriptKind:
     """Makes script runs of a sweep file. It implements :class:`~structlearn.jobs.sweep.run_kind.RunKind`."""
+
+    def __init__(self) -> None:
+        self._scripts: dict[str, tuple[ArgumentWriter, bool]] = {}
+        """For each entry point: the writer of its arguments, and whether it needs the variables of a launcher."""
 
     def load_values(self, path: Path, overrides: Sequence[str]) -> tuple[Path | None, dict[str, Any]]:
         """Return the file's values, with its dotted keys nested."""
@@ -226,15 +249,20 @@ class ScriptKind:
         identifier = hash_identity({"script": _script_identity(template, script_values), "ranks": resources.ranks})
         run_dir = Path(options.run_dir, identifier)
         known = script_values | {"run_dir": str(run_dir.absolute())}
-        variables, words = template.fill({key: _look_up(known, key) for key in template.keys})
+        filling = {key: _look_up(known, key) for key in template.keys}
+        variables, words = template.fill(filling)
         if not words or any("\0" in word for word in (*words, *variables.values())):
             raise ConfigError(f"command: got {words!r}, but it needs a program, and no word can have a null character")
         check_program(words, variables, installed_here=not resources.setup)
+        writer, needs_variables = self._read_script(template, words)
+        passed = _write_arguments(template.arguments(filling), entry_point(words), writer)
+        launcher = _choose_launcher(options.launcher, words)
         epochs = normalize_input(script_values.get("epochs"), int)
         launch = ScriptLaunch(
-            words, str(Path.cwd()), variables, _choose_launcher(options.launcher, words),
+            [word for part in passed for word in part.words], str(Path.cwd()), variables, launcher,
             epochs=epochs if type(epochs) is int and epochs > 0 else 0, max_requeues=options.max_requeues,
             loggers=list(map(asdict, options.loggers)),
+            rank_variables=launcher != "auto" or resources.ranks > 1 or needs_variables,
         )  # fmt: skip
         if options.monitor:
             name = options.monitor.name
@@ -242,7 +270,15 @@ class ScriptKind:
         command = options.command if isinstance(options.command, str) else [*template.assignments, *template.words]
         config = {"run_dir": str(run_dir), "command": command, **script_values}
         config |= {"loggers": launch.loggers} if launch.loggers else {}
-        return ScriptRun(identifier, label, config, resources, template, script_values, launch)
+        warnings = [part.warning for part in passed if part.warning]
+        return ScriptRun(identifier, label, config, resources, template, script_values, launch, warnings, words)
+
+    def _read_script(self, template: CommandTemplate, words: Sequence[str]) -> tuple[ArgumentWriter, bool]:
+        entry = entry_point(words) or " ".join(template.words)
+        if entry not in self._scripts:
+            source = read_source(words)
+            self._scripts[entry] = ArgumentWriter(source), needs_rank_variables(source)
+        return self._scripts[entry]
 
     def check_duplicate(self, run: ScriptRun, earlier: ScriptRun) -> None:
         """Accept it: the id hashes every value that the script receives."""
@@ -265,6 +301,23 @@ class ScriptKind:
 
     def loss_columns(self, runs: Sequence[ScriptRun]) -> None:
         """Return None: what a script logs is compared as it is."""
+
+    def warnings(self, runs: Sequence[ScriptRun]) -> list[str]:
+        """Return the doubts about values, and name the runs that have begun with arguments that are corrected now."""
+        found = list(dict.fromkeys(warning for run in runs for warning in run.warnings))
+        stale = []
+        for run in runs:
+            if run.launch.words != run.plain_words:
+                begun = _begun_launch(Path(run.config["run_dir"]))
+                if begun and begun.words == run.plain_words:
+                    stale.append((run, begun))
+        if stale:
+            run, begun = stale[0]
+            found.append(
+                f"{len(stale)} run(s) may have trained with other values than they record: {run.id} began as "
+                f"{begun.command_line()}, and would now be {run.describe()}. To train them again, use a new run_dir"
+            )
+        return found
 
     def source_checksums(self, runs: Sequence[ScriptRun]) -> dict[str, str]:
         """Return the checksum of the file that the command runs, but not of those that it imports."""
@@ -359,6 +412,22 @@ def _key_problems(placeholders: Sequence[str], values: Mapping[str, Any], varied
             near = difflib.get_close_matches(key.partition(".")[0], (*_OPTIONS, *SWEEP_SECTIONS), n=1, cutoff=0.8)
             advice = f"did you mean {near[0]}?" if near else f"add {{{key}}} to the command, or remove the key"
             yield f"{key}: the command has no placeholder for it, so the script would not get it; {advice}"
+
+
+def _write_arguments(arguments: Sequence[Argument], entry: str, writer: ArgumentWriter) -> list[Passed]:
+    """Return the words of each argument. Those before the script, such as torchrun's, are not the script's to parse."""
+    first = next((index for index, argument in enumerate(arguments) if entry and entry in argument.words), 0)
+    return [
+        writer.write(argument) if index > first and argument.form != "text" else Passed(argument.words)
+        for index, argument in enumerate(arguments)
+    ]
+
+
+def _begun_launch(run_dir: Path) -> ScriptLaunch | None:
+    """Return how a run was started, if it has made progress."""
+    status = read_status(run_dir)
+    has_begun = status.get("state") in {"stopped", "done"} or status.get("epoch") or status.get("step")
+    return ScriptLaunch.read(run_dir) if has_begun and is_script_run(run_dir) else None
 
 
 def _choose_launcher(launcher: str, words: Sequence[str]) -> str:

@@ -133,6 +133,10 @@ class TrainingKind:
             return None
         return {run.id: "valid_task_loss" if run.config.loss else "valid_loss" for run in runs}
 
+    def warnings(self, runs: Sequence[SweepRun]) -> list[str]:
+        """Return nothing: each run warns about its own configuration."""
+        return []
+
     def source_checksums(self, runs: Sequence[SweepRun]) -> dict[str, str]:
         """Return the checksums of the custom modules."""
         return custom_source_checksums(run.config for run in runs)

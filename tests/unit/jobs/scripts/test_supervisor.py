@@ -198,3 +198,12 @@ def test_a_save_on_rank_0_alone_fails_soon(write, others, message):
     folder = write(script, "python script", resources={"ranks": 2})
     assert submit() == 1
     assert message in query_run_states(folder)[0].error
+
+
+@pytest.mark.parametrize("launcher", ["auto", "srun"])
+def test_one_rank_has_the_variables_of_a_launcher_only_if_one_is_named(write, launcher):
+    write("env > seen", launcher=launcher)
+    assert submit() == 0
+    added = {line.partition("=")[0] for line in Path("seen").read_text().splitlines()} - os.environ.keys()
+    ranks = {"RANK", "LOCAL_RANK", "NODE_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"}
+    assert added & ranks == (set() if launcher == "auto" else ranks)

@@ -1,0 +1,76 @@
+"""A script of one rank starts as by hand, unless it cannot start without a launcher's variables."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from structlearn.jobs.scripts.launch_file import ScriptLaunch
+from structlearn.jobs.scripts.rank_variables import lone_environment
+from structlearn.jobs.sweep.expansion import load_sweep
+
+START = "dist.init_process_group('nccl')"
+
+
+@pytest.fixture
+def expand(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def load(script, command="python train.py", **keys):
+        Path("train.py").write_text(script)
+        Path("sweep.yaml").write_text(json.dumps({"run_dir": "runs", "command": command, **keys}))
+        return load_sweep(Path("sweep.yaml")).runs[0]
+
+    return load
+
+
+@pytest.mark.parametrize(
+    ("script", "is_needed"),
+    [
+        ("Accelerator()", False),
+        (f"if int(os.environ.get('RANK', -1)) != -1: {START}", False),
+        (f"if 'RANK' in os.environ: {START}\nelif 'SLURM_PROCID' in os.environ: {START}", False),
+        (f"if os.getenv('LOCAL_RANK'): {START}", False),
+        (f"if all(name in os.environ for name in ('RANK', 'WORLD_SIZE')): {START}", False),
+        ("try: rank = os.environ['RANK']\nexcept KeyError: rank = None", False),
+        ("assert 'RANK' not in os.environ", False),
+        (START, True),
+        ("device = os.environ['LOCAL_RANK']", True),
+        ("device = int(os.getenv('LOCAL_RANK'))", True),
+        (f"rank = int(os.environ.get('RANK', 0))\n{START}", True),
+        (f"if 'RANK' not in os.environ: sys.exit('use torchrun')\n{START}", True),
+    ],
+)
+def test_one_rank_gets_the_variables_only_if_it_needs_them(expand, script, is_needed):
+    assert expand(script).launch.rank_variables is is_needed
+
+
+def test_imports_modules_and_shell_scripts_are_followed(expand):
+    Path("helpers.py").write_text(START)
+    Path("run.sh").write_text('python train.py "$@"')
+    for command in ("python train.py", "python -m train", "sh run.sh", "sh -c 'python train.py'"):
+        assert [expand(script, command).launch.rank_variables for script in ("import helpers", "")] == [True, False]
+    assert expand("", "sh -c 'echo $RANK'").launch.rank_variables
+    assert not expand("", """sh -c '[ -n "$RANK" ] && echo $RANK'""").launch.rank_variables
+
+
+@pytest.mark.parametrize("keys", [{"launcher": "torchrun"}, {"launcher": "srun"}, {"resources": {"ranks": 2}}])
+def test_a_named_launcher_and_several_ranks_have_the_variables(expand, keys):
+    assert expand("", **keys).launch.rank_variables
+
+
+@pytest.mark.parametrize(("state", "is_kept"), [("stopped", True), ("failed", False)])
+def test_a_run_that_has_trained_with_the_variables_keeps_them(expand, state, is_kept):
+    run = expand("")
+    run.freeze()
+    run_dir = Path(run.config["run_dir"])
+    (run_dir / "launch.json").write_text(json.dumps({"words": run.launch.words, "working_dir": "."}))
+    (run_dir / "status.json").write_text(json.dumps({"state": state}))
+    run.freeze()
+    assert ScriptLaunch.read(run_dir).rank_variables is is_kept
+
+
+def test_a_step_of_slurm_looks_like_its_batch_script():
+    job = {"SLURM_JOB_ID": "7", "SLURM_CPUS_PER_TASK": "2", "CUDA_VISIBLE_DEVICES": "0"}
+    step = dict.fromkeys(["SLURM_PROCID", "SLURM_NTASKS", "SLURM_STEP_ID", "PMI_RANK", "PMIX_RANK", "RANK"], "0")
+    assert lone_environment(job | step) == job
