@@ -33,6 +33,8 @@ from structlearn.hpc.config.sections.exchange import AutoExchange, Gossip, count
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.console import message_stream, print_line
 from structlearn.hpc.data import BatchLoader, DataSet
+from structlearn.hpc.data.sample_history import SampleHistory
+from structlearn.hpc.data.split_overlap import overlap_warnings
 from structlearn.hpc.data.split_summary import describe_split
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.errors import EXIT_STOPPED, ConfigError
@@ -44,6 +46,7 @@ from structlearn.hpc.files.record import Record
 from structlearn.hpc.files.record_writer import RecordWriter
 from structlearn.hpc.files.software_versions import software_versions
 from structlearn.hpc.loggers import RunLoggers
+from structlearn.hpc.methods.build_model import is_sized_by_data
 from structlearn.hpc.methods.pretrained import data_inheritance, load_weights
 from structlearn.hpc.methods.run_model import build_run_model
 from structlearn.hpc.recovery.abort import abort_all_ranks
@@ -251,12 +254,20 @@ def _load_data_and_weights(
     earlier_version = resumes and not (run_dir / SAMPLES_FILE).exists()  # those took a target of -100 for a class
     classes = (str(IGNORE_INDEX),) if earlier_version else ()
     prior = data.PriorTraining(inherited, resumed=has_results(run_dir), classes=classes)
-    limits = data.ReadLimits(config.compute.deadline_s, config.evaluation.samples, needs_length=config.steps is None)
+    limits = data.ReadLimits(
+        config.compute.deadline_s,
+        config.evaluation.samples,
+        needs_length=config.steps is None,
+        sizes_model=is_sized_by_data(config.model),
+    )
     dataset = data.load_dataset(
         staged, config.seed, prior, check_files=comm.rank == 0, comm=comm, report=notify, limits=limits
     )
     if comm.rank == 0 and not resumes:
-        data_inheritance.save_inheritance(run_dir, dataset, inherited)
+        history = SampleHistory.from_dataset(dataset, inherited.history if inherited else None)
+        data_inheritance.save_inheritance(run_dir, history, inherited)
+        for warning in overlap_warnings(dataset, history):
+            notify(warning)
     return dataset, pretrained
 
 

@@ -102,12 +102,13 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("batches_as_given_for_custom_task"),
         Derived("small_init_for_scaled_layers"),
     ),
-    6: (
+    6: (  # release c17e1dc
         Changed("pruning.units", before=("channels",)),
         Changed("pruning.attention", before=False),
         Changed("sparsity.attention", before=False),
         Changed("compute.backend", before="mpi"),
     ),
+    7: (Changed("data.legacy_reader", before=True, names=("text", "tabular", "custom")),),
 }
 """What each set changed from the one before."""
 

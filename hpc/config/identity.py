@@ -33,7 +33,7 @@ NON_IDENTITY_KEYS: Final = frozenset(
         "data.prefetch",
         "data.threads",
         "data.stage",
-        # How runs of earlier versions find their images: the fingerprint shows whether the images are the same.
+        # How runs of earlier versions read their data: the fingerprint shows whether the samples are the same.
         "data.legacy_reader",
         # How often checkpoints are written, and how many are kept.
         "checkpoint.every_epochs",

@@ -84,9 +84,10 @@ def load_dataset(
     (train, valid, test), split, split_notes = split_dataset(source, config, seed, pretrained)
     details, notes = source.details, source.notes
     if source.finish is not None:
-        (train, valid, test), details, notes = source.finish(
+        (train, valid, test), details, encoding_notes = source.finish(
             [p for p in (train, valid, test) if isinstance(p, TensorSamples)]
         )
+        notes = encoding_notes + notes
     if isinstance(config, ImageFolders):
         from structlearn.hpc.data import image_dataset
 
@@ -190,7 +191,9 @@ def read_dataset(
         case TextFiles():
             from structlearn.hpc.data.published import character_text
 
-            return character_text.read_character_text(files, config.length, all_characters=bool(prior.evaluated))
+            return character_text.read_character_text(
+                files, config.length, all_characters=bool(prior.evaluated), legacy=config.legacy_reader
+            )
         case Tabular():
             from structlearn.hpc.data.tables import tabular_dataset
 

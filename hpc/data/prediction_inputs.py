@@ -50,7 +50,7 @@ def read_prediction_inputs(given: Any, config: DataConfig, metadata: dict[str, A
         RunError: a file is damaged.
     """
     known, names = TableSchema.from_metadata(metadata), metadata.get("input_names", ())
-    options = TableOptions.from_config(config)._replace(plain=known is None, every_row=True)
+    options = TableOptions.from_config(config)._replace(plain=known is None, every_row=True, legacy_reader=False)
     if not isinstance(given, str | Path):
         given = arrays.select_columns(_as_frame(given), names, "the inputs")
         return _tensor_inputs(_table_inputs(given, known, options) if known else given, "the inputs", config, metadata)

@@ -153,6 +153,17 @@ def _accepts_argument(config: CustomModel, key: str) -> bool:
     return any(each.name == key or each.kind is Parameter.VAR_KEYWORD for each in taken)
 
 
+def is_sized_by_data(config: ModelConfig) -> bool:
+    """Return whether a model gets its number of outputs from the data, so that it cannot know their classes."""
+    if not isinstance(config, CustomModel):
+        return True
+    if {"outputs", "num_classes", "num_labels"} & config.options.keys():
+        return False
+    if _top_level_package(config) in {"torchvision", "timm", "transformers"}:
+        return _top_level_package(config) != "transformers" or "Classification" in config.name
+    return "outputs" in signature(load_user_function("model", config)).parameters
+
+
 def _build_builtin(config: ModelConfig, data: DataSizes) -> nn.Module:
     options = {key: value for key, value in asdict(config).items() if key not in ("name", *NON_BUILDER_KEYS)}
     try:

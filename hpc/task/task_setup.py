@@ -211,6 +211,7 @@ def _count_outputs(name: str, task: SupervisedTask, logits: Tensor, targets: Ten
     if found < needed:
         raise ConfigError(
             f"model.name: {name} has {found} output(s), but the targets need {needed}; give it one for each class"
+            + (", number the classes from 0, or set data.task: regression" if task.kind == "classification" else "")
         )
     return task.outputs or found
 

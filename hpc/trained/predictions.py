@@ -18,6 +18,7 @@ from structlearn.hpc.data.batch_tree import Batch, map_tensors
 from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.prediction_inputs import read_prediction_inputs
 from structlearn.hpc.data.trees.batcher import Batcher, is_tensor_pair, sole_input
+from structlearn.hpc.data.trees.class_numbering import RENUMBERED_KEY
 from structlearn.hpc.data.trees.prediction_samples import JSON_LINES, SampleCollator, open_samples
 from structlearn.hpc.data.trees.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.tree_dataset import load_collate
@@ -185,7 +186,9 @@ def _collate(samples: Any, network: TrainedModel) -> Iterator[Batch]:
     assert isinstance(config, CustomData)
     reader = ReaderThreads("data.collate", 1, network.config.compute.deadline_s)
     collator = SampleCollator(
-        Batcher("the inputs", network.config.seed, reader, load_collate(config)), network.finished.batch
+        Batcher("the inputs", network.config.seed, reader, load_collate(config)),
+        network.finished.batch,
+        keeps_targets=RENUMBERED_KEY not in about,
     )
     mean, std = torch.tensor(about["mean"]), torch.tensor(about["std"])
     for batch in collator.batches(samples, network.evaluation_batch_size or config.batch_size):

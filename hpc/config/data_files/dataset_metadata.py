@@ -11,12 +11,15 @@ import struct
 import zipfile
 import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.config.data_files.text_decoding import read_text_file
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, Digits, ImageFiles, Tabular, TextFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.errors import RunError
 
 _CIFAR_RECORD: Final = {"cifar10": 1 + 3072, "cifar100": 2 + 3072}
 """Bytes of a sample: its labels, and 3 x 32 x 32 pixels."""
@@ -144,9 +147,15 @@ def _count_mat_images(path: Path) -> int:
 
 
 def _count_characters(path: Path) -> int:
-    """Count the characters of a text as Python reads it, without keeping them in memory."""
-    with path.open(encoding="utf-8-sig") as file:
-        return sum(map(len, iter(lambda: file.read(1 << 20), "")))
+    """Count the characters of a text as its reader does. Those of plain UTF-8 are not kept in memory."""
+    with suppress(UnicodeDecodeError), path.open(encoding="utf-8-sig") as file:
+        start = file.read(1 << 20)
+        if "\0" not in start:
+            return len(start) + sum(map(len, iter(lambda: file.read(1 << 20), "")))
+    try:
+        return len(read_text_file(path)[0])
+    except RunError as error:
+        raise _UnknownSize from error
 
 
 def _npz_shape(path: Path) -> Any:

@@ -59,7 +59,8 @@ class ImageFiles(InMemoryImages):
 class TextFiles(DataSection):
     """Text for a character model: one file, or one each for training, validation and test (Penn Treebank's form).
 
-    Windows of ``length`` characters are the samples; the target of each character is the next one.
+    Windows of ``length`` characters are the samples; the target of each character is the next one. Files are in UTF-8,
+    UTF-16, UTF-32 or Windows-1252. Binary files, such as token numbers or archives, are refused.
     """
 
     name: Literal["text"] = "text"
@@ -72,6 +73,9 @@ class TextFiles(DataSection):
     """Carry the model's state from each sample to the next one in the text (truncated backpropagation through time). A
     batch then continues the previous one, at `batch_size` positions of the text. false: samples come in random order,
     and each starts with a zero state. Only for `lstm`, where the default is true."""
+    legacy_reader: Flag = False
+    """Read any valid UTF-8 as such, as earlier versions did, even if it is binary data or UTF-16. Their runs set this
+    by themselves when they resume, and say if it matters."""
 
 
 Cell = Annotated[str, BeforeValidator(as_text)]
@@ -92,8 +96,9 @@ class Tabular(DataSection):
     """Rows of a table, to predict one or more columns.
 
     Files are text (.csv, .tsv, .txt, .data) or JSON (.jsonl, .ndjson, .json), also gzipped; or .xlsx, .npz or .parquet,
-    which needs pyarrow. Separator, decimal mark, encoding and header are detected. An ambiguous cell, such as 1.234 or
-    1/2/2024, is an error that names the key to set. A run first prints how it has read the table.
+    which needs pyarrow. Separator, decimal mark, encoding and header are detected. Whether 1.234 has thousands is
+    decided by its column, by the other columns, or by the size of the training values. A cell that stays ambiguous,
+    also 1/2/2024, gets a message that names the key to set. A run first prints how it has read the table.
 
     | in the file | the model gets |
     |---|---|
@@ -109,7 +114,8 @@ class Tabular(DataSection):
       values that look like measurements, set `task: regression` or list it in `columns.categorical`.
     - Titles above the header, units below it, and lines that start with `#` are skipped.
     - JSON has an object or array on each line, an array of these, or a layout of `DataFrame.to_json`. Nested keys
-      become columns such as `address.city`. Of a workbook, the first visible sheet with cells is read.
+      become columns such as `address.city`. Of a workbook, the first visible sheet is read; if that lacks the target or
+      a table, the only other one that has it.
     - In an .npz file, `x` holds the inputs and `y` the targets. Inputs keep their shape, so they may be images
       (samples, channels, height, width).
     - Every rank holds all rows in memory. Ignored columns are not parsed.
@@ -145,6 +151,9 @@ class Tabular(DataSection):
     """Train on targets with mean 0 and standard deviation 1 in each column. In a regression the default is true, except
     with a custom `loss` other than torch's MSE and L1. Predictions and the built-in loss stay in the targets' units.
     Set it to false if the model's outputs have a limited range, such as positive numbers only."""
+    legacy_reader: Flag = False
+    """Read as earlier versions did: a workbook's first sheet, and 1.234 as a fraction unless plain numbers at the start
+    of a text file have decimal commas. Their runs set this by themselves when they resume, and say if it matters."""
 
 
 def is_collate_name(value: Any) -> bool:
@@ -172,7 +181,9 @@ class CustomData(CustomSection, DataSection):
     - a dict or tuple of arrays, such as a tokenizer's output; a Hugging Face `Dataset` or `DatasetDict`;
     - an `IterableDataset` of torch or Hugging Face: a stream.
 
-    Missing splits are held out by the seed, stratified where each sample has one known class.
+    Missing splits are held out by the seed, stratified where each sample has one known class. If your own splits
+    overlap, training leaves the held-out samples out. It only warns if they are most of its samples, or are read on
+    demand from different data sets.
 
     **Pairs** of a built-in task are converted. Inputs become float32, and uint8 is divided by 255; int32 and int64
     become int64 tokens. Classes may be integers or text. Regression targets are standardized; a single number has the
@@ -181,7 +192,9 @@ class CustomData(CustomSection, DataSection):
     must occur in training.
 
     **Other samples** reach the model as they are collated. Their targets are a dict's `labels` or `label`, or a tuple's
-    last entry. Classes must be numbered from 0, alike in all splits. Regression targets are not standardized.
+    last entry. Classes are numbered alike in all splits. Regression targets are not standardized. For a built-in model,
+    or one that takes `outputs`, whole numbers are read as in pairs: mostly distinct ones need `task`, and ids, years or
+    -1 and 1 are renumbered. Declared classes, tokens, and the targets of any other model must be numbered from 0.
 
     **The number of classes** comes from a `ClassLabel`, the attribute `classes`, a column of labels or the attribute
     `targets`. Without these, samples are read at the start: all pairs of a map-style data set; up to 20,000 other
@@ -213,7 +226,10 @@ class CustomData(CustomSection, DataSection):
       is counted once, up to 200,000 samples.
     - Of a validation or test stream, the first `evaluation.samples` are kept: by default 10,000, or 1 GiB. A missing
       split is held out from the first 5,000 training samples, and training skips all samples equal to those. A stream
-      that both shuffles and augments at random therefore needs its own `valid` and `test`.
+      that both shuffles and augments with the global generators therefore needs its own `valid` and `test`.
+    - Training also skips the samples of your own `valid` and `test`, unless these have many duplicates. If `set_epoch`
+      would move them, as with `take` and `skip` after `shuffle`, the stream stays at epoch 0, and the run shuffles the
+      later passes in blocks of 1,000.
     """
 
     task: Literal["auto", "classification", "regression", "sequence", "multilabel", "segmentation", "custom"] = "auto"
@@ -259,6 +275,9 @@ class CustomData(CustomSection, DataSection):
     threads: Count = 1
     """Number of threads of each rank that read a map-style data set. Use more than one only if it is thread-safe; one
     that shares an open file is not. If no sample arrives for `compute.deadline_s`, the run fails."""
+    legacy_reader: Flag = False
+    """Read as earlier versions did: train on samples that `valid` or `test` has too, and number the classes of all but
+    pairs from 0 to the largest target. Their runs set this by themselves when they resume, and say if it matters."""
 
 
 IMAGE_FILES = ("fashion-mnist", "mnist", "cifar10", "cifar100", "svhn")

@@ -6,11 +6,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch.utils.data import ConcatDataset
 
+from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.arrays import Array
 from structlearn.hpc.data.custom.target_encoding import EncodedTargets, encode_targets
 from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.integer_targets import quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.errors import ConfigError
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 ClassNames = dict[int, str]
 """The name of each class number."""
@@ -36,6 +39,7 @@ def encode_classes(
     targets: Mapping[PartName, Array],
     name: str,
     prior: PriorTraining,
+    config: CustomData,
 ) -> tuple[EncodedTargets, tuple[str, ...]]:
     """Encode classification targets, matching the classes of the parts by name. Also return notes for the user.
 
@@ -44,6 +48,7 @@ def encode_classes(
         targets: the classes of their samples.
         name: name of the user's function, for errors.
         prior: the model's prior training.
+        config: the ``data`` section.
 
     Raises:
         ConfigError: the targets are not classes, or cannot be matched.
@@ -53,7 +58,10 @@ def encode_classes(
     encoded = encode_targets("classification", matched, {}, name, known, scoring=scoring)
     labels = tuple(names.get(int(label), "") for label in encoded.labels) if names else ("",)
     if not all(labels):
-        return encoded, ()
+        train = targets["train"]
+        if config.task != "auto" or train.dtype.kind not in "iu":
+            return encoded, ()
+        return encoded, quantity_notes(train[train != IGNORE_INDEX], f"the targets of {config.name}")
     if known and all(map(str.isdecimal, known)) and set(labels).isdisjoint(known):
         return encoded, (f"{name}: the run knows its classes by number only, so their names are not compared",)
     return encoded._replace(labels=labels), ()

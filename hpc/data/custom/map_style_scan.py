@@ -71,7 +71,7 @@ def read_map_style(
             largest = max(largest for _, largest in every.values())
     task = infer_task(config.task, found["train"], example.expand(len(found["train"]), *example.shape), what)
     if task == "classification":
-        (encoded, labels), notes = encode_classes(parts, found, name, prior)
+        (encoded, labels), notes = encode_classes(parts, found, name, prior, config)
     else:
         tokens: dict[PartName, Tensor] = {"train": torch.tensor([largest])}
         (encoded, labels), notes = encode_targets(task, found, tokens, name, scoring=bool(prior.evaluated)), ()

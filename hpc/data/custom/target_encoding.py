@@ -9,6 +9,7 @@ from torch import Tensor
 
 from structlearn.hpc.data.custom.arrays import Array, to_finite_float32, to_tensor
 from structlearn.hpc.data.dataset import PartName, Task
+from structlearn.hpc.data.integer_targets import are_mostly_distinct
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
 from structlearn.hpc.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
@@ -46,7 +47,7 @@ def infer_task(asked: Literal["auto"] | Task, targets: Array, inputs: Tensor, wh
         return "classification"
     if targets.dtype.kind == "f" and not _is_integral(targets):
         return "regression"
-    if targets.dtype.kind != "f" and single and 2 * len(np.unique(targets)) <= len(targets):
+    if targets.dtype.kind != "f" and single and not are_mostly_distinct(len(np.unique(targets)), len(targets)):
         return "classification"
     if targets.dtype.kind != "f" and inputs.dtype == torch.int64 and tuple(targets.shape) == tuple(inputs.shape):
         return "sequence"

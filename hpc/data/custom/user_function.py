@@ -55,7 +55,7 @@ def read_pairs(
     found, targets, details = _convert_arrays(pairs, name, prior.evaluated or {"input_names": order})
     task = infer_task(config.task, targets["train"], found["train"], f"the targets of {config.name}")
     if task == "classification":
-        (encoded, labels), notes = encode_classes(parts, targets, name, prior)
+        (encoded, labels), notes = encode_classes(parts, targets, name, prior, config)
     elif task == "segmentation":
         encoded, encoding = _encode_masks(targets, found["train"].dim(), name, prior)
         labels, notes, details = encoding.labels, encoding.notes, details | encoding.to_metadata()

@@ -9,6 +9,7 @@ The user of a single file has not chosen the split, so its vocabulary is that of
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -16,13 +17,17 @@ import numpy.typing as npt
 import torch
 
 from structlearn.hpc.config.data_files.dataset_metadata import split_text
+from structlearn.hpc.config.data_files.text_decoding import read_text_file
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
+from structlearn.hpc.data.prior_training import legacy_reading_note
 from structlearn.hpc.errors import RunError
 
 Codes = npt.NDArray[np.uint32]
 
 
-def read_character_text(files: Mapping[str, Path], length: int, *, all_characters: bool = False) -> RawDataset:
+def read_character_text(
+    files: Mapping[str, Path], length: int, *, all_characters: bool = False, legacy: bool = False
+) -> RawDataset:
     """Read windows of characters: inputs int64 (N, T), and as targets the next character at each position.
 
     Windows are consecutive and do not overlap, so every character but the first is a target exactly once. Trailing
@@ -32,11 +37,16 @@ def read_character_text(files: Mapping[str, Path], length: int, *, all_character
         files: the path of each part's file.
         length: T, the characters per window.
         all_characters: take the vocabulary from all files, for a trained model that has its own.
+        legacy: ``data.legacy_reader``.
 
     Raises:
-        RunError: a file is not UTF-8, is too short, or has a character that is not in the training file.
+        RunError: a file is no text, is too short, or has a character that is not in the training file.
     """
-    codes = {part: _read_code_points(path) for part, path in files.items()}
+    codes, notes = dict[str, Codes](), tuple[str, ...]()
+    for part, path in files.items():
+        text, file_notes = _read_text(path, legacy=legacy)
+        codes[part] = np.frombuffer(text.encode("utf-32-le"), np.uint32)
+        notes += file_notes
     vocabulary = np.unique(np.concatenate(list(codes.values())) if all_characters or "all" in codes else codes["train"])
     if "all" in codes:
         whole, spans = codes["all"], split_text(len(codes["all"]))
@@ -45,16 +55,24 @@ def read_character_text(files: Mapping[str, Path], length: int, *, all_character
     parts = {
         part: _cut_windows(files[part], _token_ids(codes[part], vocabulary, files, part), length) for part in files
     }
-    return RawDataset(parts["train"], parts["valid"], parts["test"], tuple(map(chr, vocabulary)), "sequence")
+    return RawDataset(parts["train"], parts["valid"], parts["test"], tuple(map(chr, vocabulary)), "sequence", notes)
 
 
-def _read_code_points(path: Path) -> Codes:
-    """Return a file's characters as Unicode code points."""
+def _read_text(path: Path, *, legacy: bool) -> tuple[str, tuple[str, ...]]:
+    """Return the text of a file, and notes for the user."""
+    if legacy and not _is_utf8_text(path):
+        with suppress(UnicodeDecodeError):  # no run has begun on such a file
+            note = legacy_reading_note(f"{path} is no UTF-8 text, but its bytes are read as characters")
+            return path.read_text("utf-8-sig"), (note,)
+    text, encoding = read_text_file(path)
+    return text, () if encoding.startswith("utf") else (f"{path}: not in UTF-8, read as {encoding}",)
+
+
+def _is_utf8_text(path: Path) -> bool:
     try:
-        text = path.read_text(encoding="utf-8-sig")
-    except UnicodeDecodeError as error:
-        raise RunError(f"{path}: not UTF-8 text at byte {error.start} ({error.reason}); convert it") from error
-    return np.frombuffer(text.encode("utf-32-le"), np.uint32)
+        return read_text_file(path)[1] == "utf-8-sig"
+    except RunError:
+        return False
 
 
 def _token_ids(codes: Codes, vocabulary: Codes, files: Mapping[str, Path], part: str) -> npt.NDArray[np.int64]:

@@ -6,11 +6,12 @@ from datetime import datetime, time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from structlearn.hpc.data.tables import csv_parquet_reader, header_detection
+from structlearn.hpc.data.tables import csv_parquet_reader, header_detection, thousands
+from structlearn.hpc.data.tables.cells import column_decimal_mark, missing_cells, parse_number, strip_units
 from structlearn.hpc.data.tables.column_roles import TableSchema
 from structlearn.hpc.data.tables.csv_dialect import FIRST_ROWS
 from structlearn.hpc.data.tables.csv_parquet_reader import CellSelection, Frame
-from structlearn.hpc.data.tables.decimal_marks import DecimalMark
+from structlearn.hpc.data.tables.decimal_marks import DecimalMark, infer_decimal_marks
 from structlearn.hpc.data.tables.header_detection import Header, Row
 from structlearn.hpc.errors import RunError
 
@@ -27,6 +28,8 @@ class Grid(NamedTuple):
     """Names of the columns; None: they may be among the first rows."""
     notes: tuple[str, ...] = ()
     """What was skipped, for the user."""
+    hint: str = ""
+    """What to add to an error in these rows."""
 
 
 def find_grid_header(path: Path, grid: Grid, *, has_header: bool | None, expected: TableSchema | None) -> Header:
@@ -60,8 +63,53 @@ def grid_to_frame(
     texts = ([_cell_text(cell, mark).strip() for cell in row] for row in rows)
     cells = csv_parquet_reader.parse_rows(texts, top.names, mark, wanted._replace(columns=range(len(top.names))))
     notes = (*grid.notes, *top.notes(grid.unit))
-    frame = Frame(top.names, cells, mark, locate, notes, top.units)
+    frame = Frame(top.names, cells, mark, locate, notes, top.units, grid.hint)
     return frame if every_row else frame.without_empty_rows()
+
+
+def parse_text_numbers(
+    grid: Grid, top: Header, wanted: CellSelection, decimal: DecimalMark | None, known: TableSchema | None
+) -> tuple[Grid, DecimalMark | None]:
+    """Return the grid with numbers in place of the ambiguous texts among numbers, and the decimal mark of such texts.
+
+    Cells that are stored as numbers are never ambiguous, and show nothing about the way in which the texts were typed.
+
+    Args:
+        grid: the table.
+        top: its header.
+        wanted: the cells to read.
+        decimal: the decimal mark, if configured.
+        known: the schema in training, if the table is read with it.
+    """
+    rows, absent = [list(row) for row in grid.rows], missing_cells(wanted.missing)
+    body, numbers = rows[top.rows :], dict[int, list[str]]()
+    for position in range(len(top.names)):
+        texts = dict.fromkeys(row[position].strip() for row in body if isinstance(row[position], str))
+        found = thousands.bare_numbers([text for text in texts if text not in absent])
+        if found is not None and texts:
+            numbers[position] = found
+    choice = thousands.choose_decimal_mark({top.names[position]: found for position, found in numbers.items()}, known)
+    trained = known.decimal if known else None
+    mark, notes = decimal or choice.mark or trained or ".", list(grid.notes)
+    for position in sorted(numbers.keys() & set(wanted.columns) - set(wanted.texts)):
+        name, own_mark = top.names[position], column_decimal_mark(numbers[position], mark)
+        if name in choice.doubts and not decimal:
+            notes.append(thousands.doubt_note(name, choice.doubts[name], own_mark))
+        for row in body:
+            if not (isinstance(row[position], str) and row[position].strip() in absent):
+                row[position] = _unambiguous(row[position], own_mark, decimal or ".")
+    return grid._replace(rows=rows, notes=tuple(notes)), decimal or choice.mark
+
+
+def _unambiguous(cell: Any, typed_with: DecimalMark, decimal: DecimalMark) -> Any:
+    """Return a cell among numbers in a form that has the same value whichever mark its column is read with."""
+    number = cell
+    if isinstance(cell, str) and infer_decimal_marks([strip_units(cell.strip())])[1]:
+        number = parse_number(cell.strip(), typed_with)
+    if not isinstance(number, float):
+        return cell
+    text = _cell_text(number, decimal)
+    return f"{text}0" if infer_decimal_marks([text])[1] else text
 
 
 def _cell_text(cell: Any, decimal: DecimalMark) -> str:

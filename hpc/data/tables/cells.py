@@ -131,7 +131,7 @@ def is_boolean(texts: Sequence[str]) -> bool:
 
 def is_amount(text: str) -> bool:
     """Return whether a string is a time of day or a number, optionally with a currency, % or thousands separators."""
-    return bool(_strip_units(text) or _TIME.fullmatch(text))
+    return bool(strip_units(text) or _TIME.fullmatch(text))
 
 
 def not_a_number_error(text: str) -> CellError:
@@ -149,7 +149,7 @@ def column_decimal_mark(texts: Sequence[str], decimal: DecimalMark | None) -> De
     Raises:
         CellError: the mark is ambiguous.
     """
-    bare = [_strip_units(text) for text in texts]
+    bare = [strip_units(text) for text in texts]
     sure, doubtful = infer_decimal_marks(bare)
     if len(sure) == 1:
         return sure.pop()
@@ -160,26 +160,27 @@ def column_decimal_mark(texts: Sequence[str], decimal: DecimalMark | None) -> De
 
 def parse_numbers(cells: TextColumn, decimal: DecimalMark) -> Floats:
     """Parse strings as numbers: booleans as 0 and 1, times of day as hours, missing cells as NaN."""
+    return cells.map_to_floats(lambda text: parse_number(text, decimal))
+
+
+def parse_number(text: str, decimal: DecimalMark) -> float:
+    """Parse one cell as :func:`parse_numbers` does. Raises CellError if it is no number."""
     other = "." if decimal == "," else ","
-
-    def parse_number(text: str) -> float:
-        if is_missing(text):
-            return np.nan
-        if text.lower() in _BOOLEAN_VALUES:
-            return _BOOLEAN_VALUES[text.lower()]
-        if time := _TIME.fullmatch(text):
-            hour = int(time[1]) % 12 + 12 * (time[4] in "Pp") if time[4] else int(time[1])
-            return hour + int(time[2]) / 60 + float((time[3] or "0").replace(",", ".")) / 3600
-        if not (bare := _strip_units(text)):
-            raise not_a_number_error(text)
-        if other in bare and infer_decimal_marks([bare])[0] == {other}:  # such as 5.1 among 5,25 and 1.234,5
-            return float(bare.replace(decimal, "").replace(other, "."))
-        return float(bare.replace(other, "").replace(decimal, "."))
-
-    return cells.map_to_floats(parse_number)
+    if is_missing(text):
+        return np.nan
+    if text.lower() in _BOOLEAN_VALUES:
+        return _BOOLEAN_VALUES[text.lower()]
+    if time := _TIME.fullmatch(text):
+        hour = int(time[1]) % 12 + 12 * (time[4] in "Pp") if time[4] else int(time[1])
+        return hour + int(time[2]) / 60 + float((time[3] or "0").replace(",", ".")) / 3600
+    if not (bare := strip_units(text)):
+        raise not_a_number_error(text)
+    if other in bare and infer_decimal_marks([bare])[0] == {other}:  # such as 5.1 among 5,25 and 1.234,5
+        return float(bare.replace(decimal, "").replace(other, "."))
+    return float(bare.replace(other, "").replace(decimal, "."))
 
 
-def _strip_units(text: str) -> str:
+def strip_units(text: str) -> str:
     """Strip the unit and whitespace from a number; return "" if the string is not a number."""
     if is_number(text):
         return text

@@ -12,8 +12,9 @@ from itertools import chain, islice, takewhile
 from pathlib import Path
 from typing import IO, Final, cast
 
+from structlearn.hpc.config.data_files.text_decoding import detect_wide_encoding
 from structlearn.hpc.data.tables import header_detection
-from structlearn.hpc.data.tables.cells import fold_spelling
+from structlearn.hpc.data.tables.cells import fold_spelling, strip_units
 from structlearn.hpc.data.tables.column_roles import TableSchema
 from structlearn.hpc.data.tables.decimal_marks import (
     DecimalMark,
@@ -32,6 +33,8 @@ _SEPARATOR_HINT: Final = re.compile(r"sep=(.)\s*")  # Excel's way to name the se
 _CHUNK_BYTES: Final = 1 << 16  # bytes
 FIRST_ROWS: Final = 200
 """Number of rows from which the dialect is detected."""
+DECIMAL_COMMAS: Final = "with decimal commas"
+"""The note on a file that has them."""
 _MAX_COLUMNS: Final = 100_000
 _DECIMAL_SAMPLE_CELLS: Final = 1000  # of which the decimal mark is taken
 COMMENT: Final = re.compile(r"\s*(```|#(?!(N/A|NA|REF|VALUE|DIV|NAME|NUM|NULL)\b))")
@@ -66,6 +69,7 @@ class Dialect:
         notes: what was guessed, for the user.
         units: whether there is a row of units below the names.
         every_row: whether empty rows count. In a table with one column these are the blank lines.
+        guessed_decimal: whether `decimal` is neither configured nor shown by the first rows, so that all rows count.
     """
 
     encoding: str
@@ -77,6 +81,7 @@ class Dialect:
     notes: tuple[str, ...]
     units: bool = False
     every_row: bool = False
+    guessed_decimal: bool = False
 
 
 def detect_dialect(
@@ -128,9 +133,10 @@ def detect_dialect(
         return (expected is None or not top.rows) and _is_comment(line, separator, hashes * width)
 
     skipped += len(list(takewhile(is_spare, lines[skipped:])))
-    mark = decimal or _detect_decimal_mark(path, found[top.rows :], separator, usual)
+    mark, guessed = (decimal, False) if decimal else _detect_decimal_mark(path, found[top.rows :], separator, usual)
     notes = (*top.notes(), *_dialect_notes(encoding, separator if width > 1 else ",", mark))
-    return Dialect(encoding, separator, mark, skipped, hashes, top.names, notes, top.units, expected is not None)
+    every_row = expected is not None
+    return Dialect(encoding, separator, mark, skipped, hashes, top.names, notes, top.units, every_row, guessed)
 
 
 def _dialect_notes(encoding: str, separator: str, mark: DecimalMark | None) -> Iterator[str]:
@@ -140,7 +146,7 @@ def _dialect_notes(encoding: str, separator: str, mark: DecimalMark | None) -> I
     if separator != ",":
         yield f"divided by {_SEPARATOR_NAMES.get(separator, separator)}"
     if mark == ",":
-        yield "with decimal commas"
+        yield DECIMAL_COMMAS
 
 
 def _is_one_column(lines: Sequence[str], separator: str, expected: TableSchema, decimal: DecimalMark | None) -> bool:
@@ -233,15 +239,11 @@ def comment_lines(path: Path, dialect: Dialect) -> list[int]:
 
 
 def _detect_encoding(path: Path, head: bytes) -> str:
-    for mark, name in (
-        (codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"),
-    ):  # fmt: skip
-        if head.startswith(mark):
-            return name
+    if head.startswith(codecs.BOM_UTF8):
+        return "utf-8-sig"
+    if wide := detect_wide_encoding(head[:_CHUNK_BYTES]):
+        return wide
     if b"\0" in head[:1000]:
-        for name, high_bytes in (("utf-16-le", head[1:1000:2]), ("utf-16-be", head[:1000:2])):
-            if high_bytes.count(0) > 0.9 * len(high_bytes):
-                return name
         raise RunError(f"{path}: this is no text; save the table as csv")
     for name in ("utf-8", "cp1252"):
         try:
@@ -327,15 +329,18 @@ def _detect_separator(lines: Sequence[str]) -> str:
 
 def _detect_decimal_mark(
     path: Path, rows: Iterable[Row], separator: str, usual: DecimalMark | None
-) -> DecimalMark | None:
-    """Return the decimal mark of a file, if one of its numbers shows it."""
-    marked = (cell.strip() for row in rows for cell in row.cells if "." in cell or "," in cell)
+) -> tuple[DecimalMark | None, bool]:
+    """Return the decimal mark of a file if its first rows suggest one, and whether that is only a guess."""
+    marked = [cell.strip() for row in rows for cell in row.cells if "." in cell or "," in cell]
     numbers = list(islice(filter(is_number, marked), _DECIMAL_SAMPLE_CELLS))
     sure, doubtful = infer_decimal_marks(numbers)
     if len(sure) == 1:
-        return sure.pop()
+        return sure.pop(), False
     if sure or (separator in {",", BLANKS} and any("." in number for number in numbers)):
-        return "."  # with commas or blanks between cells, nobody writes 1.234 for 1234
+        return ".", True  # with commas or blanks between cells, few write 1.234 for 1234
     if doubtful is not None and separator != "," and usual is None:
-        raise ConfigError(f"{path}: {doubtful!r} {ambiguous_number_advice(doubtful)}")
-    return usual if doubtful else None
+        shown = infer_decimal_marks(map(strip_units, marked))[0]  # by amounts such as 3,45 %
+        if len(shown) != 1:
+            raise ConfigError(f"{path}: {doubtful!r} {ambiguous_number_advice(doubtful)}")
+        return shown.pop(), False
+    return usual if doubtful else None, True

@@ -2,6 +2,7 @@
 
 import csv
 import io
+import re
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -13,10 +14,10 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from structlearn.hpc.data.tables import csv_dialect
-from structlearn.hpc.data.tables.cells import missing_cells
-from structlearn.hpc.data.tables.column_roles import UNNAMED, format_names
-from structlearn.hpc.data.tables.csv_dialect import BLANKS, COMMENT, Dialect
+from structlearn.hpc.data.tables import csv_dialect, thousands
+from structlearn.hpc.data.tables.cells import as_text_column, cells_from_series, missing_cells
+from structlearn.hpc.data.tables.column_roles import UNNAMED, TableSchema, format_names
+from structlearn.hpc.data.tables.csv_dialect import BLANKS, COMMENT, DECIMAL_COMMAS, Dialect
 from structlearn.hpc.data.tables.decimal_marks import DecimalMark
 from structlearn.hpc.data.tables.header_detection import SKIPPED
 from structlearn.hpc.errors import RunError
@@ -37,6 +38,10 @@ class Frame(NamedTuple):
     """What was guessed, for the user."""
     units: bool = False
     """Whether the file has a row of units below the names."""
+    hint: str = ""
+    """What to add to an error in these rows: the other sheets of a workbook."""
+    may_differ: bool = False
+    """Whether ``data.legacy_reader`` may matter for this file."""
 
     def select_rows(self, rows: npt.NDArray[np.intp]) -> "Frame":
         """Return the frame with only these rows."""
@@ -117,6 +122,35 @@ def read_text_table(path: Path, dialect: Dialect, wanted: CellSelection) -> Fram
     if cells.shape[1] < len(dialect.names) and len(frame.empty_rows()):  # the other columns may have values
         return read_text_table(path, dialect, wanted._replace(columns=range(len(dialect.names))))
     return frame.without_empty_rows()
+
+
+def revise_decimal_mark(
+    path: Path, dialect: Dialect, wanted: CellSelection, frame: Frame, known: TableSchema | None
+) -> Frame:
+    """Return a text table that was read with a guessed decimal mark, with the mark that all of its rows show."""
+    kinds: dict[Any, str] = {position: dtype.kind for position, dtype in frame.cells.dtypes.items()}
+    positions = [position for position in wanted.columns if kinds[position] not in "iub"]
+    texts = frame.cells
+    if any(kinds[position] == "f" for position in positions):
+        texts = read_text_table(path, dialect, CellSelection(positions, positions, wanted.missing)).cells
+    columns = {}
+    for position in positions:
+        numbers = thousands.bare_numbers(as_text_column(cells_from_series(texts[position], wanted.missing)).uniques)
+        if numbers and position not in wanted.texts:
+            columns[dialect.names[position]] = numbers
+    choice, guess = thousands.choose_decimal_mark(columns, known), dialect.decimal or "."
+    if choice.mark is not None and choice.mark != guess:
+        notes = [note for note in dialect.notes if note != DECIMAL_COMMAS]
+        if choice.mark == ",":
+            notes.append(DECIMAL_COMMAS)
+        return read_text_table(path, replace(dialect, decimal=choice.mark, notes=tuple(notes)), wanted)
+    # Between commas, 1.234 is usual for a fraction. But such a column has no whole numbers of three digits.
+    doubts = [
+        thousands.doubt_note(name, number, guess)
+        for name, number in choice.doubts.items()
+        if dialect.separator not in {",", BLANKS} or any(re.fullmatch(r"[1-9]\d\d", cell) for cell in columns[name])
+    ]
+    return frame._replace(decimal=choice.mark or frame.decimal, notes=(*frame.notes, *doubts))
 
 
 def parse_rows(

@@ -39,6 +39,7 @@ class TableOptions(NamedTuple):
     """Use the inputs as numbers without any encoding, for a trained model whose columns are unknown."""
     every_row: bool = False
     """Keep empty rows and totals rows, so that each input row gets a prediction."""
+    legacy_reader: bool = False
 
     @classmethod
     def from_config(cls, config: DataConfig) -> "TableOptions":
@@ -47,7 +48,7 @@ class TableOptions(NamedTuple):
             return cls()
         return cls(
             config.columns.ignore, config.columns.categorical, config.missing, config.decimal, config.day_first,
-            config.unlabelled, config.header,
+            config.unlabelled, config.header, legacy_reader=config.legacy_reader,
         )  # fmt: skip
 
 

@@ -8,8 +8,8 @@ a ``cell_grid`` first, which then takes the same header detection and parser.
 import contextlib
 import re
 import zlib
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ from structlearn.hpc.data.tables import (
     csv_parquet_reader,
     json_reader,
     npz_reader,
+    thousands,
     xlsx_reader,
 )
 from structlearn.hpc.data.tables.cells import TextColumn, as_text_column, cells_from_series
@@ -47,6 +48,7 @@ class Table:
         inputs: float32 (N, C) with NaN for missing cells; or with more axes, in which case uint8 is kept.
         targets: float64 (N, D) and finite as float32 if numeric targets were requested; otherwise the classes.
         notes: what was guessed or skipped, for the user.
+        is_misread: whether it is read with ``data.legacy_reader``, and would have other samples without.
     """
 
     path: Path
@@ -54,6 +56,7 @@ class Table:
     inputs: npt.NDArray[Any]
     targets: npt.NDArray[np.float64] | TextColumn
     notes: tuple[str, ...] = ()
+    is_misread: bool = False
 
     @property
     def columns(self) -> tuple[Column, ...]:
@@ -66,8 +69,12 @@ class Table:
         return tuple(self.layout.targets)
 
     def row_notes(self) -> list[str]:
-        """Return the notes on rows that were skipped."""
-        return [note for note in self.notes if note.startswith(SKIPPED) or note.endswith((NUMBERED, UNLABELLED))]
+        """Return the notes on rows that were skipped, and on numbers that may be misread."""
+        return [
+            note
+            for note in self.notes
+            if note.startswith((SKIPPED, thousands.AMBIGUOUS)) or note.endswith((NUMBERED, UNLABELLED))
+        ]
 
 
 def read_table(
@@ -99,13 +106,40 @@ def read_table(
         texts = {*roles.categories, *(() if numeric else roles.targets)}
         return csv_parquet_reader.CellSelection([*roles.inputs, *roles.targets], texts, options.missing)
 
-    frame = _read_frame(path, select_cells, known, options)
-    return table_from_frame(str(path), frame, targets, numeric=numeric, known=known, options=options)
+    def read(options: TableOptions) -> tuple[Table, csv_parquet_reader.Frame]:
+        frame = _read_frame(path, select_cells, known, options, targets or ())
+        with _adding_hint(frame.hint):
+            return table_from_frame(str(path), frame, targets, numeric=numeric, known=known, options=options), frame
+
+    table, frame = read(options)
+    if options.legacy_reader and frame.may_differ:
+        with contextlib.suppress(RunError):  # then nothing shows that the run's reading is wrong
+            right = read(options._replace(legacy_reader=False))[0]
+            return replace(table, is_misread=not _have_same_values(table, right))
+    return table
 
 
-def read_column_names(path: Path, options: TableOptions = DEFAULT_OPTIONS) -> tuple[str, ...]:
-    """Return the names of a table's columns. Errors are those of :func:`read_table`."""
-    return _read_frame(path, lambda _: csv_parquet_reader.CellSelection([0], [0], None), None, options).names
+def _have_same_values(first: Table, second: Table) -> bool:
+    if not np.array_equal(first.inputs, second.inputs, equal_nan=True):
+        return False
+    return isinstance(first.targets, TextColumn) or np.array_equal(first.targets, np.asarray(second.targets))
+
+
+@contextlib.contextmanager
+def _adding_hint(hint: str) -> Iterator[None]:
+    try:
+        yield
+    except RunError as error:
+        if not hint:
+            raise
+        raise type(error)(f"{error}. {hint}") from None
+
+
+def read_column_names(
+    path: Path, options: TableOptions = DEFAULT_OPTIONS, targets: tuple[str, ...] = ()
+) -> tuple[str, ...]:
+    """Return the names of a table's columns. `targets` find a workbook's sheet. Errors are as in :func:`read_table`."""
+    return _read_frame(path, lambda _: csv_parquet_reader.CellSelection([0], [0], None), None, options, targets).names
 
 
 def read_text_columns(path: Path) -> dict[str, list[str]]:
@@ -123,7 +157,7 @@ def read_text_columns(path: Path) -> dict[str, list[str]]:
 
     if lines := _single_column(path):
         return {"0": lines}
-    frame = _read_frame(path, select_cells, None, TableOptions(header=False, decimal="."))
+    frame = _read_frame(path, select_cells, None, TableOptions(header=False, decimal=".", legacy_reader=True), ())
     columns = {}
     for number, name in enumerate(frame.names):
         codes, uniques = as_text_column(cells_from_series(frame.cells[number], ()))
@@ -143,31 +177,42 @@ def _single_column(path: Path) -> list[str]:
 
 
 def _read_frame(
-    path: Path, select_cells: _SelectCells, known: TableSchema | None, options: TableOptions
+    path: Path, select_cells: _SelectCells, known: TableSchema | None, options: TableOptions, targets: tuple[str, ...]
 ) -> csv_parquet_reader.Frame:
     """Read a parquet file, or the columns that are needed from a text table, JSON or a workbook."""
     if path.suffix.lower() == ".parquet":
         return csv_parquet_reader.read_parquet(path)
     try:
-        return _parse_frame(path, select_cells, known, options)
+        return _parse_frame(path, select_cells, known, options, targets)
     except (EOFError, OSError, zlib.error) as error:
         raise RunError(f"{path}: truncated or damaged ({error}); get it again") from None
 
 
 def _parse_frame(
-    path: Path, select_cells: _SelectCells, known: TableSchema | None, options: TableOptions
+    path: Path, select_cells: _SelectCells, known: TableSchema | None, options: TableOptions, targets: tuple[str, ...]
 ) -> csv_parquet_reader.Frame:
     expected = (known or TableSchema((), units=False)) if options.every_row else None
     if xlsx_reader.is_workbook(path):
-        grid = xlsx_reader.read_workbook(path)
+        names = [column.name for column in known.columns] if known else targets
+        grid = xlsx_reader.read_workbook(path, None if options.legacy_reader else names)
     elif json_reader.is_json(path):
         grid = json_reader.read_json(path)
     else:
         usual = known.decimal if known else None
         dialect = csv_dialect.detect_dialect(path, options.decimal, usual, header=options.header, expected=expected)
-        return csv_parquet_reader.read_text_table(path, dialect, select_cells(dialect.names))
-    top = cell_grid.find_grid_header(path, grid, has_header=options.header, expected=expected)
-    return cell_grid.grid_to_frame(grid, top, select_cells(top.names), options.decimal, every_row=options.every_row)
+        wanted = select_cells(dialect.names)
+        frame = csv_parquet_reader.read_text_table(path, dialect, wanted)
+        if dialect.guessed_decimal and not options.legacy_reader:
+            return csv_parquet_reader.revise_decimal_mark(path, dialect, wanted, frame, known)
+        return frame._replace(may_differ=dialect.guessed_decimal)
+    with _adding_hint(grid.hint):
+        top = cell_grid.find_grid_header(path, grid, has_header=options.header, expected=expected)
+        wanted = select_cells(top.names)
+    mark = None
+    if not options.legacy_reader:
+        grid, mark = cell_grid.parse_text_numbers(grid, top, wanted, options.decimal, known)
+    frame = cell_grid.grid_to_frame(grid, top, wanted, options.decimal, every_row=options.every_row)
+    return frame._replace(decimal=mark or frame.decimal, may_differ=True)
 
 
 def table_from_frame(

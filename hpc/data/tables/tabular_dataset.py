@@ -20,7 +20,7 @@ from structlearn.hpc.console import print_line
 from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
-from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining, legacy_reading_note
 from structlearn.hpc.data.tables.cells import fold_spelling, quote_short
 from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
 from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
@@ -53,6 +53,8 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     """
     known = TableSchema.from_metadata(prior.evaluated or {})
     options = TableOptions.from_config(config)._replace(plain=prior.evaluated is not None and known is None)
+    if prior.evaluated is not None:  # only the run's own files keep an earlier reading
+        options = options._replace(legacy_reader=False)
     pretrained = TableSchema.from_metadata(prior.pretrained_metadata)
     inherited = _read_tables_like(config, files, pretrained, options) if pretrained else None
     try:
@@ -80,7 +82,14 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     parts = {part: TensorSamples(torch.from_numpy(inputs[part]), torch.from_numpy(targets[part])) for part in tables}
     path = main.path if first == "all" else main.path.parent
     finish = partial(_encode_parts, path, main.layout, labels, notes, learn=not inherited)
-    return RawDataset(parts[first], parts.get("valid"), parts.get("test"), labels, config.task, finish=finish)
+    misread = tuple(
+        legacy_reading_note(
+            f"{table.path} is misread: its thousands are taken for fractions, or the wrong sheet is read"
+        )
+        for table in tables.values()
+        if table.is_misread
+    )
+    return RawDataset(parts[first], parts.get("valid"), parts.get("test"), labels, config.task, misread, finish=finish)
 
 
 def _table_targets(

@@ -7,14 +7,13 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from structlearn.hpc.data.integer_targets import MAX_UNCHECKED_CLASSES, are_mostly_distinct, look_like_quantities
 from structlearn.hpc.data.tables import cells
 from structlearn.hpc.data.tables.cells import TextColumn
 from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
 from structlearn.hpc.data.tables.table_file import Table
 from structlearn.hpc.errors import RunError
 
-MAX_UNCHECKED_CLASSES: Final = 20
-"""Up to this many distinct numbers in a target are accepted as classes without further checks."""
 _CLASS: Final = re.compile(r"class|label|categor", re.IGNORECASE)
 _QUANTITY: Final = re.compile(r"score|price|points|percent|(?<![a-z])(age|count)(?![a-z])", re.IGNORECASE)
 
@@ -73,19 +72,14 @@ def _is_float(name: str) -> bool:
 
 
 def _looks_like_measurements(table: Table, amounts: list[str]) -> bool:
-    """Return whether the distinct numbers of a target look like measurements.
-
-    Numerous classes are usually numbered without gaps and have similar sizes. Scores, ages and counts have thin tails.
-    """
+    """Return whether the distinct numbers of a target look like measurements."""
     assert isinstance(table.targets, TextColumn)
     values = cells.parse_numbers(TextColumn(np.arange(len(amounts)), amounts), table.layout.decimal or ".")
     name, rows = table.target_names[0], len(table.inputs)
     if (values != np.floor(values)).any():
         return len(values) > min(MAX_UNCHECKED_CLASSES, rows / 2)
-    if len(values) >= 10 and len(values) > rows / 2:
+    if len(values) >= 10 and are_mostly_distinct(len(values), rows):
         return True
     if len(values) <= MAX_UNCHECKED_CLASSES or _CLASS.search(name) or any(re.match(r"0\d", each) for each in amounts):
         return False
-    sizes = np.bincount(table.targets.codes)
-    in_a_row = values.min() in {0, 1} and len(values) >= 0.9 * (np.ptp(values) + 1)
-    return bool(not in_a_row or sizes.max() > 10 * sizes.min() or _QUANTITY.search(name))
+    return look_like_quantities(values, np.bincount(table.targets.codes)) or bool(_QUANTITY.search(name))

@@ -61,7 +61,7 @@ def guess_task(section: Tabular, task: str = "") -> TableGuess:
     files, options = locate_data_files(section), TableOptions.from_config(section)._replace(unlabelled="drop")
     first = next(iter(files.values()))
     with _sample_of(first) as path:
-        is_whole, names = path == first, _column_names(path, options)
+        is_whole, names = path == first, _column_names(path, options, section.target)
         tested = set(_test_columns(files, options, names))
         only_in_training = [name for name in names if name not in tested]
         targets, why = _choose_targets(section, names, only_in_training)
@@ -97,11 +97,11 @@ def _sample_of(path: Path) -> Iterator[Path]:
             raise type(error)(str(error).replace(str(sample), str(path))) from None
 
 
-def _column_names(path: Path, options: TableOptions) -> list[str]:
+def _column_names(path: Path, options: TableOptions, target: str | tuple[str, ...] | None = None) -> list[str]:
     """Return the names of a table's columns that are not ignored; none for an npz file, whose target is its array y."""
     if path.suffix.lower() == ".npz":
         return []
-    names = read_column_names(path, options)
+    names = read_column_names(path, options, (target,) if isinstance(target, str) else target or ())
     return [name for name in names if not name.startswith(UNNAMED) and name not in options.ignore]
 
 

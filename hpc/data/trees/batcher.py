@@ -15,6 +15,7 @@ from structlearn.hpc.data.trees.collate import CollateError, make_plain, stack_s
 from structlearn.hpc.data.trees.reader_threads import ReaderThreads
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.user_code import user_error_location
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 
 def is_tensor_pair(batch: Batch) -> bool:
@@ -40,6 +41,7 @@ class Batcher:
         task: the kind of task. For a built-in one, targets get the dtype that its loss takes.
         is_pair: whether batches are (inputs, targets) of a built-in task. They are converted as arrays would be.
         mask_encoding: in a segmentation, the meaning of 255.
+        class_values: in a classification, the sorted targets that the classes stand for; None: their own numbers.
     """
 
     name: str
@@ -49,6 +51,7 @@ class Batcher:
     task: Task = "custom"
     is_pair: bool = False
     mask_encoding: MaskEncoding | None = None
+    class_values: Tensor | None = None
 
     def make_batch(self, samples: Sequence[Any], draw: int, what: str) -> Batch:
         """Collate samples, in a reader thread.
@@ -113,7 +116,20 @@ class Batcher:
                 f"{what} have {odd[0].item():g}, which is no class; give whole numbers, or set another data.task"
             )
         single = self.task == "classification" and targets.shape[1:] == (1,)
-        return (targets[:, 0] if single else targets).long()
+        return self.renumber((targets[:, 0] if single else targets).long(), what)
+
+    def renumber(self, targets: Tensor, what: str) -> Tensor:
+        """Return the class of each target. Raises ConfigError for one that is not in `class_values`."""
+        if self.class_values is None:
+            return targets
+        labelled = targets != IGNORE_INDEX
+        unknown = targets[labelled & ~torch.isin(targets, self.class_values)]
+        if len(unknown):
+            raise ConfigError(
+                f"{what} have {int(unknown[0])}, which is none of the model's {len(self.class_values):,} classes; "
+                f"leave its samples out, or number the classes from 0 and list them in the dataset's `classes`"
+            )
+        return torch.where(labelled, torch.searchsorted(self.class_values, targets.contiguous()), IGNORE_INDEX)
 
 
 def _copy_containers(sample: Any) -> Any:

@@ -98,10 +98,12 @@ class SampleCollator:
     Attributes:
         batcher: has the run's collate function, and converts nothing.
         example: a batch of the run.
+        keeps_targets: whether the samples' targets are passed on. Those of renumbered classes are not the model's.
     """
 
     batcher: Batcher
     example: Batch
+    keeps_targets: bool = True
 
     def batches(self, samples: Any, batch_size: int) -> Iterator[Batch]:
         """Yield batches of the result of :func:`open_samples`. A tuple without targets has None in their place.
@@ -147,7 +149,7 @@ class SampleCollator:
             ) from None
         known = None
         with suppress(ValueError):  # such as class names
-            known = _conform(targets, like_targets) if has_targets else None
+            known = _conform(targets, like_targets) if has_targets and self.keeps_targets else None
         if isinstance(self.example, Mapping):
             return inputs if known is None else {**inputs, label_key(self.example): known}
         if isinstance(self.example, Tensor):

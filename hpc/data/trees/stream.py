@@ -21,12 +21,14 @@ from structlearn.hpc.data.trees.batcher import Batcher
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.user_code import user_error_location
-from structlearn.seeding import seed_for
+from structlearn.seeding import make_generator, seed_for
 
 CHUNK: Final = 64
 """Samples that are read at once where they are only counted, hashed or skipped."""
 MAX_SKIPPED_SAMPLES: Final = 100_000
 """Held-out samples in a row after which a stream is taken to have no others."""
+SHUFFLED_SAMPLES: Final = 1000
+"""Samples that are shuffled at once in a stream with a fixed epoch; Hugging Face's buffer has as many."""
 RESTART_ADVICE: Final = "its __iter__ must start again from the beginning each time that it is called"
 
 
@@ -40,11 +42,16 @@ def is_stream(value: Any) -> bool:
 
 @dataclass(frozen=True, eq=False)
 class UserStream:
-    """A user's stream, with the part of the data that it holds."""
+    """A user's stream, with the part of the data that it holds.
+
+    Attributes:
+        fixed_epoch: what ``set_epoch`` gets before every pass; None: the number of the pass.
+    """
 
     dataset: Any
     part: PartName
     batcher: Batcher
+    fixed_epoch: int | None = None
 
     def declared_length(self) -> int | None:
         """Return the stream's ``__len__``, if it has one."""
@@ -71,6 +78,19 @@ class UserStream:
     def first_samples(self, limit: int, number: int = 0) -> list[Any]:
         """Return the first samples of a pass."""
         return self.batcher.reader.call(lambda: [each for chunk in self.chunks(limit, number) for each in chunk])
+
+    def hash_samples(self, limit: int, number: int = 0, until: frozenset[int] = frozenset()) -> list[int]:
+        """Return a hash of each of the first samples of a pass. Stop after a chunk that has one of `until`."""
+
+        def read() -> list[int]:
+            keys = list[int]()
+            for chunk in self.chunks(limit, number):
+                keys += map(hash_tree, chunk)
+                if not until.isdisjoint(keys[-len(chunk) :]):
+                    break
+            return keys
+
+        return self.batcher.reader.call(read)
 
 
 class StreamPass:
@@ -102,7 +122,7 @@ class StreamPass:
             with self._torch_rng:
                 if self._samples is None:
                     if hasattr(stream.dataset, "set_epoch"):
-                        stream.dataset.set_epoch(self._number)
+                        stream.dataset.set_epoch(self._number if stream.fixed_epoch is None else stream.fixed_epoch)
                     self._samples = iter(stream.dataset)
                 for sample in islice(self._samples, count):
                     samples.append(sample)
@@ -130,18 +150,22 @@ class StreamSamples:
         length: samples in a pass, which sets the length of an epoch; an estimate if it is not needed.
         held_keys: hashes of samples that are held out, wherever they occur.
         held_indices: indices in each pass that are held out, for samples that their hash does not identify.
+        skipped_keys: hashes of the samples in the user's own held-out parts, which have their own fingerprints.
         limit: number of samples after which a pass ends; None: at the stream's end.
         repeatable: whether a pass depends on its number only, so that earlier passes need not be replayed.
         head: the first samples, for the calibration of a model.
+        checksum: the fingerprint, if it is not that of `head`.
     """
 
     stream: UserStream
     length: int
     held_keys: frozenset[int] = frozenset()
     held_indices: frozenset[int] = frozenset()
+    skipped_keys: frozenset[int] = frozenset()
     limit: int | None = None
     repeatable: bool = False
     head: list[Any] = field(default_factory=list)
+    checksum: str = ""
     strata: None = None
 
     def __len__(self) -> int:
@@ -161,7 +185,7 @@ class StreamSamples:
 
     def fingerprint(self) -> str:
         """Return a string that changes with the first samples, and with those that are held out."""
-        return f"{hash_tree((self.head, sorted(self.held_keys), sorted(self.held_indices))):016x}"
+        return self.checksum or f"{hash_tree((self.head, sorted(self.held_keys), sorted(self.held_indices))):016x}"
 
     def sample_keys(self) -> Keys:
         """Return a hash of the inputs of each of the first samples. The others are not known."""
@@ -169,7 +193,12 @@ class StreamSamples:
 
     def is_held_out(self, sample: Any, index: int) -> bool:
         """Return whether the sample with this index in its pass is kept from training."""
-        return index in self.held_indices or (bool(self.held_keys) and hash_tree(sample) in self.held_keys)
+        if index in self.held_indices:
+            return True
+        if not self.held_keys and not self.skipped_keys:
+            return False
+        key = hash_tree(sample)
+        return key in self.held_keys or key in self.skipped_keys
 
 
 class PassStart(NamedTuple):
@@ -186,6 +215,7 @@ class StreamCursor:
         self._samples = samples
         self._pass: StreamPass | None = None
         self._start, self._position, self._skipped = PassStart(), 0, 0
+        self._waiting: list[Any] = []
 
     def read(self, position: int, count: int, known: PassStart) -> tuple[list[Any], PassStart]:
         """Return the samples from a position on, and the pass of the last one.
@@ -207,15 +237,28 @@ class StreamCursor:
 
     def _begin(self, start: PassStart) -> None:
         self._pass, self._start, self._position = None, start, start.position
+        self._waiting = []
 
     def _take(self, count: int) -> list[Any]:
-        """Return at most `count` samples. At the end of a pass there are none, and the next pass begins."""
+        """Return at most `count` samples. The later passes of a stream with a fixed epoch are shuffled in blocks."""
+        stream, number = self._samples.stream, self._start.number
+        if not self._waiting and stream.fixed_epoch is not None and number > 0:
+            block = self._read_block(SHUFFLED_SAMPLES)
+            order = make_generator(stream.batcher.seed, "order", number, self._position).permutation(len(block))
+            self._waiting = [block[index] for index in order]
+        elif not self._waiting:
+            self._waiting = self._read_block(count)
+        samples, self._waiting = self._waiting[:count], self._waiting[count:]
+        self._position += len(samples)
+        return samples
+
+    def _read_block(self, count: int) -> list[Any]:
+        """Read at most `count` samples. At the end of a pass there are none, and the next pass begins."""
         source = self._samples
         self._pass = self._pass or StreamPass(source.stream, self._start.number)
         first, done = self._pass.count, self._position - self._start.position
         read = self._pass.take(count if source.limit is None else min(count, source.limit - done))
         samples = [each for index, each in enumerate(read, first) if not source.is_held_out(each, index)]
-        self._position += len(samples)
         self._skipped = 0 if samples else self._skipped + len(read)
         if not (read or done) or self._skipped > MAX_SKIPPED_SAMPLES:
             raise RunError(

@@ -1,6 +1,5 @@
 """Validation and test samples from streams, and the length of a training stream."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 
@@ -11,9 +10,16 @@ from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES
 from structlearn.hpc.data.dataset import PartName, RawDataset, Samples
+from structlearn.hpc.data.prior_training import legacy_reading_note
 from structlearn.hpc.data.stratified_sampling import Split
 from structlearn.hpc.data.train_test_split import Partition
 from structlearn.hpc.data.trees.stream import PassStart, StreamCursor, StreamSamples, UserStream
+from structlearn.hpc.data.trees.stream_overlap import (
+    GuardedStream,
+    guard_stream,
+    legacy_overlap_notes,
+    shuffles_and_augments,
+)
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.errors import ConfigError
@@ -31,6 +37,12 @@ MAX_EVALUATION_BYTES: Final = 1 << 30
 HEAD_SAMPLES: Final = 256
 MIN_DISTINCT_SAMPLES: Final = 20
 """With fewer distinct samples, holding out all copies of some would leave a different problem to learn."""
+MIN_UNMOVED_SHARE: Final = 0.1
+"""If more samples than this are at the same index in two passes, the stream keeps its order."""
+_FIXED_EPOCH_NOTE: Final = (
+    "data: set_epoch would shuffle held-out samples into training, so the stream stays at epoch 0, and the run "
+    "shuffles its later passes"
+)
 
 
 @dataclass(frozen=True)
@@ -41,11 +53,13 @@ class ReadLimits:
         deadline_s: how long the user's code may take for a sample.
         evaluation_samples: samples to take from a validation or test stream; None: up to the limits.
         needs_length: whether a training stream must have a length, because the run goes by epochs.
+        sizes_model: whether the model gets its number of outputs from the data.
     """
 
     deadline_s: float = Compute().deadline_s
     evaluation_samples: int | None = None
     needs_length: bool = False
+    sizes_model: bool = True
 
 
 DEFAULT_LIMITS: Final = ReadLimits()
@@ -67,7 +81,8 @@ def read_evaluation_stream(stream: UserStream, count: int | None) -> tuple[TreeS
 
     samples, has_more = stream.batcher.reader.call(read)
     note = f"scores are of the first {len(samples):,} samples of the stream {stream.part!r} (evaluation.samples)"
-    return TreeSamples.of(samples, stream.part, stream.batcher, checksum), (note,) * has_more
+    part = TreeSamples.of(samples, stream.part, stream.batcher, checksum)
+    return (part, (note,)) if has_more else (replace(part, stream=stream), ())
 
 
 def split_stream(source: RawDataset, config: CustomData, seed: int, limits: ReadLimits) -> Partition:
@@ -80,12 +95,28 @@ def split_stream(source: RawDataset, config: CustomData, seed: int, limits: Read
     stream = source.train.stream
     first, again, second = (hash_tree(stream.first_samples(FINGERPRINT_SAMPLES, number)) for number in (0, 0, 1))
     own: dict[PartName, Samples | None] = {"valid": source.valid if config.validation else None, "test": source.test}
+    given = {name: part for name, part in own.items() if isinstance(part, TreeSamples)}
+    guarded = GuardedStream(stream) if config.legacy_reader else guard_stream(stream, given, SCANNED_SAMPLES)
+    stream = guarded.stream
     held = _HeldOut({}, frozenset(), frozenset(), 0, None, ())
     if (config.validation and source.valid is None) or (config.test and source.test is None):
-        held = _hold_out(source, stream, config, seed, varies=first != second)
-    length = _count_training_samples(stream, config, held, limits)
-    train = StreamSamples(stream, length, held.keys, held.indices, config.train_size, repeatable=first == again)
+        if not config.legacy_reader and first == again != second and shuffles_and_augments(stream, SCANNED_SAMPLES):
+            stream = replace(stream, fixed_epoch=0)  # the samples can then be held out by their index
+        held = _hold_out(
+            source, stream, config, seed, guarded.keys, limits, varies=first != second, repeatable=first == again
+        )
+    length = _count_training_samples(stream, config, held._replace(dropped=held.dropped + guarded.dropped), limits)
+    train = StreamSamples(
+        stream, length, held.keys, held.indices, guarded.keys, config.train_size, repeatable=first == again
+    )
     head, _ = stream.batcher.reader.call(lambda: StreamCursor(train).read(0, HEAD_SAMPLES, PassStart()))
+    train, notes = replace(train, head=head), guarded.notes + held.notes
+    if guarded.dropped:  # what is skipped depends on evaluation.samples, and the fingerprint must not
+        train = replace(train, checksum=f"{first:016x}")
+    if stream.fixed_epoch is not None:
+        notes += (_FIXED_EPOCH_NOTE,)
+    if config.legacy_reader:
+        notes += legacy_overlap_notes(train, given, SCANNED_SAMPLES)
     valid, test = (
         TreeSamples.of(held.samples.get(name, []), name, stream.batcher) if part is None else part
         for name, part in own.items()
@@ -93,7 +124,7 @@ def split_stream(source: RawDataset, config: CustomData, seed: int, limits: Read
     ends = np.cumsum([len(head), len(valid), len(test)])
     of_train, of_valid, of_test = np.split(np.arange(ends[-1]), ends[:-1])
     split = Split((of_train, of_valid, of_test), int(ends[-1]), seed, seed, inherited=False)
-    return Partition((replace(train, head=head), valid, test), split, held.notes)
+    return Partition((train, valid, test), split, notes)
 
 
 class _HeldOut(NamedTuple):
@@ -107,18 +138,29 @@ class _HeldOut(NamedTuple):
     notes: tuple[str, ...]
 
 
-def _hold_out(source: RawDataset, stream: UserStream, config: CustomData, seed: int, *, varies: bool) -> _HeldOut:
-    """Draw validation and test samples from the first samples of pass 0.
+def _hold_out(
+    source: RawDataset,
+    stream: UserStream,
+    config: CustomData,
+    seed: int,
+    taken: frozenset[int],
+    limits: ReadLimits,
+    *,
+    varies: bool,
+    repeatable: bool,
+) -> _HeldOut:
+    """Draw validation and test samples from the first samples of pass 0 whose hashes are not `taken`.
 
     Training recognizes them by their hash, since a stream may be shuffled in each pass, or cycle through its samples.
     Their indices serve where the hash does not: for samples that are augmented at random, or all alike.
     """
     reader = stream.batcher.reader
-    keys = reader.call(lambda: list(_scan_keys(stream, 0)))
+    keys = stream.hash_samples(SCANNED_SAMPLES + 1)
     ended, keys = len(keys) <= SCANNED_SAMPLES, keys[:SCANNED_SAMPLES]
     distinct = np.sort(np.unique(np.array(keys, np.uint64), return_index=True)[1])
     by_hash = len(distinct) >= min(MIN_DISTINCT_SAMPLES, len(keys))
-    pool = make_generator(seed, "split").permutation(distinct if by_hash else np.arange(len(keys)))
+    free = [index for index in (distinct if by_hash else range(len(keys))) if keys[index] not in taken]
+    pool = make_generator(seed, "split").permutation(free)
     given = [None if part is None else 0 for part in (source.valid, source.test)]
     _, valid, test = split_sizes(replace(config, train_size=None), len(pool), *given)
     roles: dict[int, PartName] = dict.fromkeys(pool[:test].tolist(), "test")
@@ -133,14 +175,28 @@ def _hold_out(source: RawDataset, stream: UserStream, config: CustomData, seed: 
 
     samples = reader.call(collect)
     held_keys = frozenset(hash_tree(each) for part in samples.values() for each in part if by_hash)
-    recur = by_hash and (not varies or reader.call(lambda: any(key in held_keys for key in _scan_keys(stream, 1))))
+    # What a stream with a state of its own yields depends on how far it was read, and a begun run keeps its draws.
+    until = held_keys if config.legacy_reader and not repeatable else frozenset[int]()
+    later = stream.hash_samples(SCANNED_SAMPLES + 1, 1, until) if varies and by_hash else keys
+    unmoved = np.mean([ours == theirs for ours, theirs in zip(keys, later, strict=False)])
+    recur = not held_keys.isdisjoint(later)
     notes = [
         (
             f"data: {valid:,} validation and {test:,} test samples are held out from the "
             f"{'' if ended else 'first '}{len(keys):,} samples of the stream"
         )
     ]
-    if varies and ended and not recur:
+    # An augmentation such as a flip leaves some samples as they are, so their hashes do not cover the others.
+    keeps_order = unmoved > MIN_UNMOVED_SHARE
+    is_partly_augmented = (
+        recur and not until and (unmoved < 1 if keeps_order else ended and not held_keys.issubset(later))
+    )
+    if is_partly_augmented and config.legacy_reader:
+        notes.append(legacy_reading_note("changed copies of the held-out samples of the stream may be trained on"))
+    elif is_partly_augmented:
+        recur = False
+    has_end = ended or limits.needs_length or stream.declared_length() is not None
+    if varies and has_end and not recur and not (by_hash and keeps_order):
         notes.append(
             "data: the stream has other values in each pass, so samples are held out by their index. If it also "
             "changes their order, the scores are too good; return streams for valid and test"
@@ -149,10 +205,6 @@ def _hold_out(source: RawDataset, stream: UserStream, config: CustomData, seed: 
     return _HeldOut(
         samples, held_keys, frozenset(() if recur else roles), count, len(keys) if ended else None, (*notes,)
     )
-
-
-def _scan_keys(stream: UserStream, number: int) -> Iterator[int]:
-    return (hash_tree(each) for chunk in stream.chunks(SCANNED_SAMPLES + 1, number) for each in chunk)
 
 
 def _count_training_samples(stream: UserStream, config: CustomData, held: _HeldOut, limits: ReadLimits) -> int:

@@ -108,10 +108,14 @@ class ClassScan:
     Attributes:
         values: the distinct numbers.
         largest_token: the largest input of (inputs, targets) pairs of tokens.
+        targets: in a classification, the target of each sample that was read.
+        samples: the number of samples, read or not; None for a stream whose end was not reached.
     """
 
     values: Indices = field(default_factory=lambda: np.empty(0, np.int64))
     largest_token: int = -1
+    targets: Indices = field(default_factory=lambda: np.empty(0, np.int64))
+    samples: int | None = None
 
     def add(self, classes: Indices) -> None:
         """Add class numbers."""
@@ -131,5 +135,5 @@ class ClassScan:
         if len(negative := self.values[(self.values < 0) & (self.values != IGNORE_INDEX)]):
             raise ConfigError(
                 f"{what} have {negative[0]}, but classes are numbered from 0; mark what has no label with "
-                f"{IGNORE_INDEX}, and leave out a part without labels"
+                f"{IGNORE_INDEX}, and leave out a part without labels. For quantities, set data.task: regression"
             )

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, Final
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from structlearn.hpc.config.sections.data import CustomData
@@ -15,6 +16,7 @@ from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import Batcher, is_tensor_pair
+from structlearn.hpc.data.trees.class_numbering import RENUMBERED_KEY, ScannedTargets, number_classes
 from structlearn.hpc.data.trees.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.stream import StreamSamples, UserStream, is_stream
 from structlearn.hpc.data.trees.stream_split import SCANNED_SAMPLES, ReadLimits, read_evaluation_stream
@@ -70,7 +72,7 @@ def read_trees(
             width = targets.shape[-1] if targets.dim() > 1 else 1
             labels = labels if task == "multilabel" and len(labels) == width else tuple(map(str, range(width)))
         else:
-            parts, labels, more, details = _find_classes(parts, trials, labels, config, prior)
+            parts, labels, more, details = _find_classes(parts, trials, labels, config, prior, limits)
             notes += more
     train, valid, test = parts["train"], parts.get("valid"), parts.get("test")
     assert not isinstance(valid, UserStream)
@@ -207,26 +209,22 @@ def _find_classes(
     names: tuple[str, ...],
     config: CustomData,
     prior: PriorTraining,
+    limits: ReadLimits,
 ) -> tuple[dict[PartName, _Part], tuple[str, ...], tuple[str, ...], dict[str, Any]]:
     """Return the parts with each sample's class where that is known, the names of the outputs, notes and metadata."""
-    batcher, found, scans, notes = parts["train"].batcher, dict(parts), dict[PartName, ClassScan](), list[str]()
+    batcher = parts["train"].batcher
     task: Task = batcher.task
-    for part, each in parts.items():
-        scans[part] = scan = ClassScan()
-        tried = list(scan.add_batches(trials[part]))
-        single = tried[0].ndim == 1
-        classes = _verified_classes(each, np.concatenate(tried)) if single else None
-        if classes is None and not names:
-            classes, count = _scan_classes(each, scan, config.batch_size, single=single)
-            if count and part == "train" and task != "custom" and (single or batcher.is_pair):
-                notes.append(
-                    f"data: the classes were looked for in {count:,} samples only; if there are more than "
-                    f"{scan.values.max() + 1}, list them in the dataset's attribute `classes`"
-                )
-        if classes is not None and isinstance(each, TreeSamples):
-            scan.add(classes)
-            found[part] = replace(each, classes=classes if task == "classification" else None)
-        if task != "custom":
+    found, scans, notes = _scan_parts(parts, trials, config.batch_size, has_names=bool(names))
+    if task == "classification" and not names:
+        scanned = _scanned_targets(scans, trials["train"])
+        values, doubts = number_classes(scanned, config, prior, sizes_model=limits.sizes_model)
+        notes += doubts
+        if values is not None:
+            batcher = replace(batcher, class_values=torch.from_numpy(values))
+            found = {part: _renumbered(each, batcher) for part, each in found.items()}
+            return found, tuple(map(str, values)), tuple(notes), {RENUMBERED_KEY: True}
+    if task != "custom":
+        for part, scan in scans.items():
             scan.check_not_negative(f"{batcher.name}: the targets of {part!r}")
     details = {}
     count = 1 + max(max(int(each.values.max(initial=-1)), each.largest_token) for each in scans.values())
@@ -243,6 +241,56 @@ def _find_classes(
             )
         count = 0
     return found, names if len(names) >= count else tuple(map(str, range(count))), tuple(notes), details
+
+
+def _scan_parts(
+    parts: Mapping[PartName, _Part], trials: Mapping[PartName, list[Batch]], batch_size: int, *, has_names: bool
+) -> tuple[dict[PartName, _Part], dict[PartName, ClassScan], list[str]]:
+    """Return the parts with each sample's class where that is known, the targets that each has, and notes."""
+    batcher, found, scans, notes = parts["train"].batcher, dict(parts), dict[PartName, ClassScan](), list[str]()
+    for part, each in parts.items():
+        scans[part] = scan = ClassScan()
+        tried = list(scan.add_batches(trials[part]))
+        single = tried[0].ndim == 1
+        classes = _verified_classes(each, np.concatenate(tried)) if single else None
+        if classes is None and not has_names:
+            classes, count = _scan_classes(each, scan, batch_size, single=single)
+            if count and part == "train" and batcher.task != "custom" and (single or batcher.is_pair):
+                notes.append(
+                    f"data: the classes were looked for in {count:,} samples only; if there are more than "
+                    f"{scan.values.max() + 1}, list them in the dataset's attribute `classes`"
+                )
+        if classes is not None and isinstance(each, TreeSamples):
+            scan.add(classes)
+            scan.targets, scan.samples = classes, len(classes)
+            found[part] = replace(each, classes=classes if batcher.task == "classification" else None)
+    return found, scans, notes
+
+
+def _scanned_targets(scans: Mapping[PartName, ClassScan], trials: list[Batch]) -> ScannedTargets:
+    inputs = iter_tensors([split_batch(batch)[0] for batch in trials])
+    return ScannedTargets(
+        train=scans["train"].targets,
+        values=np.unique(np.concatenate([scan.values for scan in scans.values()])),
+        samples=scans["train"].samples,
+        is_complete=all(len(scan.targets) == scan.samples for scan in scans.values()),
+        largest_token=max(
+            (
+                int(tensor.max())
+                for tensor in inputs
+                if tensor.dtype == torch.int64 and tensor.dim() > 1 and tensor.numel()
+            ),
+            default=0,
+        ),
+    )
+
+
+def _renumbered(part: _Part, batcher: Batcher) -> _Part:
+    """Return a part with a batcher that renumbers its classes."""
+    if isinstance(part, UserStream) or part.classes is None:
+        return replace(part, batcher=batcher)
+    classes = batcher.renumber(torch.from_numpy(part.classes), f"{batcher.name}: the targets of {part.part!r}")
+    return replace(part, batcher=batcher, classes=classes.numpy())
 
 
 def _verified_classes(part: _Part, tried: Indices) -> Indices | None:
@@ -266,7 +314,10 @@ def _scan_classes(part: _Part, scan: ClassScan, batch_size: int, *, single: bool
         count = SAMPLED_FOR_CLASSES
     batches = scan.add_batches(_read_batches(part, count, batch_size))
     read = part.batcher.reader.call(lambda: [each if single else np.zeros(len(each), np.int64) for each in batches])
-    samples = sum(map(len, read))
+    scan.targets = np.concatenate(read)
+    samples = len(scan.targets)
     if isinstance(part, UserStream):
+        scan.samples = samples if samples < count else None
         return None, samples * (samples == count)
-    return (np.concatenate(read) if single else None, 0) if count >= len(part) else (None, count)
+    scan.samples = len(part)
+    return (scan.targets if single else None, 0) if count >= len(part) else (None, count)

@@ -14,6 +14,7 @@ from structlearn.hpc.data.sample_hashing import Keys, splitmix64
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import Batcher
 from structlearn.hpc.data.trees.columns import Columns
+from structlearn.hpc.data.trees.stream import UserStream
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree, split_sample
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.user_code import user_error_location
@@ -41,6 +42,7 @@ class TreeSamples:
         indices: the samples' indices in the dataset.
         classes: the class of each sample of the dataset; None if there are none, or they are unknown.
         checksum: the fingerprint, for samples from a stream, whose number depends on ``evaluation.samples``.
+        stream: the stream that they were read from, if they are all of its samples.
     """
 
     dataset: Any
@@ -49,6 +51,7 @@ class TreeSamples:
     indices: Indices
     classes: Indices | None = None
     checksum: str = ""
+    stream: UserStream | None = None
 
     @classmethod
     def of(cls, dataset: Any, part: PartName, batcher: Batcher, checksum: str = "") -> Self:

@@ -15,7 +15,7 @@ import torch
 from structlearn.hpc import data
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
-from structlearn.hpc.data.dataset import DataSet, fingerprints_match
+from structlearn.hpc.data.dataset import fingerprints_match
 from structlearn.hpc.data.pretrained_data import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.data.standardization import TargetScaler
@@ -73,9 +73,8 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
     return None
 
 
-def save_inheritance(run_dir: Path, dataset: DataSet, inherited: PretrainedData | None) -> None:
+def save_inheritance(run_dir: Path, history: SampleHistory, inherited: PretrainedData | None) -> None:
     """Write which samples a new run uses, for runs that start from its weights, and what it has inherited."""
-    history = SampleHistory.from_dataset(dataset, inherited.history if inherited else None)
     _write_npz(run_dir / SAMPLES_FILE, _history_to_arrays(history))
     if inherited is None:
         (run_dir / INHERITED_FILE).unlink(missing_ok=True)  # of a start that failed before its first checkpoint

@@ -170,7 +170,11 @@ def test_the_fingerprint_changes_with_a_value(load_custom: Loaded) -> None:
         (Samples(lambda i: ("text", i % 2)), {}, "without a tensor of inputs; make tensors of the samples"),
         ({"x": X, "labels": Y[1:]}, {}, "has 60 rows in ['x'], but 59 in ['labels']"),
         ({"x": X, "labels": ["a"] * N}, {}, "the targets are text, such as 'a'; number the classes"),
-        ({"x": X, "labels": Y - 1}, {}, "the targets of 'train' have -1, but classes are numbered from 0"),
+        (
+            {"train": {"x": X, "labels": Y}, "test": {"x": -X, "labels": Y * 0 - 1}},
+            {},
+            "the targets of 'test' have -1, but classes are numbered from 0",
+        ),
         ({"x": X, "labels": torch.eye(4).long()[Y]}, {}, "which suit several tasks; set data.task: multilabel"),
         (
             {"x": X, "y": Y},

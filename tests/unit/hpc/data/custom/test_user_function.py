@@ -72,7 +72,7 @@ def test_classes_are_numbered_in_order_and_keep_their_names(load_custom: Loaded)
 
 @pytest.mark.parametrize("name", ["valid", "val", "validation"])
 def test_parts_of_its_own(load_custom: Loaded, name: str) -> None:
-    parts = {"train": (ROWS, CLASSES), name: (ROWS[:9], CLASSES[:9]), "test": None}
+    parts = {"train": (ROWS, CLASSES), name: (ROWS[:9] + 0.5, CLASSES[:9]), "test": None}
     made = load_custom(parts, test=0.1)
     assert (len(made.train), len(made.valid), len(made.test)) == (36, 9, 4)
     assert len(load_custom(parts, validation=0.0).valid) == 0

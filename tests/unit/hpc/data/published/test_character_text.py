@@ -1,13 +1,21 @@
 """Characters in windows."""
 
+import gzip
+import io
+import pickle
+from functools import partial
+from itertools import product
 from pathlib import Path
 
+import numpy as np
+import pandas as pd
 import pytest
 import torch
+from PIL import Image
 from torch import Tensor
 
 from structlearn.hpc.data.published import character_text
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.errors import ConfigError, RunError
 
 
 @pytest.fixture
@@ -57,9 +65,77 @@ def test_an_unknown_character_is_named(files: dict[str, Path]) -> None:
 
 
 def test_not_utf8(files: dict[str, Path]) -> None:
-    files["valid"].write_bytes(b"caf\xe9 au lait")
-    with pytest.raises(RunError, match=r"valid.txt: not UTF-8 text at byte 3"):
-        character_text.read_character_text(files, length=3)
+    for content in ("caf — au lait".encode().replace(b" ", b"\xe9", 1), "cafкофе с молоком".encode("cp1251")):
+        files["valid"].write_bytes(content)
+        with pytest.raises(RunError, match=r"valid.txt: not UTF-8 text at byte 3"):
+            character_text.read_character_text(files, length=3)
+
+
+WESTERN = "Un café, s'il vous plaît — “merci”.\r\nAnd the rest is plain.\n" * 20
+WIDE = ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-le", "utf-32-be"]
+SCRIPTS = [WESTERN, "ACGT" * 200, "Мороз и солнце; день чудесный!\n" * 20, "春眠不觉晓。一处处闻啼鸟😀。\n" * 40]
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"),
+    [(WESTERN, "cp1252"), (WESTERN, "utf-8-sig"), *product(SCRIPTS, WIDE)],
+    ids=lambda value: ascii(value[:9]),
+)
+def test_any_encoding_gives_the_samples_of_utf8(tmp_path: Path, text: str, encoding: str) -> None:
+    (tmp_path / "a.txt").write_bytes(text.encode(encoding))
+    source = character_text.read_character_text({"all": tmp_path / "a.txt"}, length=5)
+    expected = text.replace("\r\n", "\n")
+    assert source.labels == tuple(sorted(set(expected)))
+    assert "".join(spell(source.train.inputs, source.labels))[:300] == expected[:300]
+
+
+def saved(write) -> bytes:
+    file = io.BytesIO()
+    write(file)
+    return file.getvalue()
+
+
+def tokens(vocabulary: int, dtype: str) -> bytes:
+    """Return token numbers of which the small ones are frequent, as in a tokenized text."""
+    return (vocabulary ** np.random.default_rng(0).random(4000)).astype(dtype).tobytes()
+
+
+BINARY = {
+    **{
+        f"{dtype}-{vocabulary}": tokens(vocabulary, dtype)
+        for dtype, vocabulary in product(["<u2", ">u2", "<u4", "<i8"], [65, 256, 50257])
+    },
+    "bytes": tokens(65, "u1"),
+    "large tokens": np.random.default_rng(0).integers(1000, 30000, 4000).astype("u2").tobytes(),
+    "floats": np.random.default_rng(0).random(2000).tobytes(),
+    "npy": saved(lambda file: np.save(file, np.frombuffer(WESTERN.encode(), np.uint8))),
+    "npz": saved(lambda file: np.savez(file, text=WESTERN)),
+    "gzip": gzip.compress(WESTERN.encode()),
+    "pickle": pickle.dumps(WESTERN * 20),
+    "parquet": saved(pd.DataFrame({"text": [WESTERN]}).to_parquet),
+    **{kind: saved(partial(Image.new("RGB", (40, 40), "gray").save, format=kind)) for kind in ("png", "jpeg", "bmp")},
+}
+
+
+@pytest.mark.parametrize("kind", BINARY)
+def test_binary_files_are_refused(tmp_path: Path, kind: str) -> None:
+    (tmp_path / "a.txt").write_bytes(BINARY[kind])
+    with pytest.raises(ConfigError, match=r"a.txt: this is no text, but "):
+        character_text.read_character_text({"all": tmp_path / "a.txt"}, length=5)
+
+
+def test_a_text_may_have_some_control_characters(tmp_path: Path) -> None:
+    text = "\x1b[1mone document\x1b[0m\x01and its end\0" * 30
+    (tmp_path / "a.txt").write_text(text)
+    assert character_text.read_character_text({"all": tmp_path / "a.txt"}, 5).labels == tuple(sorted(set(text)))
+
+
+def test_a_begun_run_keeps_its_misreading_and_says_so(tmp_path: Path, files: dict[str, Path]) -> None:
+    (tmp_path / "a.bin").write_bytes(b"\1\0\2\0" * 200)
+    source = character_text.read_character_text({"all": tmp_path / "a.bin"}, length=5, legacy=True)
+    assert source.labels == ("\0", "\1", "\2")
+    assert "a.bin is no UTF-8 text" in source.notes[0]
+    assert character_text.read_character_text(files, length=5, legacy=True).notes == ()
 
 
 def test_an_empty_file(files: dict[str, Path]) -> None:

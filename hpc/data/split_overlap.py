@@ -1,0 +1,125 @@
+"""Find the training samples that are also in a validation or test part that the user has split off.
+
+Samples in memory are compared by their inputs, and Subsets by their indices. Training leaves those out. Other samples
+that are read on demand are not read for this: their hashes in a new run's history only give a warning.
+"""
+
+from typing import Any, Final
+
+import numpy as np
+from torch.utils.data import Subset
+
+from structlearn.hpc.config.sections.data import CustomData, Tabular
+from structlearn.hpc.data.custom.map_style import MapStyleSamples
+from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.prior_training import legacy_reading_note
+from structlearn.hpc.data.sample_hashing import Keys
+from structlearn.hpc.data.sample_history import SampleHistory, sample_keys
+from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.hpc.data.trees.tree_hash import hash_tree
+from structlearn.hpc.data.trees.tree_samples import TreeSamples
+
+CHANCE_SHARE: Final = 0.05
+"""Up to this share of a held-out part may equal training samples, as in many published splits."""
+_TOO_GOOD: Final = "so the scores are too good; give parts with different samples"
+
+
+def find_overlap(source: RawDataset, config: CustomData | Tabular) -> tuple[Indices, list[str]]:
+    """Return the indices of the training samples to leave out, and notes for the user. At least half remain."""
+    given = {"test": source.test, "valid": source.valid if config.validation else None}
+    parts = {name: part for name, part in given.items() if part}
+    left_out, notes = np.empty(0, np.int64), list[str]()
+    if not parts:
+        return left_out, notes
+    base, rows = _origin(source.train)
+    keys = sample_keys(source.train) if _is_in_memory(source.train) else None
+    for name, part in parts.items():
+        part_base, part_rows = _origin(part)
+        shared = np.flatnonzero(np.isin(rows, part_rows))
+        if part_base is base:
+            overlap = shared
+        elif keys is not None and _is_in_memory(part):
+            overlap = _equal_inputs(keys, sample_keys(part))
+        else:
+            overlap = shared[:0]
+        fault = _describe_overlap(len(overlap), len(rows), name)
+        if not len(overlap):
+            if len(shared) and _are_cut_from_copies(base, len(rows), part_base, len(part_rows)):
+                notes.append(
+                    f"data: 'train' and {name!r} are Subsets of two datasets of one size, and share {len(shared):,} "
+                    f"indices. If these hold the same samples, the scores are too good; split the indices once"
+                )
+        elif 2 * len(np.union1d(left_out, overlap)) > len(rows):
+            notes.append(f"data: {fault}, {_TOO_GOOD}")
+        elif config.legacy_reader:
+            notes.append(legacy_reading_note(fault))
+        else:
+            left_out = np.union1d(left_out, overlap)
+            notes.append(f"data: {fault}; they are not trained on")
+    return left_out, notes
+
+
+def overlap_warnings(dataset: DataSet, history: SampleHistory) -> list[str]:
+    """Return warnings on the overlaps that :func:`find_overlap` cannot see, given the history of a new run."""
+    if dataset.split is None or not isinstance(dataset.train, MapStyleSamples | TreeSamples):
+        return []
+    train_keys, *held_keys = (history.keys[index] for index in dataset.split.indices)
+    warnings = []
+    for name, part, keys in zip(("valid", "test"), (dataset.valid, dataset.test), held_keys, strict=True):
+        if not len(part) or _origin(part)[0] is _origin(dataset.train)[0]:
+            continue
+        if _is_in_memory(part) and _is_in_memory(dataset.train):
+            continue
+        count = len(_equal_inputs(train_keys, keys))
+        if count and not _draws_at_random(part):  # generated samples are equal wherever their seeds are
+            warnings.append(f"data: {_describe_overlap(count, len(train_keys), name)}, {_TOO_GOOD}")
+    return warnings
+
+
+def _describe_overlap(count: int, samples: int, name: str) -> str:
+    return f"the parts overlap: {count:,} of the {samples:,} training samples are also in {name!r}"
+
+
+def _is_in_memory(part: Samples) -> bool:
+    return isinstance(part, TensorSamples) or (isinstance(part, TreeSamples) and part.in_memory)
+
+
+def _equal_inputs(train: Keys, held: Keys) -> Indices:
+    """Return the training samples whose inputs are held out, unless such duplicates are usual in these data."""
+    counts = np.unique(train, return_counts=True)[1]
+    duplicated_share = counts[counts > 1].sum() / len(train)
+    if np.isin(held, train).mean() <= CHANCE_SHARE + 2 * duplicated_share:
+        return np.empty(0, np.int64)
+    return np.flatnonzero(np.isin(train, held))
+
+
+def _draws_at_random(part: Samples) -> bool:
+    """Return whether the first sample of a part depends on the random generators."""
+    if isinstance(part, MapStyleSamples):
+        with seeded_global_rngs(0):
+            return hash_tree(part.origin.read_raw(0, draw=0)) != hash_tree(part.origin.read_raw(0, draw=1))
+    if isinstance(part, TreeSamples):
+        first = np.zeros(1, np.int64)
+        return part.batcher.reader.call(
+            lambda: hash_tree(part.read_samples(first)) != hash_tree(part.read_samples(first, epoch=0))
+        )
+    return False
+
+
+def _origin(part: Samples) -> tuple[Any, Indices]:
+    """Return the user's dataset behind a part and its Subsets, and the part's indices in it."""
+    dataset: Any = part
+    if isinstance(part, MapStyleSamples):
+        dataset = part.origin.samples
+    elif isinstance(part, TreeSamples):
+        dataset = part.dataset
+    rows = np.arange(len(part))
+    while isinstance(dataset, Subset) and len(dataset.indices) == len(dataset):
+        dataset, rows = dataset.dataset, np.asarray(dataset.indices, np.int64)[rows] % len(dataset.dataset)
+    return dataset, rows
+
+
+def _are_cut_from_copies(first: Any, first_size: int, second: Any, second_size: int) -> bool:
+    """Return whether two parts are pieces of datasets that may differ only in their transforms."""
+    return type(first) is type(second) and len(first) == len(second) > max(first_size, second_size)
