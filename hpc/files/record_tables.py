@@ -159,6 +159,9 @@ class StructureTable:
             floor: number of groups that would have lost all their units, but kept one.
             strength: that of a steered penalty at the end of the epoch; None if the run has none.
         """
+        if self.layers != tuple(widths):  # a run of an earlier release may not have traced all experts
+            earlier = [{**widths, **dict(zip(self.layers, row, strict=True))} for row in self._widths]
+            self._widths = [[row[name] for name in widths] for row in earlier]
         self.layers = tuple(widths)
         self._widths.append(list(widths.values()))
         self._phases.append(phase)

@@ -61,5 +61,5 @@ class BudgetPruner(StepPruner):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`; the model must already have the shape that it had then."""
         super().load_state_dict(state)
-        self._taylor.gathered.copy_(state["local"]["importance"])
+        self._taylor.load(state["local"]["importance"])
         self.merges = bool(state.get("merges"))  # a resumed training may be built with random weights

@@ -36,28 +36,43 @@ class Shapes:
         uniform: Whether all layers keep one shape.
 
     Attributes:
-        blocks: For each block that can be removed, the indices of its sets.
-        links: Groups of sets, by their indices, that keep equal fractions. A set in no group keeps its width.
         steps: For each set, the units that it loses when its group takes one step.
         grouped: For each set, whether a unit is several channels.
     """
 
     def __init__(self, structure: Structure, *, uniform: bool = False) -> None:
-        index, widths = {name: number for number, name in enumerate(structure.widths)}, widths_of(structure)
-        blocks = [each for name, each in structure.blocks.items() if not (uniform and _is_in_layer(structure, name))]
-        self.blocks = [np.array([index[name] for name in each.sets]) for each in blocks]
-        links = _uniform_links(structure) if uniform else [[name] for name in index]
-        self.links = [np.array([index[name] for name in each]) for each in links]
+        self._structure, self._index = structure, {name: number for number, name in enumerate(structure.widths)}
+        self._blocks = {
+            name: block.sets
+            for name, block in structure.blocks.items()
+            if not (uniform and _is_in_layer(structure, name))
+        }
+        self._links = _uniform_links(structure) if uniform else [[name] for name in self._index]
         self.grouped = np.array([each.is_grouped for each in structure.sets.values()])
-        self.steps = np.maximum(1, widths)
-        for link in self.links:
+        self._full = np.maximum(1, widths_of(structure))
+        self.steps = self._full.copy()
+        for link in map(self._indices, self._links):
             self.steps[link] //= gcd(*self.steps[link])
+
+    @property
+    def blocks(self) -> list[Widths]:
+        """For each block that can be removed, the indices of its sets."""
+        protected = self._structure.protected
+        return [self._indices(sets) for name, sets in self._blocks.items() if protected.isdisjoint((name, *sets))]
+
+    @property
+    def links(self) -> list[Widths]:
+        """Groups of sets, by their indices, that keep equal fractions. A set in no group keeps its width."""
+        return [self._indices(names) for names in self._links if self._structure.protected.isdisjoint(names)]
+
+    def _indices(self, names: Sequence[str]) -> Widths:
+        return np.array([self._index[name] for name in names])
 
     def multiples(self, multiple: int) -> Widths:
         """Return the units by which each set's width changes, if channels come in this multiple."""
-        found = self.steps.copy()
+        found = self._full.copy()
         for link in self.links:
-            found[link] *= 1 if self.grouped[link].any() else multiple
+            found[link] = self.steps[link] * (1 if self.grouped[link].any() else multiple)
         return found
 
     def smallest(self, widths: Widths, multiple: int | None) -> Widths:
@@ -134,6 +149,7 @@ class ShapeSearch:
         narrow_multiple: int,
     ) -> None:
         self._shapes, self._cost, self._importances = shapes, cost, importances
+        self._blocks, self._links = shapes.blocks, shapes.links
         self._multiples = multiple, narrow_multiple
         self._widths = np.array([len(each) for each in importances])
         self._values = [
@@ -150,7 +166,7 @@ class ShapeSearch:
         """Return widths on the way to a limit, about as costly as `cost`. At most one block is removed at a time."""
         final, removed = self._fit(limit)
         widths, steps = np.maximum(self._solve(removed[:1], cost, stays_above=True), final), self._shapes.steps
-        for link in self._shapes.links:  # a block that is removed later stays like the others until then
+        for link in self._links:  # a block that is removed later stays like the others until then
             left = link[widths[link] > 0]
             widths[left] = (widths[left] // steps[left]).max(initial=0) * steps[left]
         return widths
@@ -160,7 +176,7 @@ class ShapeSearch:
         removed: list[Widths] = []
         best = self._solve(removed, limit)
         while prices := self._removal_prices(best):
-            block = self._shapes.blocks[min(prices, key=prices.__getitem__)]
+            block = self._blocks[min(prices, key=prices.__getitem__)]
             other = self._solve([*removed, block], limit)
             if self._loss(best, limit) <= self._loss(other, limit) and self._cost(best) <= limit:
                 break
@@ -170,7 +186,7 @@ class ShapeSearch:
     def _removal_prices(self, widths: Widths) -> dict[int, float]:
         """Return, for each block that is left, the value that its removal loses for the cost that it saves."""
         found, cost = {}, self._cost(widths)
-        for number, block in enumerate(self._shapes.blocks):
+        for number, block in enumerate(self._blocks):
             if (saved := cost - self._cost(_without(widths, [block]))) > 0:
                 found[number] = sum(self._values[each][widths[each]] - self._values[each][0] for each in block) / saved
         return found
@@ -182,7 +198,7 @@ class ShapeSearch:
     def _solve(self, removed: list[Widths], limit: float, *, stays_above: bool = False) -> Widths:
         """Return the best widths without these blocks: for a limit, or the last ones above it."""
         shapes, widths = self._shapes, _without(self._widths, removed)
-        links = [left for each in shapes.links if len(left := each[widths[each] > 0])]
+        links = [left for each in self._links if len(left := each[widths[each] > 0])]
         if not links:
             return widths
         cost = _LinkedCost(self._cost, widths, links, shapes.steps)

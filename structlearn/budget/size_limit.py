@@ -16,6 +16,8 @@ from structlearn.process_group import Collectives
 from structlearn.sizes import Size, format_size
 from structlearn.structure import Plan
 from structlearn.structure.channel_tracing import OUTPUT_REASON
+from structlearn.structure.unreached.protection import Evidence, by_priority, listed
+from structlearn.torch_utils.example_inputs import arguments_to_device
 from structlearn.torch_utils.model_copy import copy_model
 
 if TYPE_CHECKING:
@@ -38,6 +40,8 @@ MAX_TRIALS: Final = 8
 """The number of pruned copies that the last cut measures at most. It takes one if the estimate is exact."""
 MAX_STEPS: Final = 24
 """The steps of its search, which include those that arrive at widths that were measured before."""
+POSSIBLE_SHARE: Final = 0.5
+"""The fraction of a budget that may go to sets which an unreached layer only possibly depends on."""
 
 
 class SizeLimit:
@@ -78,25 +82,56 @@ class SizeLimit:
             relative = any(each.relative for each in sizes)
             self.measure = Latency(structure, pruned_copy, example, batch_size, relative=relative)
         elif last.measure == "flops":
-            self.measure = Flops(structure, pruned_copy, example)
+            self.measure = Flops(structure, pruned_copy, _counted_example(structure, example))
         else:
             self.measure = Parameters(structure, pruned_copy)
         self.shapes = Shapes(structure, uniform=uniform)
-        fewest = zip(structure.widths, self.shapes.smallest(widths_of(structure), multiple), strict=True)
-        smallest = self.measure.size_after(Plan({name: tuple(range(width)) for name, width in fewest}))
-        if last.measure == "latency":
-            collectives = Collectives(next(structure.model.parameters()).device)
-            self.measure.full, smallest = collectives.agree([self.measure.full, smallest])
+        self.measure.full = self._agreed(self.measure.full)
         self.limits = [each.value * (self.measure.full if each.relative else 1) for each in sizes]
         if any(later >= earlier for earlier, later in pairwise(self.limits)):
             raise ValueError(f"the sizes are {'; '.join(map(self.describe, self.limits))}; give them in falling order")
+        smallest = self._protect_what_fits()
         if smallest > self.limits[-1]:
             units = "one unit" if (multiple or 1) == 1 else f"{multiple} units"
             units = "the fewest units that uniform allows" if uniform else units
             raise ValueError(
                 f"{last.measure}: {last} cannot be reached: with {units} left in every layer that can be pruned, the "
                 f"model has {self.describe(smallest)}; give a budget above that{_fixed_layer_note(structure)}"
+                f"{_unreached_note(structure)}"
             )
+
+    def _agreed(self, size: float) -> float:
+        """Return rank 0's value of a latency. Counts are the same on all ranks."""
+        if self.sizes[-1].measure != "latency":
+            return size
+        (agreed,) = Collectives(next(self.structure.model.parameters()).device).agree([size])
+        return float(agreed)
+
+    def _smallest_size(self) -> float:
+        fewest = self.shapes.smallest(widths_of(self.structure), self._multiple)
+        plan = Plan({name: tuple(range(width)) for name, width in zip(self.structure.widths, fewest, strict=True)})
+        return self._agreed(self.measure.size_after(plan))
+
+    def _protect_what_fits(self) -> float:
+        """Protect only the sets with which the last size can be reached, and return the smallest size that is left.
+
+        Unreached layers may be dead, so a budget that they stand in the way of is no error.
+        """
+        structure, wanted = self.structure, by_priority(self.structure.protections)
+        structure.protected = frozenset(wanted)
+        smallest = self._smallest_size()
+        if not wanted or smallest <= POSSIBLE_SHARE * self.limits[-1]:
+            return smallest
+        structure.protected = frozenset()
+        smallest = self._smallest_size()
+        for name, evidence in wanted.items():
+            structure.protected |= {name}
+            size = self._smallest_size()
+            if size <= self.limits[-1] * (POSSIBLE_SHARE if evidence == Evidence.POSSIBLE else 1):
+                smallest = size
+            else:
+                structure.protected -= {name}
+        return smallest
 
     def describe(self, amount: float) -> str:
         """Return a size with its unit, and as a fraction of the uncut model."""
@@ -178,6 +213,23 @@ def keep_best(importance: Mapping[str, Tensor], widths: Widths) -> Plan:
             for (name, each), width in zip(importance.items(), widths, strict=True)
             if width < len(each)
         }
+    )
+
+
+def _counted_example(structure: Structure, example: Example) -> Example:
+    """Return a batch that reaches all routed experts: the FLOPs of the others would not count, and never be cut."""
+    if structure.larger_example is None:
+        return example
+    return arguments_to_device(structure.larger_example, next(structure.model.parameters()).device)
+
+
+def _unreached_note(structure: Structure) -> str:
+    """Name the layers that are not pruned because the example does not reach them; empty if none matters."""
+    if not structure.protections:
+        return ""
+    return (
+        f". The example does not reach {listed(protection.user for protection in structure.protections)}: delete "
+        f"layers that are never used, and make its forward pass use the others, so that they are pruned too"
     )
 
 

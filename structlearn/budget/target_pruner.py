@@ -73,11 +73,7 @@ class TargetPruner(StepPruner):
         pretrained: bool = False,
     ) -> None:
         super().__init__(limit, SteeringSchedule(**asdict(schedule)))
-        self.method, self._multiple, self._samples = (
-            method,
-            limit.shapes.multiples(multiple or PREFERRED_MULTIPLE),
-            samples,
-        )
+        self.method, self._multiple, self._samples = method, multiple or PREFERRED_MULTIPLE, samples
         self.reading: Reading | None = None
         """What the last update has seen."""
         self.forced = 1.0
@@ -150,6 +146,7 @@ class TargetPruner(StepPruner):
         importance, left = self._importance(verdicts, statistics), len(self.schedule.cuts_after(0, step))
         widths = widths_of(self.structure)
         needed = np.array([_count_needed(each) for each in verdicts.values()])
+        needed = np.where([name in self.structure.protected for name in verdicts], widths, needed)
         measure = self.limit.measure
         scale = measure.rough_size_after(Plan()) / measure.estimate(widths) / limit
         excess = scale * measure.estimate(needed)
@@ -163,7 +160,8 @@ class TargetPruner(StepPruner):
             if self.reading is not None:
                 strength *= strength_factor(self.reading, reading, self.schedule)
             strength = min(strength, self._highest_strength(statistics))
-            plan = keep_best(importance, np.minimum(widths, -(-needed // self._multiple) * self._multiple))
+            multiples = self.limit.shapes.multiples(self._multiple)
+            plan = keep_best(importance, np.minimum(widths, -(-needed // multiples) * multiples))
             if excess > (allowed := allowed_excess(measure.full / limit, step, self.schedule)):
                 plan = self.limit.plan(importance, limit, via=limit * allowed)
             kept = [len(plan.keep.get(name, each)) for name, each in importance.items()]
@@ -180,7 +178,11 @@ class TargetPruner(StepPruner):
     def _decision(self, plan: Plan, importance: Mapping[str, Tensor]) -> Decision:
         """Add the method's order of the units, and the shifts of the biases."""
         if self.method.sorts:
-            orders = {name: each.argsort(descending=True, stable=True).tolist() for name, each in importance.items()}
+            orders = {
+                name: scores.argsort(descending=True, stable=True).tolist()
+                for name, scores in importance.items()
+                if name not in self.structure.protected
+            }
             kept = {name: tuple(order[: len(plan.keep.get(name, order))]) for name, order in orders.items()}
             plan = Plan({name: units for name, units in kept.items() if units != tuple(range(len(orders[name])))})
         if plan and self._samples is not None:
@@ -234,7 +236,7 @@ class TargetPruner(StepPruner):
         # A resumed training may be built with random weights.
         self._taylor = TaylorImportance(self.structure) if state.get("pretrained") else None
         if self._taylor is not None and "importance" in state["local"]:
-            self._taylor.gathered.copy_(state["local"]["importance"])
+            self._taylor.load(state["local"]["importance"])
 
 
 def _count_needed(verdict: Verdict) -> int:

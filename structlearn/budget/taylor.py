@@ -77,6 +77,13 @@ class TaylorImportance:
                 found[name] = (typical * sizes / sizes.sum()).nan_to_num(0.0)
         return found
 
+    def load(self, gathered: Tensor) -> None:
+        """Take saved values. If an earlier release has traced fewer experts, they are for other units: start anew."""
+        if gathered.shape == self.gathered.shape:
+            self.gathered.copy_(gathered)
+        else:
+            self.gathered.zero_()
+
     def follow(self, plan: Plan) -> None:
         """Keep the values of the units that a cut has left."""
         parts, keep = zip(self._widths, self.gathered.split(list(self._widths.values())), strict=True), plan.keep

@@ -218,6 +218,8 @@ class Pruner(BasePruner):
             return Judgement(Plan({}), ())
         keep, verdicts = {}, self._judge_sets()
         for name, verdict in verdicts.items():
+            if name in self.structure.protected:  # not even sorted
+                continue
             score, stays = verdict.score, ~verdict.goes
             order = score.argsort(descending=True, stable=True) if self.sorts else torch.arange(len(score))
             units = tuple(order[stays[order]].tolist()) or (int(score.argmax()),)
@@ -286,7 +288,10 @@ class Pruner(BasePruner):
         judged = JudgedSets(self.structure)
         verdicts: dict[str, Verdict] = {}
         for name in reversed(self.structure.sets):
-            score, goes = verdicts[name] = self._verdict(name, judged)
+            score, goes = self._verdict(name, judged)
+            if name in self.structure.protected:
+                goes = torch.zeros_like(goes)
+            verdicts[name] = Verdict(score, goes)
             stays = ~goes
             stays[score.argmax()] |= goes.all()  # here, too, one of them stays
             judged.add(name, stays)

@@ -30,7 +30,7 @@ class Connectivity:
     """The graph of a model's units and the weights between them, in the model's current shape.
 
     A unit is *live* if it has a kept weight from a live unit and a kept weight to a live unit. Inputs, outputs and all
-    other unprunable units count as live. A weight is live if both of its units are.
+    other unprunable or protected units count as live. A weight is live if both of its units are.
 
     Args:
         structure: The model's structure.
@@ -40,6 +40,8 @@ class Connectivity:
     def __init__(self, structure: Structure, layers: Mapping[str, PrunableLayer]) -> None:
         self._widths = structure.widths
         count = sum(self._widths.values())
+        is_protected = [name in structure.protected for name in self._widths]
+        self._always_live = torch.from_numpy(np.repeat([*is_protected, True], [*self._widths.values(), 1]))
         self._mask_axes = {
             name: [_MaskAxis(torch.full((n,), -1)) for n in layer.shape[:2]] for name, layer in layers.items()
         }
@@ -84,7 +86,7 @@ class Connectivity:
                     elif role is not None:
                         has[role][units[linked]] = True
             now = live & has["in"] & (has["out"] & has["along"] if constants else True)
-            now[-1] = True
+            now |= self._always_live
             if now.equal(live):
                 return live, links
             live = now

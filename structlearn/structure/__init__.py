@@ -7,7 +7,8 @@ that plan as tensor indices. :class:`Structure` ties these together:
 1. ``channel_tracing.py`` runs an example, and ``operator_rules/`` propagates channel labels through each operator.
 2. ``coupled_sets.py`` and ``layout.py`` group the labels into coupled sets; ``residual_blocks.py`` finds the blocks.
 3. ``trial_search.py`` cuts copies, to find the attributes that follow each set and the sets that cannot be cut.
-4. ``cut.py`` turns a plan into indices, which ``surgery.py`` applies to parameters, buffers and optimizer state.
+4. ``unreached/`` finds the sets that must stay whole for what the example does not reach.
+5. ``cut.py`` turns a plan into indices, which ``surgery.py`` applies to parameters, buffers and optimizer state.
 
 Example:
     >>> import torch

@@ -60,6 +60,8 @@ class TraceResult:
         outputs: The shapes of the model's outputs.
         on_meta: Whether the forward pass runs on the meta device.
         needs_training: Whether some parameters or buffers are unused in evaluation mode.
+        reached: The parameters and buffers that an operator has got, in either mode.
+        unreached: The others, if they have floating-point entries that could belong to units.
     """
 
     labels: dict[str, dict[int, Labels]] = field(default_factory=dict)
@@ -74,6 +76,8 @@ class TraceResult:
     outputs: list[torch.Size] = field(default_factory=list)
     on_meta: bool = False
     needs_training: bool = False
+    reached: list[str] = field(default_factory=list)
+    unreached: list[str] = field(default_factory=list)
 
     def fix(self, labels: Labels, why: str) -> None:
         """Fix labels after the pass, so that they are never pruned."""
@@ -89,6 +93,8 @@ class LabelingMode(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.tracker = tracker
         self.flow = DataFlow()
+        self.made: list[Tensor] = []
+        """The results of the operators, for a recorder to take."""
         self._results = OperatorRunner()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -112,6 +118,7 @@ class LabelingMode(TorchDispatchMode):
             axes.positional |= positional and not axes.data and not name.startswith("aten.new_")
             tracker.put(result, axes)
             follow_summaries(tracker, summaries, result, is_pointwise=is_pointwise)
+        self.made += results
         self.flow.operator(name, tensors, results, keeps_places=is_pointwise or "norm" in name or "view" in name)
         return output
 
@@ -121,6 +128,7 @@ class _CallRecorder:
 
     def __init__(self, mode: LabelingMode, traced: TraceResult) -> None:
         self._tracker, self._flow, self._traced = mode.tracker, mode.flow, traced
+        self._made = mode.made
         self._running: list[ModuleCall] = []
         self._normalized: dict[str, Labels | None] = {}
 
@@ -130,12 +138,14 @@ class _CallRecorder:
         self._running.append(ModuleCall(name, [each for each in self._tracker.get(given).labels if each is not None]))
         self._traced.calls.append(self._running[-1])
         self._flow.enter(name, given)
+        self._made += [value for value in (*args, *kwargs.values()) if isinstance(value, Tensor)]
 
     def leave(self, name: str, _module: nn.Module, _args: Any, output: Any) -> None:
         self._collect()
         while self._running.pop().name != name:  # the forward pass has caught an exception
             self._flow.leave(None)
         self._flow.leave(output)
+        self._made += output_tensors(list(output.values()) if isinstance(output, Mapping) else output)  # the caller's
         if (normalized := self._normalized.pop(name, None)) is not None and isinstance(output, Tensor):
             find, labels = self._tracker.same.find, self._tracker.get(output).labels
             for axis, each in enumerate(labels):  # a layer may permute its axes around the normalization
@@ -151,6 +161,11 @@ class _CallRecorder:
             for each, axis in tracker.normalized:
                 self._traced.norms[call.name] = axis % each.dim() - each.dim()
                 self._normalized[call.name] = tracker.get(each).labels[axis]
+            for tensor in self._made:
+                axes = tracker.get(tensor)
+                if axes.data and any(labels is not None for labels in axes.labels):
+                    call.visible.append(list(zip(tensor.shape, axes.labels, strict=False)))
+        self._made.clear()
         tracker.split_results.clear()
         tracker.normalized.clear()
 
@@ -188,9 +203,8 @@ def _trace_model(model: nn.Module, arguments: tuple[Any, ...]) -> TraceResult:
     tracker = LabelTracker(LabelUnionFind())
     traced = TraceResult({}, tracker.roles, tracker.same, tracker.why, tracker.notes, tracker.positional)
     use_prunable_attention(model)
-    found: dict[str, TensorAxes] = {}
-    for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
-        found[name] = tracker.own(name, tensor)
+    tensors = dict([*model.named_parameters(), *model.named_buffers()])
+    found = {name: tracker.own(name, tensor) for name, tensor in tensors.items()}
     _unite_hidden_couplings(tracker, model, found)
     for each in find_tensors(*arguments):
         tracker.put(each, TensorAxes([None] * each.dim(), data=True))
@@ -201,10 +215,19 @@ def _trace_model(model: nn.Module, arguments: tuple[Any, ...]) -> TraceResult:
     traced.residual = mode.flow.residual_modules(model)
     for hook in hooks:
         hook.remove()
+    flows = [mode.flow]
     if not all(_used_axes(tracker, found).values()):
         traced.needs_training = True
         model.train()  # all modules: the user may train those in evaluation mode later
-        _run_traced_forward(LabelingMode(tracker), model, arguments)
+        mode = LabelingMode(tracker)
+        _run_traced_forward(mode, model, arguments)
+        flows.append(mode.flow)
+    companions = _companion_tensors(model)
+    for name, tensor in tensors.items():
+        if any(flow.was_used(tensor) for flow in flows):
+            traced.reached.append(name)
+        elif name not in companions and tensor.numel() > 1 and (tensor.is_floating_point() or tensor.is_complex()):
+            traced.unreached.append(name)
     resolve_products(tracker)
     for (name, axis), is_used in _used_axes(tracker, found).items():
         if is_used and (axis_labels := found[name].labels[axis]) is not None:

@@ -49,7 +49,7 @@ def integer_attributes(name: str, module: nn.Module) -> dict[AttributePlace, int
     """
     if isinstance(module, _SIZED_BY_WEIGHTS) and type(module).__module__.startswith(("torch.", "transformers.")):
         return {}
-    used = _names_in_code(type(module).__mro__)
+    used = names_in_code(type(module).__mro__)
     found = sorted(_integers(vars(module), depth=3), key=lambda each: each[0][0] not in used)
     return {
         AttributePlace(name, path): value
@@ -85,9 +85,11 @@ def unshare_holders(model: nn.Module, places: Iterable[AttributePlace]) -> None:
 
 
 @cache
-def _names_in_code(bases: tuple[type, ...]) -> frozenset[object]:
-    """Return the attribute names and the strings in the methods of classes, apart from their constructors."""
-    methods = [each for base in bases for key, each in vars(base).items() if key != "__init__"]
+def names_in_code(bases: tuple[type, ...], method: str | None = None) -> frozenset[object]:
+    """Return the attribute names and the strings in one method of classes, or in all but their constructors."""
+    methods = [
+        each for base in bases for key, each in vars(base).items() if key != "__init__" and method in {None, key}
+    ]
     getters = [each.fget if isinstance(each, property) else each for each in methods]
     functions = [unwrap(each) for each in getters if isinstance(each, FunctionType)]
     waiting, found = [each.__code__ for each in functions if isinstance(each, FunctionType)], set[object]()

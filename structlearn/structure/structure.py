@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from structlearn.checks import check_choice
 from structlearn.sizes import ALL_UNITS, UnitKind
-from structlearn.structure.channel_tracing import trace_channels
 from structlearn.structure.coupled_sets import Axis, Coupled, build_coupled_sets
 from structlearn.structure.cut import Cut
 from structlearn.structure.label_union_find import FIRST_FREE_LABEL
@@ -24,6 +23,10 @@ from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
 from structlearn.structure.trial_cut import skippable_blocks
 from structlearn.structure.trial_search import search
 from structlearn.structure.uncut_sizes import record_uncut_sizes
+from structlearn.structure.unreached.other_calls import Trials
+from structlearn.structure.unreached.other_uses import find_protections
+from structlearn.structure.unreached.protection import initially_protected
+from structlearn.structure.unreached.routed_experts import trace_all_experts
 from structlearn.torch_utils.example_inputs import example_arguments
 from structlearn.torch_utils.reductions import sum_except_axis, sum_squares_except_axis, upcast
 
@@ -64,7 +67,9 @@ class Structure:
     - GroupNorm loses whole groups. If it has fewer groups than channels in each, all lose the same positions.
     - A block is a module that adds something to its input, is called once, and passes nothing else on. Once removed
       (:meth:`without_blocks`), it returns its input, and its tensors are empty.
-    - A parameter that the example does not reach, such as a mask token, is not cut.
+    - What the example reaches in neither mode, such as a second head, an optional input or a mask token, is not cut.
+      Pruners leave the sets whole that it may depend on (:attr:`protected`), and an autoencoder's latent.
+    - If the example reaches only some routed experts, a larger batch with random rows is traced.
     - A factor that depends on a width, as in ``x / x.shape[1] ** 0.5``, changes with each cut. Outputs then shift until
       training compensates.
 
@@ -83,9 +88,11 @@ class Structure:
         for kind in units:
             check_choice("kind of units", kind, ALL_UNITS)
         self.model = model
-        layout = Layout(trace_channels(model, example)).only(units)
-        arguments = example_arguments(model, example)
-        layout, attributes, failed = search(model, arguments, layout)
+        given = example_arguments(model, example)
+        traced, arguments = trace_all_experts(model, given)
+        self.larger_example = None if arguments is given else arguments
+        """The batch that was traced in place of an example which reaches only some routed experts."""
+        layout, attributes, failed = search(model, arguments, Layout(traced).only(units))
         self._axes, self._sets = layout.axes, layout.sets
         self._traits = {name: frozenset(each) for name, each in layout.traits.items()}
         self.attributes = attributes
@@ -104,6 +111,12 @@ class Structure:
         self.version = 0
         """Number of cuts so far."""
         self._cached_sets: dict[str, Coupled] | None = None
+        self.protected: frozenset[str] = frozenset()
+        """The sets and blocks that pruners leave whole. :meth:`apply` cuts them if a plan says so."""
+        trials = Trials(model, layout, self.blocks, lambda other, plan: self.of(other).apply(plan))
+        self.protections = find_protections(trials, arguments)  # last, since it cuts copies of this structure
+        """What the example does not reach, each with the sets and blocks that it may depend on."""
+        self.protected = initially_protected(self.protections, self._sets)
 
     @property
     def sets(self) -> dict[str, Coupled]:
@@ -190,6 +203,13 @@ class Structure:
         self.fixed = {**self.fixed, **reasons}
         inner = {name: tuple(each for each in block.sets if each in self._sets) for name, block in self.blocks.items()}
         self.blocks = {name: self.blocks[name]._replace(sets=sets) for name, sets in inner.items() if sets}
+        left = self._sets.keys() | self.blocks.keys()
+        self.protections = [
+            protection._replace(names=tuple(name for name in protection.names if name in left))
+            for protection in self.protections
+            if not left.isdisjoint(protection.names)
+        ]
+        self.protected = initially_protected(self.protections, self._sets)
 
     def without_blocks(self, names: Iterable[str]) -> Plan:
         """Return the plan that removes these of the :attr:`blocks`."""
@@ -251,6 +271,7 @@ class Structure:
         state = collect_optimizer_state(optimizer, {name: each for each, name in cut.name_of.items()})
         self.version += 1
         self.plan = self.plan.then(plan)
+        self._end_protection(plan.keep.keys() | cut.blocks.keys())
         record_uncut_sizes(self.model, (each.place for each in cut.attributes))
         cut_tensors(self.model, cut, state)
         update_layer_sizes(self.model, cut)
@@ -258,6 +279,12 @@ class Structure:
         if optimizer is not None and hasattr(optimizer, "restructure"):
             optimizer.restructure(cut)
         return cut
+
+    def _end_protection(self, cut: Collection[str]) -> None:
+        """Stop protecting for what a plan breaks anyway, so that a training which never protected it goes on alike."""
+        if broken := self.protected.intersection(cut):
+            intact = [protection for protection in self.protections if broken.isdisjoint(protection.names)]
+            self.protected &= {name for protection in intact for name in protection.names}
 
     def _renumber_units(self, plan: Plan, cut: Cut) -> None:
         self._axes = [

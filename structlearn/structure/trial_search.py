@@ -63,7 +63,7 @@ def search(model: nn.Module, arguments: tuple[Any, ...], layout: Layout) -> Sear
     return _Search(model, arguments).run(layout)
 
 
-def _trial_widths(layout: Layout, number: int) -> dict[str, int]:
+def trial_widths(layout: Layout, number: int) -> dict[str, int]:
     """Return widths at which sets of one size differ. Any six in a row differ in at least one of the two trials."""
     seen, widths = Counter[int](), {}
     for name, units in layout.sets.items():
@@ -108,7 +108,7 @@ class _Search:
         return SearchResult(layout, attributes, self._failed)
 
     def _trial(self, layout: Layout, number: int) -> TrialCut:
-        trial = TrialCut(self._model, self._arguments, layout, _trial_widths(layout, number))
+        trial = TrialCut(self._model, self._arguments, layout, trial_widths(layout, number))
         self._write(trial, self._follows)
         return trial
 

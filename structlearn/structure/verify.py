@@ -113,8 +113,13 @@ def _check_cut(structure: Structure, plan: Plan, arguments: tuple[Any, ...], *, 
     """Zero the outgoing weights of the units that a plan removes, and apply it. Say how the output has changed."""
     trial = structure.model
     zero_entries(outgoing_entries(structure, plan))
-    with ScalarFactorMode() as factors:
-        before = output_tensors(call_with_arguments(trial, arguments))
+    try:
+        with ScalarFactorMode() as factors:
+            before = output_tensors(call_with_arguments(trial, arguments))
+    except Exception as error:
+        if is_first:
+            raise
+        return f"it fails when its layers are smaller ({error})"  # the zeros have sent it into another branch
     if is_first and not any(bool(each.any()) for each in before):
         raise ValueError("this network's output for the example is 0 whatever its weights; give another example")
     structure.apply(plan)

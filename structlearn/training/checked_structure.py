@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from structlearn.process_group import is_first_rank
 from structlearn.structure import Structure
+from structlearn.structure.unreached.protection import protection_warning
 from structlearn.structure.verify import cannot_cut_message, wrong_sets
 
 if TYPE_CHECKING:
@@ -47,3 +48,9 @@ def checked_structure(
             f"sizes from tensors or attributes in the forward pass (x.shape, x.flatten(1))"
         )
     return structure
+
+
+def warn_of_unreached_layers(structure: Structure, warn: Callable[[str], None]) -> None:
+    """Say what the example does not reach. Call it after making the pruner, whose budget may protect less."""
+    if warning := protection_warning(structure.protections, structure.protected, structure.widths):
+        warn(warning)

@@ -17,7 +17,7 @@ from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.training.auto_strength import AutoStrength
 from structlearn.training.averaged_evaluation import AveragedEvaluation
 from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_for_optimizer, reserve_until_optimizer
-from structlearn.training.checked_structure import checked_structure, log_on_first_rank
+from structlearn.training.checked_structure import checked_structure, log_on_first_rank, warn_of_unreached_layers
 from structlearn.training.compatibility import (
     attribute_errors_to,
     check_optimizer,
@@ -156,6 +156,7 @@ class OptimizedModel(PreparedModel):
             pruned_copy = partial(self._exporter.pruned_copy, self.structure)
             setting = replace(self.setting, pruned_copy=pruned_copy, typical_inputs=self._samples)
             self.pruner = method.prune(self.structure, setting, optimizer)
+        warn_of_unreached_layers(self.structure, warn)
         if method.size_target is None:
             self._tracker.watch(self.pruner, method, setting.steps, optimizer)
         else:

@@ -85,6 +85,20 @@ class PartlyRigid(nn.Module):
         return self.head(self.rigid(self.free(x.flatten(1)).relu()).view(-1, 4))
 
 
+class TwoHeads(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.a, self.b, self.head, self.other = (
+            nn.Linear(64, 64),
+            nn.Linear(64, 32),
+            nn.Linear(32, 10),
+            nn.Linear(32, 3),
+        )
+
+    def forward(self, x, *, other=False):
+        return (self.other if other else self.head)(self.b(self.a(x.flatten(1)).relu()).relu())
+
+
 def stream():
     """Return an endless stream of samples."""
 

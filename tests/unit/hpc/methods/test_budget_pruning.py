@@ -12,6 +12,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.files.record_tables import StructureTable
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.stop_signals import StopRequest
@@ -307,3 +308,18 @@ def test_what_the_model_or_data_rule_out_is_refused_and_leaves_the_folder_usable
     with pytest.raises(ConfigError, match=message):
         runs.BudgetRun(tmp_path, pruning=options)
     check_config(validate_config(runs.small(run_dir=str(tmp_path))), 1, 1)
+
+
+def test_a_second_head_works_after_a_resumed_run(runs, tmp_path):
+    model = {"name": "budget_runs:TwoHeads"}
+    assert runs.BudgetRun(tmp_path, model=model).train(stop_after=15).cuts
+    runs.BudgetRun(tmp_path, model=model).train().assert_within_budget()
+    assert load_finished_run(tmp_path).model(torch.zeros(2, 64), other=True).shape == (2, 3)
+
+
+def test_the_record_takes_sets_that_an_earlier_release_did_not_find():
+    table = StructureTable()
+    table.append({"experts.1": 8}, "pruning", "0" * 16, 0)
+    table.arrays()
+    table.append({"experts.0": 16, "experts.1": 4}, "pruning", "1" * 16, 0)
+    assert table.arrays()["widths"].tolist() == [[16, 8], [16, 4]]
