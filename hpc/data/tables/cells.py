@@ -37,7 +37,7 @@ _BOOLEAN_PAIRS: Final = (
 _BOOLEAN_VALUES: Final = {word: value for words in _BOOLEAN_PAIRS for word, value in words.items()}
 
 _AMOUNT: Final = re.compile(r"([-+]?)(?:[$€£¥] ?)?([-+]?[\d.,][\d.,'’ ]{0,400}?(?:[eE][-+]?\d+)?) ?[%$€£¥]?")
-_TYPOGRAPHIC_TO_ASCII: Final = str.maketrans("\u2212\u00a0\u202f\u2009\uff0e", "-   .")
+_TYPOGRAPHIC_TO_ASCII: Final = str.maketrans("\u2212\u00a0\u202f\u2009\uff0e\uff0d", "-   .-")
 _NEGATIVE: Final = re.compile(r"\((.+)\)|(.+)-")  # as accountants write it
 _BETWEEN_THOUSANDS: Final = re.compile(r"(?<=\d)['’ ](?=\d{3}(\D|$))")
 _TIME: Final = re.compile(

@@ -115,7 +115,8 @@ def read_table(
     if options.legacy_reader and frame.may_differ:
         with contextlib.suppress(RunError):  # then nothing shows that the run's reading is wrong
             right = read(options._replace(legacy_reader=False))[0]
-            return replace(table, is_misread=not _have_same_values(table, right))
+            doubts = [note for note in right.notes if note.startswith(thousands.AMBIGUOUS)]
+            return replace(table, notes=(*table.notes, *doubts), is_misread=not _have_same_values(table, right))
     return table
 
 

@@ -4,6 +4,7 @@ The other columns of the file decide. In a file for a trained model, the size of
 """
 
 import math
+import re
 import statistics
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
@@ -42,6 +43,8 @@ def choose_decimal_mark(columns: Mapping[str, list[str]], known: TableSchema | N
         shown |= sure
         if doubtful is not None and len(sure) != 1:
             ambiguous[name] = doubtful
+    if not shown:
+        shown = {_other_mark(number) for name, number in ambiguous.items() if _has_grouped_integers(columns[name])}
     if len(shown) == 1:
         return MarkChoice(shown.pop(), {})
     trained = {fold_spelling(column.name): column for column in known.columns} if known else {}
@@ -59,6 +62,21 @@ def doubt_note(name: str, number: str, mark: DecimalMark) -> str:
     return f"{AMBIGUOUS} {number} in {name!r} is read as {reading}: it {ambiguous_number_advice(number)}"
 
 
+def _has_grouped_integers(numbers: list[str]) -> bool:
+    """Return whether a column has numbers such as 1.340 and 471.
+
+    Fractions are written with a fixed number of digits or without trailing zeros, not both. One or two whole numbers
+    may be codes such as 999.
+    """
+    hundreds = {number for number in numbers if re.fullmatch(r"-?[1-9]\d\d", number)}
+    return len(hundreds) > 2 and any(re.search(r"[.,]\d\d0$", number) for number in numbers)
+
+
+def _other_mark(number: str) -> DecimalMark:
+    """Return the decimal mark that goes with the thousands separator of a number."""
+    return "," if "." in number else "."
+
+
 def _mark_as_trained(numbers: list[str], column: Column) -> DecimalMark | None:
     """Return the mark that gives a column the size of its training values, or else the one that these had."""
     if column.kind != "number":
@@ -72,5 +90,5 @@ def _mark_as_trained(numbers: list[str], column: Column) -> DecimalMark | None:
         if abs(decades) < 1:
             return written
         if abs(decades - 3) < 1:
-            return "," if written == "." else "."
+            return _other_mark(doubtful[0])
     return "," if column.form == "," else None

@@ -125,8 +125,11 @@ def _epoch_moves_the_cut(
     for name, part in parts.items():
         if part.stream is None:
             continue
-        first = held[name]
-        second = _hash_again(replace(part.stream, fixed_epoch=1), len(first), number=0)
+        limit = max(len(part), scanned)
+        first = _hash_again(part.stream, limit, number=0)
+        if len(first) > limit:  # any shuffle changes the first samples of a longer stream
+            continue
+        second = _hash_again(replace(part.stream, fixed_epoch=1), limit, number=0)
         if _is_hugging_face(part.stream.dataset):
             moves = set(first) != set(second)
         else:  # it may draw new samples for each epoch, which training must not lose; so the cut must be seen to move
@@ -143,6 +146,8 @@ def _is_redrawn(part: TreeSamples, keys: list[int]) -> bool:
     if part.stream is None:
         return False
     second = _hash_again(part.stream, len(keys), number=1)
+    if len(second) > len(keys):  # only its start is scored
+        return False
     return _are_distinct(keys) and _are_distinct(second) and 0 < len(set(keys).intersection(second)) < len(keys)
 
 
@@ -159,5 +164,6 @@ def _are_distinct(keys: list[int]) -> bool:
 
 
 def _is_hugging_face(dataset: Any) -> bool:
-    library = sys.modules.get("datasets")
-    return isinstance(dataset, getattr(library, "IterableDataset", ()))
+    """Return whether a stream is one of Hugging Face, or wraps one, say to pack its tokens into blocks."""
+    kind = getattr(sys.modules.get("datasets"), "IterableDataset", ())
+    return any(isinstance(value, kind) for value in (dataset, *getattr(dataset, "__dict__", {}).values()))

@@ -81,8 +81,8 @@ def read_evaluation_stream(stream: UserStream, count: int | None) -> tuple[TreeS
 
     samples, has_more = stream.batcher.reader.call(read)
     note = f"scores are of the first {len(samples):,} samples of the stream {stream.part!r} (evaluation.samples)"
-    part = TreeSamples.of(samples, stream.part, stream.batcher, checksum)
-    return (part, (note,)) if has_more else (replace(part, stream=stream), ())
+    part = replace(TreeSamples.of(samples, stream.part, stream.batcher, checksum), stream=stream)
+    return part, (note,) * has_more
 
 
 def split_stream(source: RawDataset, config: CustomData, seed: int, limits: ReadLimits) -> Partition:

@@ -42,7 +42,7 @@ class TreeSamples:
         indices: the samples' indices in the dataset.
         classes: the class of each sample of the dataset; None if there are none, or they are unknown.
         checksum: the fingerprint, for samples from a stream, whose number depends on ``evaluation.samples``.
-        stream: the stream that they were read from, if they are all of its samples.
+        stream: the stream that they were read from, if any.
     """
 
     dataset: Any

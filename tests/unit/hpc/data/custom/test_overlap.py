@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import IterableDataset, Subset, random_split
 
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data import build_loader
+from structlearn.hpc.data import ReadLimits, build_loader, load_dataset
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.data.split_overlap import overlap_warnings
 
@@ -149,6 +149,25 @@ def test_a_guarded_stream_resumes_on_other_ranks(load_custom, name):
     feeds = [rank.training_batches(13) for rank in ranks]
     assert len(before) == 130
     assert [number for _ in range(12) for feed in feeds for number in numbers(feed, 1)] == expected
+
+
+class Packed(IterableDataset):
+    """Joins the samples of a stream in fours, so that no block of one pass occurs in another."""
+
+    def __init__(self, stream):
+        self.stream, self.set_epoch = stream, stream.set_epoch
+
+    def __iter__(self):
+        return ({"x": torch.tensor(block["x"])} for block in self.stream.iter(4))
+
+
+def test_packed_streams_are_guarded_however_few_blocks_are_scored(user_module):
+    parts = take_and_skip(hugging_face().shuffle(seed=0))
+    user_module.load = lambda: {name: Packed(part) for name, part in parts.items()}
+    dataset = load_dataset(CustomData(name="mine:load"), 0, limits=ReadLimits(evaluation_samples=3))
+    held, trained = held_and_trained(dataset)
+    assert (len(held), len(set(trained))) == (24, 80)
+    assert held.isdisjoint(trained)
 
 
 class Generated(Cut):

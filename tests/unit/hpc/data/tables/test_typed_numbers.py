@@ -82,10 +82,17 @@ def test_cells_that_are_numbers_stay_so_among_texts(marks, configured):
 
 
 @pytest.mark.parametrize("name", ["t.xlsx", "t.csv"])
+@pytest.mark.parametrize("marks", [".,", ",."])
+def test_a_column_of_integers_with_hundreds_shows_its_thousands(name, marks):
+    assert_plain(save(typed(PLAIN[["people", "price"]], *marks), name), PLAIN[["people", "price"]])
+
+
+@pytest.mark.parametrize("name", ["t.xlsx", "t.csv"])
 def test_numbers_that_nothing_decides_are_reported(name):
-    save(typed(PLAIN[["people", "price"]]), name)
+    odd = PLAIN[["people", "price"]] | 1
+    save(typed(odd), name)
     assert "'people' is read as a fraction, not as thousands" in load_dataset(section(name), 0).notes[0]
-    assert_plain(name, PLAIN[["people", "price"]], decimal=",")
+    assert_plain(name, odd, decimal=",")
 
 
 @pytest.mark.parametrize("name", FILES)
