@@ -23,6 +23,7 @@ from structlearn.analysis.records.record_schema import (
     LOGGED,
     METRICS,
     MONITOR,
+    MONITOR_ANSWER,
     OPTIONAL_COLUMNS,
     OPTIONAL_GROUPS,
     PHASES,
@@ -79,6 +80,8 @@ class Records:
             (their directions, as JSON) and `monitor`. If `exchange.name: auto` has chosen in any run, `chosen_exchange`
             says what, and `exchange_reason` why; they are empty for other runs.
             The run of a script has the last value of each name that it has logged, and in `logged` their directions.
+            If its `monitor_answer` is `best`, the report shows its best epoch instead, which
+            `structlearn.analysis.script_scores.select_best_scores(records)` puts into these columns.
         epochs: One row for each run and epoch, with the columns of all metrics and automatic strengths that any run
             has, or has logged.
         exchange: One row for each run and rank.
@@ -212,7 +215,7 @@ def _build_records(root: Path, found: dict[str, RunRecord], problems: list[Recor
     """Build the frames of all runs."""
     rows = [summarize_run(name, _relative_folder(run.file, root), run) for name, run in found.items()]
     found = add_logged_values(found, rows)
-    outcomes = pd.DataFrame(rows).fillna(dict.fromkeys((METRICS, MONITOR, LOGGED), ""))
+    outcomes = pd.DataFrame(rows).fillna(dict.fromkeys((METRICS, MONITOR, MONITOR_ANSWER, LOGGED), ""))
     if "chosen_exchange" in outcomes:
         outcomes = outcomes.fillna({"chosen_exchange": "", "exchange_reason": ""})
     scores = {

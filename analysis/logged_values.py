@@ -14,6 +14,7 @@ from structlearn.analysis.records.config_columns import flatten_config
 from structlearn.analysis.records.record_schema import (
     LOGGED,
     MONITOR,
+    MONITOR_ANSWER,
     MONITOR_MODE,
     OPTIONAL_COLUMNS,
     REQUIRED_GROUPS,
@@ -39,6 +40,14 @@ _VALIDATION: Final = re.compile(r"(?<![a-z])(e?val(id(ation)?)?|dev)(?![a-z])", 
 def implied_mode(name: str) -> str:
     """Return the direction that a name implies: min for a loss or an error, max for an accuracy; else empty."""
     return next((mode for mode, pattern in _MODES.items() if pattern.search(name)), "")
+
+
+def implied_answer(name: str) -> str:
+    """Return which value of a logged name is a run's result: `best` for a validation score, or else `last`.
+
+    The best training loss is the luck of a batch, and a test score must not choose an epoch.
+    """
+    return "best" if _VALIDATION.search(name) else "last"
 
 
 def add_logged_values(found: dict[str, RunRecord], rows: list[dict[str, Any]]) -> dict[str, RunRecord]:
@@ -75,12 +84,13 @@ def _add_run(run: RunRecord, row: dict[str, Any], columns: dict[str, str], monit
                 groups[table][name], row[name] = values * math.nan, math.nan
             groups[table][columns[name]] = values
     modes = {columns[name]: implied_mode(name) for name in sorted(run.logged_last, key=_monitor_order)}
+    answer = run.attributes[MONITOR_ANSWER] or implied_answer(monitor)
     monitor = columns.get(monitor, "")
     if monitor:
         modes[monitor] = run.attributes[MONITOR_MODE] or implied_mode(monitor) or "max"
     row |= {"parameters": math.nan, "test_epoch": math.nan, "samples_per_second": math.nan}
     row |= {columns[name]: value for name, value in run.logged_last.items()}
-    row |= {LOGGED: json.dumps(modes), MONITOR: monitor}
+    row |= {LOGGED: json.dumps(modes), MONITOR: monitor, MONITOR_ANSWER: answer if monitor else ""}
     if monitor in groups["epochs"]:
         row["best_epoch"] = best_epoch(groups["epochs"], monitor, high=modes[monitor] == "max")
     return replace(run, groups=groups)

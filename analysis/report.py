@@ -81,7 +81,7 @@ def report(
         width: The width of figures in centimetres.
         export: Formats to write the chosen runs in, each to a folder of its name: tensorboard, wandb, csv.
         metric: The validation score that ranks the settings: `valid_f1`, or with a direction `valid_NAME=min`; by
-            default the runs' monitor.
+            default the runs' monitor. For scripts, `NAME=last` compares last values, and `NAME=best` best epochs.
         options: A YAML file with any of the keywords above. Arguments take precedence.
 
     Returns:

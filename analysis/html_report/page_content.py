@@ -22,6 +22,7 @@ from structlearn.analysis.html_report.provenance import tool_versions
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, monitored
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import LOGGED
+from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.setting_labels import SettingLabels
 
 if TYPE_CHECKING:
@@ -129,6 +130,7 @@ def best_rows_and_note(runs: pd.DataFrame, found: Sequence[ComparableRuns]) -> t
     contested = [task for task in found if len(task.ranked) and len(task.settings) > 1]
     counts = pd.concat([task.settings["seeds"] for task in found])
     note = f"{formatting.describe_spread(counts).capitalize()}; finished runs only."
+    note += describe_compared_scores(runs)
     if contested:
         measures = " or ".join(dict.fromkeys(metric_name(task.chosen_by) for task in contested))
         note += f" Bold: the best setting by {measures}{' on each data set' * (len(found) > 1)}."
@@ -238,9 +240,10 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
     scored = [task for task in found if len(task.ranked)]
     if len(set(loss_identities(runs))) > 1 and any(task.score_name == "loss" for task in scored):
         text += " The runs minimize different losses, whose values cannot be compared."
-    return text + "".join(
+    text += "".join(
         f" On {task.name}:" * (len(found) > 1) + _describe_best_setting(task) for task in scored[:_PREVIEW_ROWS]
     )
+    return text + describe_compared_scores(runs) if scored else text
 
 
 def _describe_model_and_data(runs: pd.DataFrame, names: SettingLabels) -> str:

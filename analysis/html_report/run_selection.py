@@ -18,8 +18,10 @@ import pandas as pd
 from structlearn.analysis import formatting, grouping, tables
 from structlearn.analysis.grouping import column_title, sorted_unique, value_text
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
+from structlearn.analysis.logged_values import implied_answer
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, metric_modes
-from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR
+from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER
+from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.spellings import ALIASES, KeyAlias, value_aliases
 
@@ -38,7 +40,7 @@ def select_records(records: Records, conditions: Sequence[str]) -> Records:
     """Return the records of the runs that meet all conditions. Raises OptionError."""
     if not conditions:
         return records
-    runs = records.runs[match_conditions(records.runs, conditions, "--only")]
+    runs = records.runs[match_conditions(select_best_scores(records).runs, conditions, "--only")]
     absent = [name for name in grouping.setting_columns(runs) if all(map(grouping.is_missing, runs[name]))]
     frames: dict[str, Any] = {
         name: frame[frame["run"].isin(runs["run"])].reset_index(drop=True)
@@ -114,6 +116,7 @@ def arrange_records(records: Records, options: ReportOptions) -> tuple[Records, 
     records = select_records(records, options.only)
     if options.metric:
         records = replace(records, runs=_rank_by(records.runs, options.metric))
+    records = select_best_scores(records)
     runs = records.runs
     apart = grouping.differing_columns(runs)
     names = replace(
@@ -130,12 +133,19 @@ def arrange_records(records: Records, options: ReportOptions) -> tuple[Records, 
 
 
 def _rank_by(runs: pd.DataFrame, metric: str) -> pd.DataFrame:
-    """Return the runs with `NAME` or `NAME=MODE` as their monitor. Raises OptionError."""
+    """Return the runs with `NAME` or `NAME=MODE` as their monitor. Raises OptionError.
+
+    For scripts, MODE may also be `best` or `last`, or both parts, as in `max,last`.
+    """
     given, _, mode = (part.strip() for part in metric.partition("="))
     if given in (logged := logged_modes(runs)):
+        mode, answer = _split_answer(mode)
         logged[given] = mode or logged[given]
         if logged[given] not in {"min", "max"}:
             raise OptionError(f"--metric: is a lower or a higher {given} better? Give {given}=min or {given}=max")
+        answers = answer or runs[MONITOR_ANSWER].where(runs[MONITOR] == given, implied_answer(given))
+        runs = runs.assign(**{MONITOR_ANSWER: answers})
+        runs.loc[runs[LOGGED] == "", MONITOR_ANSWER] = ""  # other runs have selected their models
         return runs.assign(**{LOGGED: json.dumps(logged), MONITOR: given})
     name, modes = given.removeprefix("valid_"), metric_modes(runs)
     columns = ["valid_loss", "valid_accuracy", *metric_columns(runs)]
@@ -151,6 +161,12 @@ def _rank_by(runs: pd.DataFrame, metric: str) -> pd.DataFrame:
     elif mode:
         raise OptionError(f"--metric: got {metric!r}, but the direction of {given} is fixed; leave out ={mode}")
     return runs.assign(**{METRICS: json.dumps(modes), MONITOR: f"valid_{name}"})
+
+
+def _split_answer(text: str) -> tuple[str, str]:
+    """Return (the direction, `best` or `last`) of a text such as `max,last`. Either may be empty."""
+    mode, _, answer = text.replace(" ", "").rpartition(",")
+    return (mode, answer) if answer in {"best", "last"} else (text, "")
 
 
 def _group_names(runs: pd.DataFrame, names: SettingLabels) -> list[str]:

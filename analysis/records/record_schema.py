@@ -50,6 +50,8 @@ LOGGED: Final = "logged"
 value of each. A name's dataset in that group is percent-encoded."""
 MONITOR_MODE: Final = "monitor_mode"
 """The attribute with the direction of a script's monitor: min, max or empty."""
+MONITOR_ANSWER: Final = "monitor_answer"
+"""The attribute that says which value of a script's monitor is its result: best, last, or empty for the default."""
 OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     SELECTED_EPOCH: 0,
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
@@ -60,6 +62,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     EXCHANGE_CHOICE: "",
     LOGGED: "",
     MONITOR_MODE: "",
+    MONITOR_ANSWER: "",
 }
 """Attributes that older records lack, with their defaults."""
 

@@ -10,6 +10,7 @@ in a URL: `val/acc` is `/epochs/val%2Facc`. `/steps` also has `seconds`.
 |---|---|
 | `logged` | JSON: the names logged in `epochs` and in `steps`, and the `last` value of each (null if not finite) |
 | `monitor`, `monitor_mode` | the name by which runs are compared, and `min` or `max`; both may be empty |
+| `monitor_answer` | `best` or `last`: which of its values is the result; empty or missing: as its name implies |
 | `ended_by` | `exit` if the script is done |
 | `failed` | `diverged` if it is done, and its last monitor or a last loss is not finite |
 
@@ -24,6 +25,7 @@ is also a configuration key, or a column such as `state`, becomes `logged_NAME`.
 
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -39,6 +41,12 @@ from structlearn.hpc.run_folder import CONFIG_COPY, RECORD_FILE
 from structlearn.hpc.script.protocol import Row, ScriptLog
 
 _POSITION: Final = ("epoch", "step", "seconds")
+_VALIDATION_NAME: Final = re.compile(r"(?<![a-z])(e?val(id(ation)?)?|dev)(?![a-z])", re.IGNORECASE)
+
+
+def implied_answer(name: str) -> str:
+    """Return which value of a logged name is a run's result: `best` for a validation score, or else `last`."""
+    return "best" if _VALIDATION_NAME.search(name) else "last"
 
 
 def dataset_name(name: str) -> str:
@@ -54,13 +62,17 @@ class ScriptRecord:
         monitor: the name by which runs are compared, which is the metric of halving; empty if there is none.
         mode: `min` or `max`, for the monitor; empty: as its name implies.
         last_epoch: leave out later epochs; 0: none. A script that only logs is paused one epoch after its rung.
+        answer: `best` or `last`, for the monitor; empty: as its name implies.
 
     Attributes:
         epochs: a row for each epoch, with `epoch`, `seconds`, perhaps `step`, and the values by their names.
         steps: a row for each step that was logged without an epoch.
     """
 
-    def __init__(self, log: ScriptLog, monitor: str = "", mode: str = "", last_epoch: int = 0) -> None:
+    def __init__(
+        self, log: ScriptLog, monitor: str = "", mode: str = "", last_epoch: int = 0, answer: str = ""
+    ) -> None:
+        self._answer = answer
         epochs, self.steps = log.tables()
         self.epochs = [row for row in epochs if not last_epoch or row["epoch"] <= last_epoch]
         self._monitor, self._mode = monitor, mode or mode_by_name(monitor.removeprefix("valid_")) or ""
@@ -74,7 +86,7 @@ class ScriptRecord:
         }
 
     def status_entries(self) -> dict[str, Any]:
-        """Return the progress and the scores for `status.json`. A script's result is the last value of each name."""
+        """Return the progress and the scores for `status.json`. They are the last value of each name."""
         last, series = self.epochs[-1:] + self.steps[-1:], self.series()
         scores = _last_values(series)
         return {
@@ -102,6 +114,7 @@ class ScriptRecord:
             "failed": "diverged" if diverged and state == "done" else "",
             "monitor": self._monitor,
             "monitor_mode": self._mode,
+            "monitor_answer": self._answer,
         }
         groups = {name: _to_columns([], COLUMNS[name], []) for name in ("exchange", "profile")}
         groups["epochs"] = _to_columns(self.epochs, COLUMNS["epochs"], logged["epochs"])

@@ -190,6 +190,9 @@ Keys: any key of the configuration, or `ranks`. `optimizer` is short for `optimi
 key that ends so. Conditions may also name `run`, `state` and results such as `parameters`, and may use wildcards:
 `'model=vgg*'`. A value that no run has is an error. `--panel` also takes any name that a script has logged.
 
+A script counts with its best epoch if it is ranked by a validation score, and otherwise with its last values.
+`--metric NAME=last` or `NAME=best` chooses, also after a direction, as in `reward=max,best`.
+
 The file of `--options` has the flags as keys, such as `baseline: {optimizer: sgd}`. A flag replaces the file's entry,
 but labels add up. `structlearn.analysis.report.report` takes the same keywords.
 """)

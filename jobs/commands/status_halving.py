@@ -14,6 +14,7 @@ from structlearn.jobs.commands.status_table import printable
 from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, Halving, Rung, mean_score
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.script_results import script_answer
 
 
 def summarize_halving(halving: HalvingState, states: Sequence[RunStatus]) -> dict[str, Any]:
@@ -32,7 +33,11 @@ def summarize_halving(halving: HalvingState, states: Sequence[RunStatus]) -> dic
         }
         for level, rung in enumerate(standing.rungs)
     ]
+    script = {}
+    if halving.rule.mode and planned:
+        script["answer"] = script_answer(halving.folder.run_dir(next(iter(planned))), halving.rule.column)
     return asdict(halving.rule) | {
+        **script,
         "rungs": rungs,
         "best": next((rung["best"] for rung in reversed(rungs) if rung["best"]), None),
         "epochs_trained": sum(state.epoch for state in states if state.id in planned),
@@ -67,6 +72,8 @@ def render_halving(about: Mapping[str, Any]) -> Group:
         f"{about['epochs_trained']:,}{planned} epochs trained"
     )
     head += f"\n{about['note']}" if "note" in about else ""
+    if "answer" in about:
+        head += f"\na run counts with its value at the rung, and with its {about['answer']} value once it is done"
     table = Table(box=box.SIMPLE, pad_edge=False, padding=(0, 1, 0, 0))
     for name in ("epochs", "reached", "promoted", "best"):
         table.add_column(name, justify="right", no_wrap=True)

@@ -9,6 +9,7 @@ from rich.text import Text
 
 from structlearn.jobs.clusters.run_watcher import Snapshot
 from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.script_results import script_answer
 from structlearn.jobs.sweep.search.state import SearchState
 
 
@@ -23,6 +24,8 @@ def summarize_search(search: SearchState, states: Sequence[RunStatus]) -> dict[s
         shared = [set(labels.get(run, "").split()) for run in runs]
         words = [word for word in labels.get(runs[0], "").split() if all(word in each for each in shared)]
         best = {"label": " ".join(words), "runs": runs, "score": search.objective.signed(score)}
+        if search.script:
+            best["answer"] = script_answer(search.folder.run_dir(runs[0]), search.objective.name)
     unscored = [run for run, result in search.results.items() if run in done and result.state == "failed"]
     return search.describe() | {
         "exhausted": search.exhausted,
@@ -43,6 +46,8 @@ def render_search(about: Mapping[str, Any], path: Path, snapshot: Snapshot) -> T
     text.append("; the space has no other valid one" if about["exhausted"] else "")
     if (best := about["best"]) and with_best:
         text.append(f"\nbest so far: {best['score']:.4g}  {best['label']}  ({', '.join(best['runs'])})")
+        if "answer" in best:
+            text.append(f"; each run counts with its {best['answer']} value")
     if about["unscored"] and not about["best"] and with_best:
         text.append(f"\nno finished run has a finite {name}, so the settings are random. ", "red")
         text.append("If the score has another name, submit again with --monitor NAME", "red")

@@ -235,6 +235,8 @@ def _write_value(argument: Argument, flag: str, option: ScriptOption) -> Passed:
         return _write_unknown(argument)
     if isinstance(value, list):
         return _write_list(argument, flag, option)
+    if option.kind == "truthy" and str(value).lower() in {"0", "false", "no", "off"}:
+        value = False
     if isinstance(value, bool):
         text = _boolean_text(option, value=value)
         return _write_unknown(argument) if text is None else Passed(_with_text(argument, text, flag))

@@ -76,7 +76,8 @@ def find_script_options(source: bytes) -> tuple[list[ScriptOption], list[str]]:
 
 def declared_options(module: ast.Module) -> list[ScriptOption]:
     """Return the options that a module declares for argparse, click, absl and typer."""
-    options, defaults = _OptionFinder(module).options, {}
+    options = _OptionFinder(module).options
+    defaults: dict[str | None, dict[str, Any]] = {}
     for node in ast.walk(module):
         if isinstance(node, ast.Call) and last_name(node) == "set_defaults":
             defaults |= {keyword.arg: _default_fields(keyword.value, {}) for keyword in node.keywords}

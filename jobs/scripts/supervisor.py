@@ -152,7 +152,7 @@ class Supervisor:
     def _read_record(self, last_epoch: int = 0) -> "ScriptRecord":
         from structlearn.hpc.script.script_record import ScriptRecord  # loads h5py
 
-        return ScriptRecord(self._log, self._launch.monitor, self._launch.mode, last_epoch)
+        return ScriptRecord(self._log, self._launch.monitor, self._launch.mode, last_epoch, self._launch.answer)
 
     def _follow_log(self) -> None:
         """Read what the script has logged, and write status and record when they are due."""

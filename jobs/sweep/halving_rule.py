@@ -38,7 +38,7 @@ class Halving:
     - The seeds of a setting are promoted together. A setting with a diverged run ranks last.
     - A failed or cancelled run is not waited for: the other seeds stand for its setting. If a run is lost with its job,
       the last promotions wait for `retry`.
-    - A run that ends before a rung counts with its final score at all later rungs.
+    - A run that ends before a rung counts at all later rungs with its selected model, or as `monitor.answer` says.
     - If a custom loss varies and a regression's outputs do not predict its targets, runs cannot be compared, and all
       train to their end.
     - A paused run has the state `stopped` and `ended_by: rung` in its files. `structlearn train RUN_DIR/config.yaml`
@@ -180,6 +180,7 @@ class Trial:
         loss_column: the column of its record with the loss by which it is compared.
         incomparable: whether the ranking depends on that loss, but its record lacks it.
         minimized: whether its record says that lower values of the rule's metric are better.
+        answer: whether a finished script counts with its `best` or its `last` value; empty until that has been read.
     """
 
     id: str
@@ -196,6 +197,7 @@ class Trial:
     loss_column: str = "valid_loss"
     incomparable: bool = False
     minimized: bool = False
+    answer: str = ""
 
     def score(self, level: int) -> Score:
         """Return the score at rung number `level`. A final score holds for all later rungs, a divergence for all."""

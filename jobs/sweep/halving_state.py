@@ -30,6 +30,7 @@ from structlearn.jobs.sweep.halving_rule import (
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.script_results import script_answer
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 _UNLIMITED_EPOCHS: Final = 2**31
@@ -123,6 +124,7 @@ class HalvingState:
             rungs = self.rule.rungs(trial.epoch if done else min(trial.epoch + 1, trial.epochs or trial.epoch + 1))
             trial.scores = [scores.get(rung) for rung in rungs]
             if done:
+                trial.answer = script_answer(run_dir, self.rule.column) if self.rule.mode else ""
                 trial.scores.append(None if status.get("ended_by") == "diverged" else scores.get(selected_epoch))
             elif trial.epochs:  # it may have died between its last epoch and its end
                 trial.epoch = min(trial.epoch, trial.epochs - 1)
@@ -133,7 +135,8 @@ class HalvingState:
             if (trial := self.trials.get(state.id)) is None:
                 continue
             moved = (trial.epoch, trial.done) != (state.epoch, state.kind == "done")
-            if moved or trial.out or state.cancelled or state.error or trial.unread:
+            is_outdated = self.rule.mode and trial.done and not trial.answer  # an earlier version took the last value
+            if moved or is_outdated or trial.out or state.cancelled or state.error or trial.unread:
                 self.refresh_trial(trial)
 
     def refresh_and_decide(self, states: Sequence[RunStatus]) -> HalvingDecision:
@@ -271,6 +274,9 @@ def _read_script_scores(record: Path, loss_column: str, rule: Halving) -> tuple[
         epoch: [value, loss if math.isfinite(loss) else 0.0] if math.isfinite(value) else None
         for epoch, value, loss in rows
     }
+    if scores.get(selected_epoch) and script_answer(record.parent, rule.column) == "best":
+        values = {epoch: score[0] for epoch, score in scores.items() if score}
+        selected_epoch = (min if rule.mode == "min" else max)(values, key=values.__getitem__)
     for rung in rule.rungs(max(scores, default=0)):
         scores[rung] = scores[min(epoch for epoch in scores if epoch >= rung)]
     return scores, selected_epoch, False, rule.mode == "min"

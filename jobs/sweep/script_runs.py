@@ -46,6 +46,10 @@ class ScriptMonitor:
     """A name that the script logs."""
     mode: Mode | None = None
     """Whether the lowest or the highest value is best; null: as the name implies, such as `val_loss` or `val/acc`."""
+    answer: Literal["best", "last"] | None = None
+    """Which value is a finished run's result; null: the best for a name with `val`, `valid`, `eval` or `dev`, and the
+    last for any other. Give `last` if the script keeps only its last model.
+    """
 
 
 @section
@@ -124,8 +128,8 @@ class ScriptOptions:
     give them. It turns every exit code into 1, which `launcher: torchrun` avoids.
     """
     monitor: ScriptMonitor | None = None
-    """The logged score by which runs are compared: a name, or `{name: reward, mode: max}`. A run's result is its last
-    value. null: the metric of halving, or else a score whose name implies a direction, validation first.
+    """The logged score by which runs are compared: a name, or `{name: reward, mode: max}`. null: the metric of
+    halving, or else a score whose name implies a direction, validation first.
     """
     max_requeues: Natural | None = None
     """Limit on requeues without a new checkpoint of `structlearn.job()`. null: 2 at the time limit, and 20 for a script
@@ -265,8 +269,10 @@ class ScriptKind:
             rank_variables=launcher != "auto" or resources.ranks > 1 or needs_variables,
         )  # fmt: skip
         if options.monitor:
-            name = options.monitor.name
-            launch = replace(launch, monitor=name, mode=_direction(name, options.monitor.mode, "monitor"))
+            name, answer = options.monitor.name, options.monitor.answer or ""
+            launch = replace(
+                launch, monitor=name, mode=_direction(name, options.monitor.mode, "monitor"), answer=answer
+            )
         command = options.command if isinstance(options.command, str) else [*template.assignments, *template.words]
         config = {"run_dir": str(run_dir), "command": command, **script_values}
         config |= {"loggers": launch.loggers} if launch.loggers else {}

@@ -1,6 +1,7 @@
 """A script that knows nothing of structlearn, on a real SLURM: under each launcher, preempted, and out of time."""
 
 import runpy
+import sys
 from pathlib import Path
 
 import psutil
@@ -58,3 +59,17 @@ def test_a_script_that_cannot_finish_in_time_fails(slurm, tmp_path, cold):
     slurm.wait(lambda: read_attempts(sweep.folder / run) and not sweep.ask("squeue", "-h"), "the job goes on", 600)
     assert "reached its time limit 1 time(s)" in read_status(sweep.folder / run)["error"]
     assert [each["kind"] for each in sweep.states()] == ["failed"]
+
+
+def test_one_rank_runs_as_by_hand_and_can_still_start_mpi(slurm, tmp_path, cold):
+    (tmp_path / "train.py").write_text(
+        "import os, sys\nnames = ' '.join(os.environ)\nfrom mpi4py import MPI\n"
+        "open(sys.argv[1] + '/seen', 'w').write(f'{MPI.COMM_WORLD.size} {names}')"
+    )
+    sweep = faults["Sweep"](slurm, tmp_path / "sweep", environment=cold)
+    sweep.submit({"command": f"{sys.executable} train.py {{run_dir}}", "resources": {"timeout_min": 10}})
+    slurm.wait(sweep.over, "the run is not done", 600)
+    (run,) = sweep.runs
+    size, *names = (sweep.folder / run / "seen").read_text().split()
+    assert (size, "SLURM_JOB_ID" in names) == ("1", True)
+    assert {"RANK", "LOCAL_RANK", "MASTER_PORT", "SLURM_PROCID", "SLURM_NTASKS", "PMI_RANK"}.isdisjoint(names)

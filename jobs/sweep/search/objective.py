@@ -12,6 +12,7 @@ from structlearn.hpc.config.sections.metrics import mode_by_name
 from structlearn.hpc.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status
 from structlearn.jobs.sweep.attempts import is_cancelled, needs_manual_retry, read_attempts
+from structlearn.jobs.sweep.script_results import read_best_value, script_answer
 from structlearn.jobs.sweep.search.tpe import Result
 
 
@@ -39,8 +40,10 @@ class Objective:
                 return Result("failed")
             if not paused_epoch(status):
                 return Result("open")
-        if "logged" in status:  # a script counts with the last value that it has logged
+        if "logged" in status:  # a script
             score = status["logged"].get(self.name)
+            if done and score is not None and script_answer(run_dir, self.name) == "best":
+                score = read_best_value(run_dir, self.name, self.mode, default=score)
         else:
             score = self._read_score(run_dir, 0 if done else epoch)
         if score is None or not math.isfinite(score) or status.get("ended_by") == "diverged":

@@ -61,6 +61,7 @@ class SearchState:
         unwritten: the number of final settings whose runs may not exist yet, because a job died while creating them.
         exhausted: whether the space has no further valid setting.
         error: why the last attempt to draw a setting failed; empty if it did not.
+        follows_answer: whether the results of scripts follow `monitor.answer`. An earlier version took last values.
     """
 
     folder: SweepFolder
@@ -83,6 +84,7 @@ class SearchState:
     unwritten: int = 0
     exhausted: bool = False
     error: str = ""
+    follows_answer: bool = True
 
     @classmethod
     def read(cls, folder: SweepFolder, *, even_ended: bool = False) -> "SearchState | None":
@@ -94,6 +96,9 @@ class SearchState:
             values["objective"] = Objective(**values["objective"])
             values["settings"] = [DrawnSetting(**each) for each in values["settings"]]
             values["results"] = {run: Result(*each) for run, each in values["results"].items()}
+            if values["script"] and "follows_answer" not in values:
+                for run in (run for run, result in values["results"].items() if result.state == "done"):
+                    values["results"][run] = values["objective"].read_result(folder.run_dir(run))
             return cls(folder, **values)
         except (FileNotFoundError, NotADirectoryError):
             return None

@@ -11,17 +11,19 @@ from script_attempts import attempt, make_run
 import structlearn
 from structlearn.analysis import load
 from structlearn.analysis.html_report.report_options import OptionError
-from structlearn.analysis.logged_values import implied_mode
+from structlearn.analysis.logged_values import implied_answer, implied_mode
 from structlearn.analysis.report import report
+from structlearn.analysis.script_scores import select_best_scores
+from structlearn.hpc.script import script_record
 from structlearn.hpc.script.protocol import ScriptLog
 from structlearn.hpc.script.script_record import ScriptRecord
 
 
-def script_run(run_dir, config, rows, *, rung=0, monitor="", mode=""):
+def script_run(run_dir, config, rows, *, rung=0, monitor="", mode="", answer=""):
     """Log some rows, and write the record as the supervisor does."""
     make_run(run_dir, yaml.safe_dump({"command": "python train.py", "run_dir": str(run_dir), **config}))
     paused = attempt(run_dir, lambda: [structlearn.job().log(row) for row in rows], rung) == "rung"
-    ScriptRecord(ScriptLog(run_dir), monitor, mode, rung if paused else 0).write(
+    ScriptRecord(ScriptLog(run_dir), monitor, mode, rung if paused else 0, answer).write(
         run_dir, run_id=run_dir.name, world_size=1, state="stopped" if paused else "done", ended_by="rung" * paused
     )
 
@@ -118,3 +120,50 @@ def test_scripts_and_other_runs_share_a_report(tmp_path, write_run, unrendered):
     page = report(tmp_path / "runs", tmp_path / "out").read_text()
     assert " val/acc: 0.5000" in page
     assert "Test accuracy: " in page
+
+
+def overfitting(folder, name="valid_loss", axis="epoch", **keys):
+    """Write a run that levels off at 0.5, and one that reaches 0.2 in its third epoch and ends at 0.7."""
+    for width, losses in {16: [0.9, 0.6, 0.5, 0.5], 256: [0.6, 0.3, 0.2, 0.7]}.items():
+        rows = [{axis: index, name: loss, "test/loss": loss + 1, "gap": index} for index, loss in enumerate(losses)]
+        script_run(folder / str(width), {"width": width}, [*rows, {"final": width}], monitor=name, mode="min", **keys)
+    return folder
+
+
+@pytest.mark.parametrize("axis", ["epoch", "step"])
+def test_a_script_counts_with_its_best_epoch_and_load_keeps_the_last_values(tmp_path, unrendered, axis):
+    records = load(overfitting(tmp_path / "runs", "val/loss", axis))
+    columns = ["val/loss", "test/loss", "gap", "final"]
+    assert records.runs[columns].to_numpy().tolist() == [[0.5, 1.5, 3, 16], [0.7, 1.7, 3, 256]]
+    assert select_best_scores(records).runs[columns].to_numpy().tolist() == [[0.5, 1.5, 2, 16], [0.2, 1.2, 2, 256]]
+    page = report(tmp_path / "runs", tmp_path / "out").read_text()
+    assert "Best val/loss: 0.2000 (width 256; 1 seed). Run: 256. Each run counts with its best epoch." in page
+    assert pd.read_csv(tmp_path / "out" / "settings.csv")["val/loss"].tolist() == [0.5, 0.2]
+    report(tmp_path / "runs", tmp_path / "out", only="val/loss<0.3")
+    assert pd.read_csv(tmp_path / "out" / "runs.csv")["run"].tolist() == [256]
+
+
+@pytest.mark.parametrize(
+    ("name", "answer", "metric", "winner", "counted"),
+    [
+        ("valid_loss", "", "", 256, "best epoch"),
+        ("valid_loss", "last", "", 16, "last values"),
+        ("valid_loss", "", "valid_loss=last", 16, "last values"),
+        ("valid_loss", "", "test/loss", 16, "last values"),
+        ("regret", "", "", 16, "last values"),
+        ("regret", "best", "", 256, "best epoch"),
+        ("regret", "", "regret=min,best", 256, "best epoch"),
+    ],
+)
+def test_the_report_says_which_values_it_compares(tmp_path, unrendered, name, answer, metric, winner, counted):
+    page = report(overfitting(tmp_path / "runs", name, answer=answer), tmp_path / "out", metric=metric).read_text()
+    assert f"Run: {winner}. Each run counts with its {counted}." in page
+
+
+def test_a_name_implies_the_same_answer_in_sweeps_and_in_the_report():
+    names = ["val/acc", "eval_loss", "Dev F1", "train_loss", "test_acc", "value_loss", "reward"]
+    assert (
+        list(map(implied_answer, names))
+        == list(map(script_record.implied_answer, names))
+        == ["best"] * 3 + ["last"] * 4
+    )

@@ -110,6 +110,7 @@ def test_true_and_false_arrive_in_every_form(script):
         (with_argparse("'--x', type=float"), None, None),
         (with_argparse("'--x', type=int"), 1e3, 1000),
         (with_argparse("'--x', type=int"), False, 0),
+        (with_argparse("'--x', type=bool"), 0, False),
         (with_argparse("'--x'"), None, None),
         (with_argparse("'--x', default='a'"), "", ""),
         (with_argparse("'--x'"), "-a b", "-a b"),

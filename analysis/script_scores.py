@@ -1,0 +1,67 @@
+"""The scores by which the runs of scripts are compared: those of each run's best epoch, or its last ones."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from structlearn.analysis.metric_columns import higher_is_better, logged_modes
+from structlearn.analysis.records.record_schema import LOGGED, MONITOR, MONITOR_ANSWER, SELECTED_EPOCH
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from structlearn.analysis.load import Records
+
+
+def select_best_scores(records: Records) -> Records:
+    """Return the records with each script's scores from its best epoch, as the report compares them.
+
+    This applies to runs whose `monitor_answer` is `best`, unless their last monitor is not finite. A name that was
+    first logged after that epoch, such as a final test score, keeps its last value. If the monitor was logged by step,
+    the best step counts.
+    """
+    if MONITOR_ANSWER not in records.runs:
+        return records
+    runs, names = records.runs.copy(), list(logged_modes(records.runs))
+    chosen = runs[runs[MONITOR_ANSWER] == "best"]
+    for monitor, group in chosen.groupby(MONITOR):
+        column = str(monitor)
+        pending = group.loc[np.isfinite(group[column]), "run"]
+        for table in (records.epochs, records.steps):
+            if column not in table:
+                continue
+            rows = _rows_until_best(table[table["run"].isin(pending)], column, high=higher_is_better(group, column))
+            latest = rows.groupby("run").last()
+            for name in filter(latest.columns.__contains__, names):
+                runs[name] = runs["run"].map(latest[name]).astype("float64").fillna(runs[name])
+            if table is records.epochs:
+                epochs = runs["run"].map(latest["epoch"]).fillna(runs[SELECTED_EPOCH])
+                runs[SELECTED_EPOCH] = epochs.astype("int64")
+                runs["best_epoch"] = runs["best_epoch"].mask(runs["run"].isin(latest.index), epochs)
+            pending = pending[~pending.isin(latest.index)]
+    return replace(records, runs=runs)
+
+
+def _rows_until_best(table: pd.DataFrame, column: str, *, high: bool) -> pd.DataFrame:
+    """Return each run's rows up to its best value in a column. Of equal values, the lowest `valid_loss` wins."""
+    scored = table[np.isfinite(table[column])]
+    keys = [column, "valid_loss"] if "valid_loss" in table and column != "valid_loss" else [column]
+    best = scored.sort_values(keys, ascending=[not high, True][: len(keys)], kind="stable").drop_duplicates("run")
+    last_row = table["run"].map(dict(zip(best["run"], best.index, strict=True))).astype("float64")
+    return table[table.index <= last_row]
+
+
+def describe_compared_scores(runs: pd.DataFrame) -> str:
+    """Return a sentence that says which of a run's scores is shown; nothing if all are those of a selected model."""
+    is_script = runs[LOGGED] != "" if LOGGED in runs else np.zeros(len(runs), dtype=bool)
+    answers = set(runs.loc[is_script, MONITOR_ANSWER]) if is_script.any() else set()
+    if "config.answer" in runs and (runs.loc[~is_script, "config.answer"] == "last").any():
+        answers |= set(runs.loc[~is_script, "config.answer"].dropna())
+    if answers >= {"best", "last"}:
+        return " Some runs count with their best epoch, and others with their last values."
+    if "best" in answers:
+        return " Each run counts with its best epoch."
+    return " Each run counts with its last values." if "last" in answers else ""

@@ -1,0 +1,57 @@
+"""Halving and searches count a finished script with the same value as the report."""
+
+import json
+import math
+
+import pytest
+from script_attempts import attempt
+
+import structlearn
+from structlearn.hpc.script.protocol import ScriptLog
+from structlearn.hpc.script.script_record import ScriptRecord
+from structlearn.jobs.scripts.launch_file import ScriptLaunch
+from structlearn.jobs.sweep.halving_rule import Halving, Trial
+from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.search.objective import Objective
+from structlearn.jobs.sweep.search.state import SearchState
+from structlearn.jobs.sweep.search.tpe import Result
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+
+@pytest.mark.parametrize(
+    ("name", "mode", "answer", "last", "result"),
+    [
+        ("val/loss", "min", "", 0.5, 0.2),
+        ("val/loss", "min", "last", 0.5, 0.5),
+        ("val/loss", "min", "", math.nan, None),
+        ("reward", "max", "", 0.5, 0.5),
+        ("reward", "max", "best", 0.5, 0.6),
+    ],
+)
+def test_the_result_of_a_finished_script(tmp_path, name, mode, answer, last, result):
+    folder = SweepFolder(tmp_path)
+    run_dir = folder.run_dir("run")
+    attempt(run_dir, lambda: [structlearn.job().log({name: value}) for value in (0.6, 0.2, last)])
+    ScriptLaunch(["true"], ".", answer=answer).write(run_dir)
+    record = ScriptRecord(ScriptLog(run_dir), name, mode)
+    record.write(run_dir, run_id="run", world_size=1, state="done")
+    (run_dir / "status.json").write_text(json.dumps({"state": "done", **record.status_entries()}))
+
+    objective = Objective(name, mode)
+    assert objective.read_result(run_dir).score == (result and objective.signed(result))
+    trial = Trial("run", "setting", 9)
+    HalvingState(folder, Halving(metric=name, mode=mode)).refresh_trial(trial)
+    assert [score and score[0] for score in trial.scores] == [0.6, result]
+
+    # The files of a begun sweep hold the last value.
+    stored = Trial("run", "setting", 9, epoch=3, done=True, scores=[[0.6, 0], [last, 0]])
+    halving = HalvingState(folder, Halving(metric=name, mode=mode), {"run": stored})
+    halving.refresh_changed([RunStatus("run", "", "done", epoch=3)])
+    assert stored.scores == trial.scores
+    folder.metadata.mkdir()
+    SearchState(
+        folder, True, "", {}, None, "", {}, 0, 1, objective, False, results={"run": Result("done", 3, 9)}
+    ).save()
+    folder.search_file.write_text(folder.search_file.read_text().replace(',"follows_answer":true', ""))
+    assert SearchState.read(folder).results == {"run": objective.read_result(run_dir)}
