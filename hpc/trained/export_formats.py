@@ -43,7 +43,7 @@ import logging
 import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, redirect_stderr, suppress
+from contextlib import AbstractContextManager, contextmanager, redirect_stderr
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -63,9 +63,12 @@ from structlearn.hpc.methods.pretrained.load_weights import (
     encode_merged_norms,
 )
 from structlearn.hpc.trained.export_inputs import DynamicAxes, Inputs, ModelSignature, TensorInterface
+from structlearn.hpc.trained.export_recurrent import Placeholders, onnx_operators, replace_placeholders
+from structlearn.hpc.trained.preprocessors import PreprocessorSource
 from structlearn.hpc.trained.pruned_folder import PRUNED_KEY, describe_pruned
 from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.pruned_shape import resized_buffers
+from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.backend_precision import consistent_cudnn_switches
 from structlearn.torch_utils.restore_state import use_buffer_copies
@@ -91,17 +94,17 @@ class ExportableModel(NamedTuple):
     is_plain: bool
     """False if the layers that methods have added could not be folded, and are still in the model."""
     signature: ModelSignature | None = None
-    """How the model takes its inputs; None: it takes one tensor of a fixed shape, and returns one."""
+    """How the model takes its inputs; None: it takes one tensor, and returns one."""
     axes: DynamicAxes = DynamicAxes()
-    """With a signature, the axes whose size may differ from the example's."""
+    """The axes whose size may differ from the example's."""
     uncallable: str = ""
     """Why the model has no forward pass to export. The reference then holds its weights."""
-    transformers_config: str = ""
-    """The JSON with which transformers builds the model, if it can."""
+    preprocessor: PreprocessorSource = PreprocessorSource()
+    """What is known about the tokenizer or processor of a model of transformers."""
     is_earlier_size: bool = False
     """Whether it is the model of a size before the run's last one."""
     is_reconfigured: bool = False
-    """Whether its layers were renumbered or rescaled for `transformers_config`."""
+    """Whether its layers were renumbered or rescaled for a configuration of transformers."""
 
     def tensor_module(self) -> nn.Module:
         """Return the model as a module from tensors to tensors. Raises RunError if it has no forward pass."""
@@ -122,47 +125,55 @@ class ExportableModel(NamedTuple):
         return tensors, {}
 
 
+RunFile = Callable[[ReferenceOutputs], list[Tensor]]
+"""Returns the outputs of a loaded file for the inputs of a reference."""
+
+
 class ExportFormat(NamedTuple):
     """A file format."""
 
-    write: Callable[[ExportableModel, Path], None]
-    """Writes the file, and any others that it needs into the same folder."""
-    run: Callable[[ExportableModel, Path], list[Tensor]]
-    """Loads the file, and returns its outputs for the inputs of the reference."""
+    write: Callable[[ExportableModel, Path], str]
+    """Writes the file, and any others that it needs into the same folder. Returns a description of its inputs."""
+    load: Callable[[ExportableModel, Path], tuple[RunFile, list[str]]]
+    """Loads the file as a user would. Also returns notes."""
 
 
-def write_pt2(network: ExportableModel, path: Path) -> None:
+def write_pt2(network: ExportableModel, path: Path) -> str:
     """Write a torch.export program for batches of any size; use it as `torch.export.load(FILE).module()(x)`."""
-    file = io.BytesIO()
-    torch.export.save(
-        _export_program(network), file, extra_files={f"{METADATA_KEY}.json": json.dumps(network.metadata)}
-    )
+    file, program = io.BytesIO(), _export_program(network, Placeholders())
+    replace_placeholders(program)
+    torch.export.save(program, file, extra_files={f"{METADATA_KEY}.json": json.dumps(network.metadata)})
     write_atomically(path, file.getvalue())
+    return _describe_inputs(network, program)
 
 
-def run_pt2(network: ExportableModel, path: Path) -> list[Tensor]:
-    """Return the outputs of a program that :func:`write_pt2` has just written."""
+def load_pt2(network: ExportableModel, path: Path) -> tuple[RunFile, list[str]]:
+    """Load a program that :func:`write_pt2` has just written."""
     with path.open("rb") as file:
         program = torch.export.load(file).module()
-    return network.reference.outputs_of(program, lambda model, inputs: _call(model, *network.arguments(inputs)))
+
+    def run(reference: ReferenceOutputs) -> list[Tensor]:
+        return reference.outputs_of(program, lambda model, inputs: _call(model, *network.arguments(inputs)))
+
+    return run, []
 
 
 def _call(model: nn.Module, positional: tuple[Tensor, ...], keywords: Mapping[str, Tensor]) -> Any:
     return model(*positional, **keywords)
 
 
-def write_onnx(network: ExportableModel, path: Path) -> None:
+def write_onnx(network: ExportableModel, path: Path) -> str:
     """Write an ONNX model with named inputs and `output` (batch, ...); large weights go to FILE.data."""
     import onnx
 
-    exported = _export_program(network)
+    exported = _export_program(network, onnx_operators(network.model))
+    inputs = _describe_inputs(network, exported)
     program = torch.onnx.export(
         exported,
         (),
         dynamo=True,
         input_names=list(network.input_names),
         output_names=_output_names(exported),
-        dynamic_shapes=({0: "batch"},) if network.signature is None else None,
         verbose=False,
     )
     assert program is not None
@@ -187,6 +198,7 @@ def write_onnx(network: ExportableModel, path: Path) -> None:
             if axis.dim_param in names:
                 axis.dim_param = names[axis.dim_param]
     write_atomically(path, model.SerializeToString())
+    return inputs
 
 
 def _output_names(program: torch.export.ExportedProgram) -> list[str]:
@@ -194,28 +206,35 @@ def _output_names(program: torch.export.ExportedProgram) -> list[str]:
     return ["output"] if count == 1 else [f"output_{number}" for number in range(count)]
 
 
-def run_onnx(network: ExportableModel, path: Path) -> list[Tensor]:
-    """Return the outputs of an ONNX model, by ONNX Runtime.
+def load_onnx(network: ExportableModel, path: Path) -> tuple[RunFile, list[str]]:
+    """Load an ONNX model by ONNX Runtime.
 
     Where that is not installed or lacks a kernel (float64, bfloat16), the slower evaluator of `onnx` runs the model.
     """
-    tensors, outputs = iter_tensors(network.reference.inputs), None
-    inputs = {name: each.numpy() for name, each in zip(network.input_names, tensors, strict=True)}
-    with suppress(Exception):  # its errors have no common class
+    notes = []
+    try:
         import onnxruntime
 
         options = onnxruntime.SessionOptions()
         options.intra_op_num_threads, options.log_severity_level = torch.get_num_threads(), 4
-        outputs = onnxruntime.InferenceSession(path, options, ["CPUExecutionProvider"]).run(None, inputs)
-    if outputs is None:
+        session = onnxruntime.InferenceSession(path, options, ["CPUExecutionProvider"])
+    except Exception as error:  # noqa: BLE001 - its errors have no common class
         import onnx
         from onnx.reference import ReferenceEvaluator
 
-        outputs = ReferenceEvaluator(onnx.load(path, format="protobuf")).run(None, inputs)
-    return [torch.from_numpy(np.array(each, np.float64)) for each in outputs]
+        session = ReferenceEvaluator(onnx.load(path, format="protobuf"))
+        reason = str(error).strip().partition("\n")[0][:300]
+        notes.append(f"ONNX Runtime cannot run the file on this CPU ({reason}); it was checked with onnx.reference")
+
+    def run(reference: ReferenceOutputs) -> list[Tensor]:
+        tensors = iter_tensors(reference.inputs)
+        inputs = {name: tensor.numpy() for name, tensor in zip(network.input_names, tensors, strict=True)}
+        return [torch.from_numpy(np.array(output, np.float64)) for output in session.run(None, inputs)]
+
+    return run, notes
 
 
-def write_safetensors(network: ExportableModel, path: Path) -> None:
+def write_safetensors(network: ExportableModel, path: Path) -> str:
     """Write parameters and buffers by name, with metadata that describes their model.
 
     The metadata also lets a run that starts from the file recover the merged BatchNorms.
@@ -233,15 +252,16 @@ def write_safetensors(network: ExportableModel, path: Path) -> None:
     if network.is_reconfigured:
         metadata[RECONFIGURED_KEY] = "true"
     metadata[METADATA_KEY] = json.dumps(network.metadata)
-    if network.transformers_config:
+    if is_transformers_model(network.model):
         metadata["format"] = "pt"
     if network.merged:
         metadata[BATCH_NORMS_KEY] = encode_merged_norms(network.merged)
     write_atomically(path, save(tensors, metadata))
+    return ""
 
 
-def run_safetensors(network: ExportableModel, path: Path) -> list[Tensor]:
-    """Load a file's weights into the network, and return its outputs."""
+def load_safetensors(network: ExportableModel, path: Path) -> tuple[RunFile, list[str]]:
+    """Load a file's weights into the network."""
     from safetensors import safe_open
 
     with safe_open(path, "pt") as file:
@@ -249,32 +269,32 @@ def run_safetensors(network: ExportableModel, path: Path) -> list[Tensor]:
         state = from_flat_state(tensors, file.metadata())
     unsaved = resized_buffers(network.model).keys() - network.model.state_dict().keys()
     network.model.load_state_dict({name: each for name, each in state.items() if name not in unsaved})
-    return network.reference.outputs_of(network.model)
+    return lambda reference: reference.outputs_of(network.model), []
 
 
 EXPORT_FORMATS: Final[Mapping[str, ExportFormat]] = {
-    "pt2": ExportFormat(write_pt2, run_pt2),
-    "onnx": ExportFormat(write_onnx, run_onnx),
-    "safetensors": ExportFormat(write_safetensors, run_safetensors),
+    "pt2": ExportFormat(write_pt2, load_pt2),
+    "onnx": ExportFormat(write_onnx, load_onnx),
+    "safetensors": ExportFormat(write_safetensors, load_safetensors),
 }
 
 
-def _export_program(network: ExportableModel) -> torch.export.ExportedProgram:
+def _export_program(network: ExportableModel, recurrent: AbstractContextManager[Any]) -> torch.export.ExportedProgram:
     """Return the ``torch.export`` program, with a dynamic batch size, from which both pt2 and ONNX are made.
 
-    Both formats thus trace the model in the same way. TorchScript and tracing-based ONNX export are deprecated.
+    Both formats thus trace the model in the same way, except for its recurrent layers, which the context `recurrent`
+    replaces. TorchScript and tracing-based ONNX export are deprecated.
     """
     module, (positional, keywords) = (
         network.tensor_module(),
         network.arguments(map_tensors(torch.clone, network.example)),
     )
     try:
-        shapes: Any = ({0: torch.export.Dim("batch")},)
-        if network.signature is not None:
-            shapes, free = torch.export.ShapesCollection(), network.axes.batch | network.axes.lengths
-            for each in (*positional, *keywords.values()):
-                shapes[each] = {axis[0]: torch.export.Dim.DYNAMIC for axis in enumerate(each.shape) if axis in free}
-        with use_buffer_copies(network.model), redirect_stderr(io.StringIO()):  # a failure prints the graph so far
+        shapes, free = torch.export.ShapesCollection(), network.axes.batch | network.axes.lengths
+        for each in (*positional, *keywords.values()):
+            shapes[each] = {axis[0]: torch.export.Dim.DYNAMIC for axis in enumerate(each.shape) if axis in free}
+        # A failure prints the graph so far.
+        with use_buffer_copies(network.model), redirect_stderr(io.StringIO()), recurrent:
             return torch.export.export(module, positional, keywords, dynamic_shapes=shapes, strict=False)
     except Exception as error:
         reason = str(error).strip().partition("\n")[0]
@@ -282,6 +302,37 @@ def _export_program(network: ExportableModel) -> torch.export.ExportedProgram:
             f"torch.export cannot follow this network's forward pass for batches of any size ({reason}); "
             f"take --format safetensors, which holds the weights alone"
         ) from error
+
+
+def _describe_inputs(network: ExportableModel, program: torch.export.ExportedProgram) -> str:
+    """Return a program's inputs, such as `input_ids int64 (batch, length <= 512)`. A number is a fixed size."""
+    ranges = {str(symbol): bounds for symbol, bounds in program.range_constraints.items()}
+
+    def describe(index: int, size: Any) -> str:
+        if isinstance(size, int):
+            return str(size)
+        name, bounds = "length" if index else "batch", ranges.get(str(size))
+        if bounds is not None and bounds.lower > 2:  # torch assumes 2 for every size
+            name = f"{bounds.lower} <= {name}"
+        return f"{name} <= {bounds.upper}" if bounds is not None and bounds.upper < 2**31 else name
+
+    values = {node.name: node.meta["val"] for node in program.graph.find_nodes(op="placeholder")}
+    parts = []
+    for name, key in zip(network.input_names, program.graph_signature.user_inputs, strict=True):
+        sizes = ", ".join(describe(index, size) for index, size in enumerate(values[key].shape))
+        parts.append(f"{name} {str(values[key].dtype).removeprefix('torch.')} ({sizes})")
+    return ", ".join(parts)
+
+
+def layer_widths(model: nn.Module) -> dict[str, int]:
+    """Return the number of output channels or neurons of each layer, by layer name."""
+    sizes = ("out_features", "out_channels", "hidden_size")
+    return {
+        name: int(getattr(module, size))
+        for name, module in model.named_modules()
+        for size in sizes
+        if isinstance(getattr(module, size, None), int)
+    }
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 import inspect
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from keyword import iskeyword
@@ -137,22 +137,44 @@ class DynamicAxes(NamedTuple):
     lengths: frozenset[Axis] = frozenset()
 
     @classmethod
-    def find(cls, model: nn.Module, signature: ModelSignature) -> Self:
-        """Try the model with another size on each axis of its example."""
+    def find(cls, model: nn.Module, signature: ModelSignature, *, lengths: bool) -> Self:
+        """Try the model with other sizes on the first axis of its example and, with `lengths`, on the others."""
         example = signature.example
+
+        def is_free(axes: Collection[Axis]) -> bool:
+            return any(_takes(model, signature, resize_inputs(example, axes, size)) for size in (nearby, doubled))
+
         axes = {axis for each in iter_tensors(example) for axis in enumerate(each.shape) if axis[1]}
-        free = {axis for axis in sorted(axes) if _takes(model, signature, resize_inputs(example, {axis}))}
+        free = {axis for axis in sorted(axes) if (lengths or not axis[0]) and is_free({axis})}
         batch = frozenset(axis for axis in free if not axis[0])
-        together = free == batch or _takes(model, signature, resize_inputs(example, free))
-        return cls(batch, frozenset(free - batch if together else ()))
+        return cls(batch, frozenset(free - batch if free == batch or is_free(free) else ()))
 
 
-def resize_inputs(inputs: Inputs, axes: Collection[Axis]) -> Inputs:
-    """Return inputs with another size on some axes: shorter or, if they are short, with repeated entries."""
+def nearby(size: int) -> int:
+    """Return a size next to another: shorter or, if that is short, longer."""
+    return size - 1 if size > 4 else size + 1
+
+
+def doubled(size: int) -> int:
+    """Return a size for a model that takes only multiples of its stride."""
+    return 2 * size
+
+
+def single(_: int) -> int:
+    """Return the size that traces treat differently from all others."""
+    return 1
+
+
+def resize_inputs(inputs: Inputs, axes: Collection[Axis], new_size: Callable[[int], int] = nearby) -> Inputs:
+    """Return inputs with another size on some axes. Entries keep their order, so padding stays at its end."""
 
     def resize(values: Tensor) -> Tensor:
+        if values.dim() == 1 and values.numel() and values.dtype in {torch.int32, torch.int64}:
+            longest = int(values.max())
+            if any(index and size == longest for index, size in axes):  # the lengths of padded sequences
+                values = (values * new_size(longest) // longest).clamp(min=1)
         for index, size in set(enumerate(values.shape)).intersection(axes):
-            values = values.index_select(index, torch.arange(size - 1 if size > 4 else size + 1) % size)
+            values = values.index_select(index, torch.arange(new_size(size)) * size // new_size(size))
         return values
 
     resized: Inputs = map_tensors(resize, inputs)

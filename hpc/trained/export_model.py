@@ -4,7 +4,6 @@ Scaling layers, Alrao's switch and heads, residual scales and BatchNorms are fol
 torch layers at their pruned size. It is moved into place only if it reproduces the outputs of the run's model.
 """
 
-import copy
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,28 +16,29 @@ from structlearn import __version__
 from structlearn.alrao import Alrao
 from structlearn.batch_norm_merging import MergedBatchNorm, merge_batch_norms
 from structlearn.hpc.config.identity import compute_run_id
+from structlearn.hpc.config.sections.data import CustomData, Tabular
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data.batch_tree import describe_tree, iter_tensors, map_tensors
 from structlearn.hpc.errors import RunError
-from structlearn.hpc.locks.atomic_write import sync_folder, write_atomically
+from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.methods.build_model import describe_model
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
-from structlearn.hpc.trained.export_formats import EXPORT_FORMATS, ExportableModel, export_context
+from structlearn.hpc.trained.export_check import root_cause, write_most_dynamic
+from structlearn.hpc.trained.export_formats import ExportableModel, layer_widths
 from structlearn.hpc.trained.export_inputs import DynamicAxes, ModelSignature, find_signature, resize_inputs
-from structlearn.hpc.trained.pruned_folder import CONFIG_FILE, STOCK_FILE
+from structlearn.hpc.trained.export_recurrent import is_recurrent
+from structlearn.hpc.trained.export_weights import write_weights
+from structlearn.hpc.trained.peft_models import has_adapters
+from structlearn.hpc.trained.preprocessors import HUB_OPTIONS, ImageInputs, PreprocessorSource, save_preprocessor
+from structlearn.hpc.trained.transformers_folder import name_outputs, presents_as_transformer
 from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.output_rescaling import rescale_by_hook, rescale_outputs
-from structlearn.rebuild.stock_model import stock_model
-from structlearn.rebuild.transformers_models import is_transformers_model
-from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.backend_precision import full_precision
-from structlearn.torch_utils.example_inputs import KeywordArguments
 from structlearn.torch_utils.restore_state import use_buffer_copies
 from structlearn.training import plain
 
 _DOMINANT_HEAD_POSTERIOR: Final = 0.999
 """Posterior above which Alrao's best head is considered equivalent to the mixture of all heads."""
-_NAME_FOR_TRANSFORMERS: Final = f"for a folder that from_pretrained loads, give --out FOLDER/{STOCK_FILE}"
 
 
 class ExportResult(NamedTuple):
@@ -48,6 +48,8 @@ class ExportResult(NamedTuple):
     parameters: int
     notes: tuple[str, ...]
     """Messages for the user, one sentence each, for example about damaged checkpoints that were skipped."""
+    inputs: str = ""
+    """The names, types and shapes of the inputs of a pt2 or ONNX file."""
 
 
 def export_run(run_dir: Path, kind: str, out: Path, size: float | str | None = None) -> ExportResult:
@@ -69,111 +71,41 @@ def export_run(run_dir: Path, kind: str, out: Path, size: float | str | None = N
 
 def write_export(network: ExportableModel, kind: str, out: Path) -> ExportResult:
     """Write a loaded model to a file, as :func:`export_run` does."""
-    if kind == "safetensors" and was_cut(network.model) and is_transformers_model(network.model):
-        network = _with_stock_model(network, out)
+    model, inputs, is_folder = network.model, "", False
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(".tmp", f".{out.name}.", out.parent) as folder:
             staged = Path(folder, out.name)
-            notes = [*network.notes, *_write_most_dynamic(network, kind, staged)]
-            size = sum(each.stat().st_size for each in staged.parent.iterdir())
-            for weights in set(staged.parent.iterdir()) - {staged}:
-                out.unlink(missing_ok=True)  # an earlier graph must never meet these weights
-                weights.replace(out.with_name(weights.name))
-                notes.append(f"the weights are in {out.with_name(weights.name)}; keep that file beside {out.name}")
-            staged.replace(out)
-        if kind == "safetensors" and network.transformers_config:
-            notes.append(_write_transformers_config(network, out))
+            if kind == "safetensors":
+                model, notes, is_folder = write_weights(network, staged, out)
+                size = staged.stat().st_size
+            else:
+                inputs, notes = write_most_dynamic(network, kind, staged)
+                size = sum(each.stat().st_size for each in staged.parent.iterdir())
+                for weights in set(staged.parent.iterdir()) - {staged}:
+                    notes.append(f"the weights are in {out.with_name(weights.name)}; keep that file beside {out.name}")
+            _move_export(staged, out)
+        saved = save_preprocessor(model, out.parent if is_folder else preprocessor_folder(out), network.preprocessor)
         sync_folder(out.parent)
     except OSError as error:
         raise RunError(f"{out} cannot be written ({error.strerror or error}); choose another --out") from None
-    return ExportResult(size, sum(parameter.numel() for parameter in network.model.parameters()), tuple(notes))
+    parameters = sum(parameter.numel() for parameter in model.parameters())
+    return ExportResult(size, parameters, (*network.notes, *notes, *saved.notes, *saved.warnings), inputs)
 
 
-def _with_stock_model(network: ExportableModel, out: Path) -> ExportableModel:
-    """Return the export of a pruned model of transformers with the configuration of its sizes, or a note why not."""
-    signature, model = network.signature, network.model
-    example = network.example if signature is None else (*signature.positional, KeywordArguments(signature.keywords))
-    if network.merged or not network.is_plain:
-        return network
-    try:
-        stock = stock_model(model, example)
-    except ValueError as error:
-        note = f"load the model with structlearn.load_pruned({str(out)!r}). It is not for from_pretrained: {error}"
-        return network._replace(notes=(*network.notes, note))
-    if out.name != STOCK_FILE:
-        return network._replace(notes=(*network.notes, _NAME_FOR_TRANSFORMERS))
-    before, after = model.state_dict(), stock.state_dict()
-    is_same = before.keys() == after.keys() and all(torch.equal(each, after[name]) for name, each in before.items())
-    return network._replace(
-        model=stock,
-        metadata=network.metadata | {"widths": layer_widths(stock)},
-        transformers_config=_transformers_config(stock),
-        is_reconfigured=not is_same,
-    )
+def preprocessor_folder(out: Path) -> Path:
+    """Return where the tokenizer or processor of a single file goes. Its own folder may hold anything."""
+    return out.with_name(f"{out.name}.preprocessor")
 
 
-def _write_transformers_config(network: ExportableModel, weights: Path) -> str:
-    """Write config.json beside a file with the name that ``from_pretrained`` looks for. Return a note."""
-    path = weights.with_name(CONFIG_FILE)
-    if weights.name != STOCK_FILE:
-        return _NAME_FOR_TRANSFORMERS
-    if path.exists() and b'"transformers_version"' not in path.read_bytes():
-        return f"{path} is no configuration of transformers, and is kept; from_pretrained needs another folder"
-    write_atomically(path, network.transformers_config)
-    generation, other = getattr(network.model, "generation_config", None), weights.with_name("generation_config.json")
-    if generation is not None and not other.exists():
-        write_atomically(other, generation.to_json_string())
-    return f"with {path}, from_pretrained loads the folder {weights.parent}"
-
-
-def _write_most_dynamic(network: ExportableModel, kind: str, path: Path) -> list[str]:
-    """Write a file for inputs of any length or, if that fails, of the example's. Return any notes."""
-    if kind == "safetensors" or network.signature is None:
-        return _write_checked(network, kind, path)
-    notes, axes = [], network.axes
-    if axes.lengths:
-        with suppress(RunError), full_precision():
-            resized = resize_inputs(network.example, axes.batch | axes.lengths)
-            reference = ReferenceOutputs(network.model, resized, network.signature)
-            return _write_checked(network._replace(reference=reference), kind, path)
-    if axes.lengths or not axes.batch:
-        notes.append(
-            f"the file takes only inputs of the sizes {describe_tree(network.example)}"
-            f"{', with any number of samples' * bool(axes.batch)}"
-        )
-    return notes + _write_checked(network._replace(axes=DynamicAxes(axes.batch)), kind, path)
-
-
-def _write_checked(network: ExportableModel, kind: str, path: Path) -> list[str]:
-    """Write a file, run it, and return any notes. Raises RunError if its outputs differ from the model's."""
-    others, reference = " or ".join(name for name in EXPORT_FORMATS if name != kind), network.reference
-    try:
-        with export_context():
-            EXPORT_FORMATS[kind].write(network, path)
-        with export_context(), full_precision():
-            difference = reference.error(EXPORT_FORMATS[kind].run(network, path))
-    except (RunError, OSError):
-        raise
-    except Exception as error:
-        raise RunError(
-            f"this network cannot be written as {kind} and run again ({root_cause(error)}); take --format {others}"
-        ) from error
-    if difference <= reference.tolerance:
-        return []
-    if reference.is_random and kind == "onnx":
-        return ["the network draws random numbers in evaluation mode, so the file's outputs could not be compared"]
-    raise RunError(
-        f"as {kind} this network gives other outputs than the run's model (by {difference:.2g} of the largest output; "
-        f"rounding explains {reference.tolerance:.2g}), so no file is written; take --format {others}"
-    )
-
-
-def root_cause(error: BaseException) -> str:
-    """Return the first line of the error at the root of a chain of causes."""
-    while error.__cause__ is not None:
-        error = error.__cause__
-    return f"{type(error).__name__}: {str(error).strip()}".partition("\n")[0][:300]
+def _move_export(staged: Path, out: Path) -> None:
+    """Move a file into place, after the other files of its folder."""
+    for file in [path for path in staged.parent.rglob("*") if path.is_file() and path != staged]:
+        out.unlink(missing_ok=True)  # an earlier export must never meet these files
+        target = out.parent / file.relative_to(staged.parent)
+        target.parent.mkdir(exist_ok=True)
+        file.replace(target)
+    staged.replace(out)
 
 
 def load_exportable(run_dir: Path, size: float | str | None = None) -> ExportableModel:
@@ -194,8 +126,9 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
         found = find_signature(finished, trained)
         example = () if found is None else found.example
         signature = found if found is not None and _needs_signature(finished, trained, found) else None
-        axes = DynamicAxes() if signature is None else DynamicAxes.find(trained, signature)
-        axes = axes if finished.batch is not None else DynamicAxes(axes.batch)
+        axes = DynamicAxes()
+        if found is not None:
+            axes = DynamicAxes.find(trained, found, lengths=_may_vary_in_length(finished))
         try:
             reference = ReferenceOutputs(trained, resize_inputs(example, axes.batch), found or _weights)
         except Exception as error:
@@ -212,13 +145,14 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
                 rescale_outputs(model, scaler.std, scaler.mean)
         if is_plain := model is not trained and reference.matches(model):
             keeps_names = finished.has_trial_batch and isinstance(finished.config.model, CustomModel)
+            keeps_names = keeps_names or presents_as_transformer(model) or has_adapters(model)
             if isinstance(example, Tensor) and not keeps_names:
                 merge_batch_norms(model, example, merged)
         else:
             model = trained
             if scaler is not None:
                 rescale_by_hook(model, scaler.std, scaler.mean)
-    _name_classes(model, finished.data)
+    _name_classes(model, found, finished.data)
     metadata = {
         "version": __version__,
         "run_id": compute_run_id(finished.config),
@@ -238,7 +172,7 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
     )
     return ExportableModel(
         model, example, metadata, notes, merged, reference, is_plain, signature, axes, uncallable,
-        "" if finished.is_pruned or merged else _transformers_config(model), finished.is_earlier_size,
+        _preprocessor_source(finished), finished.is_earlier_size,
     )  # fmt: skip
 
 
@@ -254,14 +188,35 @@ def _single_model(finished: FinishedRun) -> tuple[nn.Module, tuple[str, ...]]:
     return trained.best(), notes
 
 
-def _name_classes(model: Any, data: dict[str, Any]) -> None:
-    """Put the names of the classes into the configuration of a model of transformers that has only LABEL_0, ..."""
-    if not is_transformers_model(model) or data["task"] not in {"classification", "multilabel", "segmentation"}:
+def _may_vary_in_length(finished: FinishedRun) -> bool:
+    """Return whether inputs of other sizes make sense. Tables and resized images have one size, as in `predict`."""
+    is_sequence = finished.data["task"] == "sequence" or is_recurrent(finished.model)
+    is_tokens = isinstance(finished.example, Tensor) and not finished.example.is_floating_point()
+    return finished.batch is not None or is_sequence or is_tokens or finished.data["task"] == "segmentation"
+
+
+def _name_classes(model: nn.Module, signature: ModelSignature | None, data: dict[str, Any]) -> None:
+    """Put the classes of the data into the configuration of a model of transformers."""
+    if not presents_as_transformer(model):
         return
-    names = dict(enumerate(data.get("labels", ())))
-    if getattr(model.config, "id2label", None) == {index: f"LABEL_{index}" for index in names}:
-        model.config.id2label = names
-        model.config.label2id = {name: index for index, name in names.items()}
+    with torch.no_grad(), use_buffer_copies(model):
+        logits = None if signature is None else signature(model, map_tensors(torch.clone, signature.example))
+    count = None
+    if isinstance(logits, Tensor) and logits.dim() > 1:
+        count = logits.shape[1 if data["task"] == "segmentation" else -1]
+    name_outputs(model, data["task"], list(data.get("labels", ())), count)
+
+
+def _preprocessor_source(finished: FinishedRun) -> PreprocessorSource:
+    config, data, images = finished.config, finished.data, None
+    if not isinstance(config.model, CustomModel):
+        return PreprocessorSource()
+    if len(data["input_shape"]) == 3 and not isinstance(config.data, CustomData | Tabular):
+        channels = data["input_shape"][0]
+        mean, std = (torch.tensor(data[key]).flatten().expand(channels).tolist() for key in ("mean", "std"))
+        images = ImageInputs(tuple(data["input_shape"]), mean, std)
+    options = {key: value for key, value in config.model.options.items() if key in HUB_OPTIONS}
+    return PreprocessorSource(options, config.model.name.partition(":")[0], images)
 
 
 def _needs_signature(finished: FinishedRun, model: nn.Module, signature: ModelSignature) -> bool:
@@ -275,23 +230,3 @@ def _needs_signature(finished: FinishedRun, model: nn.Module, signature: ModelSi
 
 def _weights(model: nn.Module, _: object) -> list[Tensor]:
     return [each.detach() for each in model.parameters()]
-
-
-def _transformers_config(model: nn.Module) -> str:
-    """Return the configuration of a model of transformers as JSON; empty for other models."""
-    config: Any = copy.copy(getattr(model, "config", None))
-    if not hasattr(model, "save_pretrained") or not hasattr(config, "to_json_string"):
-        return ""
-    config.architectures = [type(model).__name__]
-    return str(config.to_json_string())
-
-
-def layer_widths(model: nn.Module) -> dict[str, int]:
-    """Return the number of output channels or neurons of each layer, by layer name."""
-    sizes = ("out_features", "out_channels", "hidden_size")
-    return {
-        name: int(getattr(module, size))
-        for name, module in model.named_modules()
-        for size in sizes
-        if isinstance(getattr(module, size, None), int)
-    }

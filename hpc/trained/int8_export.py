@@ -28,10 +28,12 @@ from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.task.model_call import ForwardFn, ModelCall
 from structlearn.hpc.task.target_kinds import TARGET_KINDS
+from structlearn.hpc.trained.export_check import root_cause, write_most_dynamic
 from structlearn.hpc.trained.export_formats import ExportableModel, export_context
 from structlearn.hpc.trained.export_inputs import ModelSignature
-from structlearn.hpc.trained.export_model import ExportResult, load_exportable, root_cause, write_export
+from structlearn.hpc.trained.export_model import ExportResult, load_exportable, preprocessor_folder
 from structlearn.hpc.trained.latency import LATENCY_BATCH_SIZE, MAX_CPU_SAMPLE_MS, MAX_CPU_SAMPLE_VALUES, processor_name
+from structlearn.hpc.trained.preprocessors import save_preprocessor
 from structlearn.hpc.trained.scored_splits import splits_to_score, task_of_outputs
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.seeding import make_generator
@@ -78,7 +80,7 @@ def export_int8(run_dir: Path, out: Path, size: float | str | None = None) -> In
     feeds = [_feed(network, *call.arguments(batch)) for batch in batches]
     with TemporaryDirectory() as folder:
         paths = {name: Path(folder, f"{name}.onnx") for name in ("float", "int8")}
-        written = write_export(exportable, "onnx", paths["float"])
+        inputs, notes = write_most_dynamic(exportable, "onnx", paths["float"])
         if len(list(Path(folder).iterdir())) > 1:
             raise RunError("--int8: weights of 2 GiB or more are not quantized; leave --int8 out")
         try:
@@ -98,10 +100,15 @@ def export_int8(run_dir: Path, out: Path, size: float | str | None = None) -> In
         try:
             out.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(out, paths["int8"].read_bytes())
+            saved = save_preprocessor(exportable.model, preprocessor_folder(out), exportable.preprocessor)
         except OSError as error:
             raise RunError(f"{out} cannot be written ({error.strerror or error}); choose another --out") from None
     samples = sum(len(next(iter(feed.values()))) for feed in feeds)
-    return Int8Result(written._replace(bytes=files["int8"]["bytes"]), samples, f"{processor_name()}, 1 thread", files)
+    parameters = sum(parameter.numel() for parameter in exportable.model.parameters())
+    written = ExportResult(
+        files["int8"]["bytes"], parameters, (*exportable.notes, *notes, *saved.notes, *saved.warnings), inputs
+    )
+    return Int8Result(written, samples, f"{processor_name()}, 1 thread", files)
 
 
 def _calibration_batches(network: TrainedModel) -> list[Batch]:

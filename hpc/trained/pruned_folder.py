@@ -41,19 +41,29 @@ from torch import nn
 from structlearn.alrao import Alrao
 from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
 from structlearn.hpc.locks.atomic_write import sync_folder
+from structlearn.hpc.trained.preprocessors import PreprocessorSource, save_preprocessor
+from structlearn.hpc.trained.transformers_folder import (
+    CONFIG_FILE,
+    STOCK_FILE,
+    check_loaded,
+    has_foreign_config,
+    load_like,
+    presents_as_transformer,
+)
 from structlearn.methods.method import unwrap_alrao
+from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.pruned_shape import PrunedShape, all_tensors, describe_shape, restore_pruned, tied_names
-from structlearn.rebuild.stock_model import stock_model
+from structlearn.rebuild.stock_model import reference_outputs, stock_model
 from structlearn.rebuild.transformers_models import building_quietly, is_transformers_model, uncut_config
 from structlearn.scala import Scaled
 from structlearn.shrinknets import Switch
 from structlearn.structure import Example
+from structlearn.torch_utils.backend_precision import full_precision
+from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.training import Training
 
 PRUNED_FILE: Final = "pruned.safetensors"
 """Not the name that ``from_pretrained`` looks for, so that it fails at once."""
-STOCK_FILE: Final = "model.safetensors"
-CONFIG_FILE: Final = "config.json"
 PRUNED_KEY: Final = "structlearn.pruned"
 """The metadata that describes a pruned model, as JSON."""
 FORMAT: Final = 1
@@ -82,9 +92,10 @@ def save_pruned(
     """Save a pruned model as safetensors and JSON, which :func:`load_pruned` loads.
 
     A model of transformers is saved for stock ``from_pretrained`` if its configuration can express the pruned sizes,
-    as after ``budget(uniform=True)``. If not, the reason is logged. The configuration is used only if a model
-    built from it gives the same outputs. Tests cover BERT, DistilBERT, GPT-2, Llama, Qwen2, Gemma 3, T5, Whisper, ViT,
-    DINOv2 and Swin.
+    as after ``budget(uniform=True)``. If not, the reason is logged. The configuration is used only if the model
+    that is loaded from the files gives the same outputs. The tokenizer or processor that it came with is saved too,
+    unless the folder has one. Tests cover BERT, DistilBERT, GPT-2, Llama, Qwen2, Gemma 3, T5, Whisper, ViT, DINOv2 and
+    Swin.
 
     - A scale that depends on the width (T5, Gemma) is folded into the weights. In 16 bits that would round them, so
       :func:`load_pruned` is needed.
@@ -124,7 +135,7 @@ def save_pruned(
     if not isinstance(model, nn.Module | Training):
         raise TypeError(f"save_pruned takes a model or the result of structlearn.prepare, got a {type(model).__name__}")
     earlier = sorted(each.name for each in folder.glob("*") if _MODEL_FILES.fullmatch(each.name))
-    if CONFIG_FILE in earlier and b'"transformers_version"' not in (folder / CONFIG_FILE).read_bytes():
+    if has_foreign_config(folder):
         if is_transformers_model(unwrap_alrao(model.model) if isinstance(model, Training) else model):
             raise FileExistsError(f"{folder / CONFIG_FILE} is no configuration of transformers; give another folder")
         earlier.remove(CONFIG_FILE)
@@ -138,23 +149,51 @@ def save_pruned(
             f"the model has a {type(added).__name__} of a method, which its class does not build; save the result of "
             f"prepare or of run.export_model(), which folds it into the weights"
         )
-    stock: Any = None
-    if is_transformers_model(model):
-        try:
-            stock = stock_model(model, example)
-        except ValueError as error:
-            logging.getLogger(__name__).warning(
-                "from_pretrained cannot load %s, because %s. Load it with structlearn.load_pruned", folder, error
-            )
     folder.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(".tmp", ".saving.", folder) as staging:
-        if stock is None:
-            _write_pruned(model, Path(staging, PRUNED_FILE))
-        else:
+        is_stock = _write_model(model, example, Path(staging), folder)
+        _move_files(Path(staging), folder, earlier)
+    for warning in save_preprocessor(model, folder, PreprocessorSource()).warnings:
+        logging.getLogger(__name__).warning(warning)
+    return is_stock
+
+
+def _write_model(model: nn.Module, example: Example | None, staging: Path, folder: Path) -> bool:
+    """Write a model, and return whether ``from_pretrained`` loads it. For a model of transformers, log why not."""
+    reason, call = "it is inside a wrapper (that of peft has its own save_pretrained)", "load_pruned(folder, model)"
+    if is_transformers_model(model):
+        try:
+            stock: Any = stock_model(model, example)
             with building_quietly():
                 stock.save_pretrained(staging)
-        _move_files(Path(staging), folder, earlier)
-    return stock is not None
+            _check_saved(load_like(stock, staging), model, example)
+        except ValueError as error:
+            reason = str(error)
+        else:
+            return True
+        for file in staging.iterdir():
+            file.unlink()
+    _write_pruned(model, staging / PRUNED_FILE)
+    if is_transformers_model(model):
+        with suppress(ValueError):  # it needs the model as it was built
+            _check_saved(load_pruned(staging), model, example)
+            call = "load_pruned(folder)"
+    if presents_as_transformer(model):
+        logging.getLogger(__name__).warning(
+            "from_pretrained cannot load %s, because %s. Load it with structlearn.%s", folder, reason, call
+        )
+    return False
+
+
+def _check_saved(loaded: nn.Module, model: Any, example: Example | None) -> None:
+    """Raise ValueError unless a loaded model has the outputs of a model or, without inputs for it, its weights."""
+    with building_quietly(), evaluating(model), full_precision():
+        try:
+            references = reference_outputs(model, example)
+        except ValueError:
+            references = [ReferenceOutputs(model, None, lambda one, _: list(one.parameters()))]
+        for reference in references:
+            check_loaded(loaded.to(model.device), model, reference)
 
 
 def _write_pruned(model: nn.Module, path: Path) -> None:

@@ -65,9 +65,11 @@ Pruned units are removed, and BatchNorms and the methods' scalings are folded in
 of any size, and loads without structlearn. Inputs must be normalized by the mean and std in its metadata. Writing it
 needs the extra "export".
 
-A model with several inputs keeps their names, and returns only its logits; without logits, all its tensors. After a run
-on dicts, streams or collated batches, axes such as the length of a text are dynamic, if the trace allows it. A custom
-task exports its first call of the model; if it calls only parts of the model, only safetensors works.
+A model with several inputs keeps their names, and returns only its logits; without logits, all its tensors. Lengths are
+dynamic for text, recurrent models, segmentation, dicts, streams and collated batches, if the trace allows it. The file
+is also tried on other lengths and on one sample, and its inputs are printed. Packed sequences need onnx, and any length
+in onnx needs torch 2.8. A custom task exports its first call of the model; if it calls only parts of the model, only
+safetensors works.
 
 The file is written only if, on the CPU, its outputs are within 0.1 % of the model's largest output (more for 16-bit
 weights). ONNX values cannot be compared for a model that draws random numbers in evaluation. Autocast is not exported,
@@ -76,11 +78,14 @@ so under bfloat16 a nearly tied prediction may differ from evaluate's. Of Alrao,
 A BatchNorm stays if it or its layer has a hook, a parametrization, its own forward, 16-bit weights or other uses. With
 torch 2.6, onnx is then refused. ShrinkNets' switches on such layers stay in pt2 and onnx, and safetensors is refused.
 All BatchNorms stay in a custom model on dicts, streams or collated batches, with a custom task, or for multilabel or
-segmentation, so that `load_state_dict` works.
+segmentation, and in models of transformers and peft, so that `load_state_dict` works.
 
-For a model of transformers, --out FOLDER/model.safetensors also writes `config.json` for `from_pretrained`, if that can
-express its sizes. `structlearn.load_pruned` loads other pruned models whose BatchNorms stay. ONNX weights of about 2
-GiB or more go to `FILE.onnx.data`, which must stay beside the file.
+For a model of transformers, --out FOLDER/model.safetensors also writes `config.json`, with the data's class names,
+if `from_pretrained` then gives the same outputs. A wrapper that only forwards to it is removed, and the adapters of peft
+are merged; --out FOLDER/adapter_model.safetensors writes them for peft instead. The tokenizer or processor that the
+model came with goes into the folder, unless you have saved one there; for a single file, into `FILE.preprocessor`.
+`structlearn.load_pruned` loads other pruned models whose BatchNorms stay. ONNX weights of about 2 GiB or more go to
+`FILE.onnx.data`, which must stay beside the file.
 
 --int8 quantizes statically with ONNX Runtime (QDQ format); inputs and outputs stay float32. Weights of linear and
 convolutional layers get 7 bits and a scale per channel, so that sums do not overflow without VNNI. Activations get 8

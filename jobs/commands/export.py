@@ -55,6 +55,8 @@ def export_command(
     done = write_export(model, kind, out)
     lines = [f"structlearn: {text}" for text in done.notes]
     lines.append(f"export: {out} ({kind}, {done.parameters:,} parameters, {done.bytes:,} bytes)")
+    if done.inputs:
+        lines.append(f"inputs: {done.inputs}")
     if timed := record_latency(run_dir, lambda: model, again=False, store=not model.is_earlier_size):
         lines.append(format_inference_time(timed))
     return "\n".join(lines)
@@ -83,6 +85,7 @@ def _export_int8(run_dir: Path, out: Path, size: str | None) -> str:
         [
             *(f"structlearn: {text}" for text in done.notes),
             f"export: {out} (onnx, int8, {done.parameters:,} parameters, {done.bytes:,} bytes)",
+            f"inputs: {done.inputs}",
             f"calibrated on {samples:,} training samples; CPU time in ONNX Runtime ({device})\n",
             format_table([["", "float", "int8"], *rows], left=1),
             *(f"warning: {text}" for text in int8_warnings(before, after)),

@@ -45,7 +45,7 @@ def stock_model(model: nn.Module, example: Example | None = None) -> nn.Module:
     with building_quietly(), evaluating(model), full_precision():
         references: list[ReferenceOutputs] = []
         for config in islice(matching_configs(model), MAX_CONFIGS):
-            references = references or _references(model, example)
+            references = references or reference_outputs(model, example)
             stock = _load(model, config)
             if not references[0].matches(stock, TOLERANCE):
                 with suppress(RuntimeError):  # the shapes are right, but it does not run
@@ -57,7 +57,8 @@ def stock_model(model: nn.Module, example: Example | None = None) -> nn.Module:
     )
 
 
-def _references(model: Any, example: Example | None) -> list[ReferenceOutputs]:
+def reference_outputs(model: Any, example: Example | None) -> list[ReferenceOutputs]:
+    """Return the outputs of a model of transformers for random inputs and the example. Raises ValueError if none."""
     found = []
     for inputs in (random_inputs(model) or None, example):
         if inputs is not None:

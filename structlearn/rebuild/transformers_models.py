@@ -29,6 +29,13 @@ def is_transformers_model(model: object) -> bool:
     return module is not None and isinstance(model, module.PreTrainedModel)
 
 
+def inner_transformers(model: nn.Module) -> list[Any]:
+    """Return the outermost models of transformers among a model and its parts."""
+    if is_transformers_model(model):
+        return [model]
+    return list(dict.fromkeys(inner for child in model.children() for inner in inner_transformers(child)))
+
+
 def uncut_config(model: nn.Module) -> Any:
     """Return a copy of the configuration that a model was built with. Cuts change those integers that it reads."""
     other = copy_model(model, "meta")

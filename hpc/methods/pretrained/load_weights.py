@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from pathlib import Path
@@ -34,6 +35,7 @@ RECONFIGURED_KEY: Final = "structlearn.reconfigured"
 """Marks a file whose weights fit only the configuration of transformers that was written with it."""
 BATCH_NORMS_KEY: Final = "structlearn.batch_norms"
 """Metadata key for merged BatchNorms in a weights file (see :func:`encode_merged_norms`)."""
+_PEFT_LAYERS: Final = re.compile(r"\.(base_layer|original_module|modules_to_save\.\w+)(?=\.)")
 WeightLoader = Callable[[nn.Module], bool | None]
 """Loads weights into a new network, and returns whether all its outputs are now trained ones; None: not known."""
 WeightVariants = tuple[dict[str, Tensor], dict[str, Tensor]]
@@ -170,7 +172,8 @@ def load_matching_layers(
     current, trained, merged = map(_without_extra_state, (state, *weights))
     if name in MODELS:
         trained = _weights_for_norms(model, given, (trained, merged))
-    forms = (trained, merged, without_added_norms(current, merged), from_published(name, model, trained))
+    forms = [trained, merged, without_added_norms(current, merged), from_published(name, model, trained)]
+    forms.append(_wrapped_weights(model, current, trained))
     matched = (matcher.match(form) if matcher else (form, "") for form in forms)
     best, note = max(
         ((_match_layers(current, form, outputs), note) for form, note in matched),
@@ -193,6 +196,21 @@ def load_matching_layers(
     model.load_state_dict({**state, **best.taken, **{key: extra[key] for key in loaded}})
     fresh = f"all layers start from it but {', '.join(best.fresh)}, with new weights" if best.fresh else ""
     return f"{given}: {'; '.join(filter(None, (fresh, note)))}" if fresh or note else "", best.fresh
+
+
+def _wrapped_weights(
+    model: nn.Module, current: Mapping[str, Tensor], trained: Mapping[str, Tensor]
+) -> dict[str, Tensor]:
+    """Return the weights of a model of transformers by their names in a wrapper, whose export has only that model.
+
+    Layers that peft has wrapped get the merged weights, and their adapters start anew. There are no weights for
+    adapters that were initialized from the weights that these would replace, such as DoRA and PiSSA.
+    """
+    if any("lora_magnitude" in key or (".lora_B." in key and tensor.any()) for key, tensor in current.items()):
+        return {}
+    path = next((name for name, module in model.named_modules() if is_transformers_model(module)), "")
+    names = {key: _PEFT_LAYERS.sub("", key.removeprefix(f"{path}.")) for key in current}
+    return {key: trained[inner] for key, inner in names.items() if inner in trained}
 
 
 def _without_extra_state(state: Mapping[str, Any]) -> dict[str, Tensor]:

@@ -211,4 +211,6 @@ def test_large_onnx_weights_go_to_a_file_beside_the_graph(run, tmp_path, monkeyp
     network = load_exportable(folder)
     assert list(network.merged) == ["5"]
     monkeypatch.setitem(sys.modules, "onnxruntime", None)
-    assert network.reference.error(export_formats.run_onnx(network, out)) < 1e-5
+    run_file, notes = export_formats.load_onnx(network, out)
+    assert network.reference.error(run_file(network.reference)) < 1e-5
+    assert "checked with onnx.reference" in notes[0]
