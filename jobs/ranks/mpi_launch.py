@@ -161,7 +161,7 @@ def launch_ranks(ranks: int, program: Sequence[str], stop: StopRequest, *, toler
     for thread in forwarders:
         thread.start()
     try:
-        code = child.wait()
+        code = _wait_handling_signals(child)
         for thread in forwarders:
             thread.join()
     finally:
@@ -169,6 +169,17 @@ def launch_ranks(ranks: int, program: Sequence[str], stop: StopRequest, *, toler
             signal.signal(number, handler)
     text = b"".join(stderr_tail).decode(errors="replace")
     return LaunchResult(code if code >= 0 else 128 - code, stop_requested, len(interrupts) > 1, text)
+
+
+def _wait_handling_signals(child: subprocess.Popen[bytes]) -> int:
+    """Return a process's exit code.
+
+    The kernel may give a signal to any thread, as it does after SIGCONT. Python runs the handler only in the main
+    thread, which a wait without a timeout would block until the ranks have ended.
+    """
+    while True:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            return child.wait(timeout=1.0)
 
 
 def _start_mpiexec(line: Sequence[str], env: dict[str, str]) -> subprocess.Popen[bytes]:

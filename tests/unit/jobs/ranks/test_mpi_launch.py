@@ -5,10 +5,10 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from pathlib import Path
 
 import pytest
+from waiting import wait_until
 
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.stop_signals import StopRequest
@@ -158,7 +158,7 @@ import signal, sys, time
 for name in ("SIGTERM", "SIGUSR1", "SIGUSR2", "SIGINT"):
     signal.signal(getattr(signal, name), lambda number, _: (print(signal.Signals(number).name), sys.exit(3)))
 open(sys.argv[1], "w").close()
-time.sleep(60)
+time.sleep(300)
 """
 
 
@@ -173,9 +173,7 @@ def test_signals_are_passed_on(
     ready = tmp_path / "ready"
 
     def send() -> None:
-        until = time.monotonic() + 30
-        while not ready.exists() and time.monotonic() < until:
-            time.sleep(0.01)
+        wait_until(ready.exists)
         os.kill(os.getpid(), getattr(signal, sent))
 
     before = signal.getsignal(getattr(signal, sent))
@@ -188,10 +186,25 @@ def test_signals_are_passed_on(
     assert signal.getsignal(getattr(signal, sent)) == before
 
 
+def test_a_signal_that_another_thread_receives_is_passed_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "find_mpiexec", lambda: fake(tmp_path, MPICH))
+    ready = tmp_path / "ready"
+
+    def send() -> None:
+        wait_until(ready.exists)
+        signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+    sender = threading.Thread(target=send)
+    sender.start()
+    ended = launch_ranks(2, [sys.executable, "-u", "-c", WAIT, str(ready)], StopRequest())
+    sender.join()
+    assert (ended.code, ended.stop_requested) == (3, True)
+
+
 def test_who_starts_ranks_and_is_killed_leaves_none(tmp_path: Path) -> None:
     fake(tmp_path, MPICH)
     (tmp_path / "wait.py").write_text(
-        "import os, sys, time; open(sys.argv[1], 'w').write(str(os.getpid())); time.sleep(60)"
+        "import os, sys, time; open(sys.argv[1], 'w').write(str(os.getpid())); time.sleep(300)"
     )
     program = (
         "import sys; from pathlib import Path; from structlearn.hpc.stop_signals import StopRequest; "
@@ -201,13 +214,15 @@ def test_who_starts_ranks_and_is_killed_leaves_none(tmp_path: Path) -> None:
         "StopRequest())"
     )
     starter = subprocess.Popen([sys.executable, "-c", program])
-    until = time.monotonic() + 30
-    while not ((tmp_path / "pid").exists() and (tmp_path / "pid").read_text()) and time.monotonic() < until:
-        time.sleep(0.01)
+    wait_until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text())
     rank = Path(f"/proc/{(tmp_path / 'pid').read_text()}/stat")
     starter.kill()
     starter.wait()
-    until = time.monotonic() + 10
-    while rank.exists() and rank.read_text().rpartition(")")[2].split()[0] != "Z" and time.monotonic() < until:
-        time.sleep(0.01)
-    assert not rank.exists() or rank.read_text().rpartition(")")[2].split()[0] == "Z"
+
+    def has_ended() -> bool:
+        try:
+            return rank.read_text().rpartition(")")[2].split()[0] == "Z"
+        except (FileNotFoundError, ProcessLookupError):
+            return True
+
+    wait_until(has_ended)
