@@ -1,4 +1,4 @@
-"""The reference of the commands, made from the Typer app when the site is built."""
+"""The reference of the commands, made from the Typer app."""
 
 import re
 from collections.abc import Iterator
@@ -27,21 +27,21 @@ _HELP_NOTES = re.compile(r"(?:^|  )\[([^\n]*)\]$")
 """What Typer appends to an option's help: the default, the range, and whether it is required."""
 
 
-def pages() -> dict[str, str]:
-    """Return the page, by its path below ``docs/``."""
+def pages() -> dict[str, list[str | Entry]]:
+    """Return the parts of the page, by its path below ``docs/``."""
     program: Any = typer.main.get_command(app)
     groups: dict[str, dict[str, Any]] = {}
     for name, command in program.commands.items():
         groups.setdefault(command.rich_help_panel, {})[name] = command
-    parts = [
+    parts: list[str | Entry] = [
         "# Commands",
         "`structlearn COMMAND --help` shows the same text. See also the [exit codes](#exit-codes).",
         "\n".join(["| command | what it does |", "|---|---|", *_contents(groups)]),
     ]
     for title, commands in groups.items():
         parts += [f"## {title}", *(text for name, command in commands.items() for text in _command(name, command))]
-    parts += ["## Global options", *map(str, _entries("structlearn", program)), _EXIT_CODES]
-    return {"reference/commands.md": "\n\n".join(parts) + "\n"}
+    parts += ["## Global options", *_entries("structlearn", program), _EXIT_CODES]
+    return {"reference/commands.md": parts}
 
 
 def _contents(groups: dict[str, dict[str, Any]]) -> Iterator[str]:
@@ -51,7 +51,7 @@ def _contents(groups: dict[str, dict[str, Any]]) -> Iterator[str]:
             yield f"| [`{name}`](#{name}) | {markdown(summary)}. |"
 
 
-def _command(name: str, command: Any) -> Iterator[str]:
+def _command(name: str, command: Any) -> Iterator[str | Entry]:
     """Yield a command's usage, help, options and epilog, and then its subcommands."""
     usage = [piece for piece in command.collect_usage_pieces(typer.Context(command)) if piece != "[OPTIONS]"]
     words = [re.sub(r"[{}]", "", piece).upper() for piece in usage]
@@ -59,7 +59,7 @@ def _command(name: str, command: Any) -> Iterator[str]:
     yield f"{'#' * (2 + len(name.split()))} `{name}`"
     yield f"```text\n{' '.join(['structlearn', name, *words])} [OPTIONS]{overrides}\n```"
     yield markdown(command.help)
-    yield from map(str, _entries(name, command))
+    yield from _entries(name, command)
     yield re.sub(r"(?m)^([A-Z][\w -]{1,30}): ", r"**\1:** ", markdown(command.epilog or ""))
     for subname, subcommand in getattr(command, "commands", {}).items():
         yield from _command(f"{name} {subname}", subcommand)

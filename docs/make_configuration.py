@@ -1,4 +1,4 @@
-"""The reference of the configuration, made from its JSON schema when the site is built."""
+"""The reference of the configuration, made from its JSON schema."""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -37,21 +37,22 @@ SWEEP_SECTIONS = {"sweep": Sweep, "resources": Resources}
 CUSTOM = "package.module:function"
 
 
-def pages() -> dict[str, str]:
-    """Return the page, by its path below ``docs/``."""
+def pages() -> dict[str, list[str | Entry]]:
+    """Return the parts of the page, by its path below ``docs/``."""
     root = config_json_schema(aliases=False)
     plain = {key: spec for key, spec in root["properties"].items() if not subsections(root, spec)}
     grouped = [key for keys in GROUPS.values() for key in keys]
     assert {*grouped, *plain} == root["properties"].keys(), "give each section a place in GROUPS"
     parts = [
         "## Top-level keys",
-        *(str(_entry(key, spec)) for key, spec in plain.items()),
+        *(_entry(key, spec) for key, spec in plain.items()),
         *(text for key in grouped for text in _section(root, key)),
         *(text for key, cls in SWEEP_SECTIONS.items() for text in _sweep_section(f"`{key}`", f"{key}.", cls)),
         *_sweep_section("Script", "", ScriptOptions),
     ]
     template = (Path(__file__).parent / "website" / "configuration.template").read_text(encoding="utf-8")
-    return {"reference/configuration.md": template.format(sections="\n\n".join(parts), **_template_values())}
+    before, after = (text.format(**_template_values()) for text in template.split("{sections}"))
+    return {"reference/configuration.md": [before, *parts, after]}
 
 
 def _template_values() -> dict[str, object]:
@@ -94,17 +95,17 @@ def _spellings() -> Iterator[str]:
             yield f"| `{each.key}: {each.alias}` | `{each.key}: {each.released}`{implied} |"
 
 
-def _sweep_section(title: str, prefix: str, cls: Any) -> Iterator[str]:
+def _sweep_section(title: str, prefix: str, cls: Any) -> Iterator[str | Entry]:
     """Yield a section that only ``structlearn submit`` reads."""
     schema = TypeAdapter(cls).json_schema()
     add_field_descriptions(schema)
     schema["properties"] = {field.name: schema["properties"][field.name] for field in fields(cls)}
     yield f"## {title}"
     yield markdown(schema["description"])
-    yield from map(str, _entries(schema, prefix, schema))
+    yield from _entries(schema, prefix, schema)
 
 
-def _section(root: Schema, key: str) -> Iterator[str]:
+def _section(root: Schema, key: str) -> Iterator[str | Entry]:
     """Yield a section of a run: its keys, or its choices and their keys."""
     spec = root["properties"][key]
     parts = subsections(root, spec)
@@ -115,7 +116,7 @@ def _section(root: Schema, key: str) -> Iterator[str]:
         if spec["default"] is None or is_list:
             yield markdown(spec["description"])
         yield markdown(parts[0]["description"])
-        yield from map(str, _entries(root, prefix, parts[0]))
+        yield from _entries(root, prefix, parts[0])
         return
     yield markdown(spec.get("description", ""))
     default = spec["default"]["name"] if not is_list and spec["default"] else None
@@ -129,7 +130,7 @@ def _section(root: Schema, key: str) -> Iterator[str]:
     yield from _choices(root, key, prefix, parts)
 
 
-def _choices(root: Schema, key: str, prefix: str, parts: list[Schema]) -> Iterator[str]:
+def _choices(root: Schema, key: str, prefix: str, parts: list[Schema]) -> Iterator[str | Entry]:
     """Yield the keys that most choices share, then each choice with the keys that have not been shown for it."""
     entries = [list(_entries(root, prefix, part, with_name=False)) for part in parts]
     common = _common_entries(entries)
@@ -140,7 +141,7 @@ def _choices(root: Schema, key: str, prefix: str, parts: list[Schema]) -> Iterat
     if common:
         names = (name for part in compress(parts, takes_common) for name in choice_names(part) or [CUSTOM])
         yield f"These keys apply to {'every choice' if all(takes_common) else _listed(names)}, unless noted there."
-        yield from map(str, common)
+        yield from common
     for index, (part, own) in enumerate(zip(parts, entries, strict=True)):
         yield f"### {_choice_title(key, part)}"
         if not choice_names(part):
@@ -155,7 +156,7 @@ def _choices(root: Schema, key: str, prefix: str, parts: list[Schema]) -> Iterat
         if lacking and choice_names(part):
             notes.append(f"It does not take {_listed(lacking)}.")
         yield " ".join(notes)
-        yield from (str(entry) for entry in own if entry not in shown)
+        yield from (entry for entry in own if entry not in shown)
 
 
 def _common_entries(choices: list[list[Entry]]) -> list[Entry]:

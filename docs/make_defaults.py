@@ -34,6 +34,6 @@ def sections() -> Iterator[str]:
             yield f"## Set {number}\n\n" + "".join(f"- {describe(entry)}\n" for entry in entries)
 
 
-def pages() -> dict[str, str]:
-    """Return the page by its path below ``docs/``."""
-    return {"reference/defaults.md": "\n".join([INTRODUCTION, *sections()])}
+def pages() -> dict[str, list[str]]:
+    """Return the parts of the page, by its path below ``docs/``."""
+    return {"reference/defaults.md": [INTRODUCTION, *sections()]}

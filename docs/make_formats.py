@@ -44,9 +44,9 @@ SOURCES: Final = (
 _TYPE_NAMES: Final[dict[type, str]] = {int: "int64", float: "float64", str: "text"}
 
 
-def pages() -> dict[str, str]:
-    """Return the page by its path below docs/."""
-    return {"reference/formats.md": "\n\n".join(_parts()) + "\n"}
+def pages() -> dict[str, list[str]]:
+    """Return the parts of the page, by its path below docs/."""
+    return {"reference/formats.md": list(_parts())}
 
 
 def _parts() -> Iterator[str]:

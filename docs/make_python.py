@@ -1,16 +1,16 @@
-"""Generate the pages of the Python reference. autodoc fills them from the docstrings.
+"""Generate the pages of the Python reference from the docstrings. A package's page shows its ``__all__``."""
 
-A package's page shows its ``__all__``. This module is also a Sphinx extension: :func:`setup` lets docstrings have
-Markdown tables and fences, which the reference of the configuration shows from the same text.
-"""
-
+import inspect
 import re
 from collections.abc import Iterator
-from dataclasses import MISSING, fields, is_dataclass
+from dataclasses import is_dataclass
 from importlib import import_module
-from inspect import unwrap
 from textwrap import indent
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+
+from website.definitions import members, own_docstring, signature
+from website.docstrings import docstring_to_markdown
+from website.entries import ROLE
 
 import structlearn
 from structlearn import methods
@@ -45,133 +45,182 @@ MEMBERS: Final = {
     "learning_rate, count_targets, add_copy, next_level, start_again, drop_heads",
     "DistributedTraining": "rank, world_size, local_rank, consensus, finish, exchange_statistics",
     "Job": "rank, world_size, epochs, log, should_stop, save, load, exit",
-    "JobCallback": "",
-    "Trainer": "",
+    "lightning.JobCallback": "",
+    "huggingface.JobCallback": "attach",
+    "huggingface.Trainer": "",
 }
 """The members for users, of classes whose other public members serve the package itself or a framework."""
+_RELATIVE_LINK: Final = re.compile(r"(?<=\]\()([\w./-]+\.md)?(#[\w-]+)?(?=\))")
 
 
-def pages() -> dict[str, str]:
-    """Return the pages by their paths below docs/."""
+class Heading(NamedTuple):
+    """The heading of a function, class, member or constant, which docstrings can link to."""
+
+    path: str
+    level: int = 2
+    prefix: str = ""
+
+    def __str__(self) -> str:
+        return f"{'#' * self.level} {self.prefix}`{self.path}`"
+
+    @property
+    def anchor(self) -> str:
+        """As GitHub and MyST make it."""
+        return f"{self.prefix}{self.path}".lower().replace(".", "").replace(" ", "-")
+
+
+class Docstring(NamedTuple):
+    """A docstring, and the path of the class or module in which its references are looked up first."""
+
+    text: str
+    scope: str
+    item: str = ""
+    """The attribute that it describes, if it is shown as an item of a list."""
+
+
+Part = str | Heading | Docstring
+
+
+def pages() -> dict[str, list[str]]:
+    """Return the parts of the pages, by their paths below docs/."""
     unlisted = set(structlearn.__all__).difference(*TOP_LEVEL.values(), ["methods"])
     assert not unlisted, f"give {unlisted} a page in TOP_LEVEL"
     found = {
-        "runs": ("Train and use a run", "`train`, `evaluate`, `predict`", _top_level("runs")),
-        "prepare": ("Your own loop", "`prepare`, `save_pruned`, `load_pruned`", _top_level("prepare")),
-        "methods": ("Methods", "`structlearn.methods`", _rst(_module("methods"), *_methods())),
-        "scripts": ("Scripts and frameworks", "`job`, Lightning, Hugging Face", _scripts()),
-        "extending": ("Custom code", "tasks, metrics, callbacks, methods", _extending()),
-        "analysis": ("Analysis", "`structlearn.analysis`", _package("analysis", *ANALYSIS)),
-        **{name: (title, f"`structlearn.{name}`", _package(name)) for name, title in PACKAGES.items()},
+        "runs": ("Train and use a run", "`train`, `evaluate`, `predict`", [*_top_level("runs")]),
+        "prepare": ("Your own loop", "`prepare`, `save_pruned`, `load_pruned`", [*_top_level("prepare")]),
+        "methods": ("Methods", "`structlearn.methods`", [*_methods()]),
+        "scripts": ("Scripts and frameworks", "`job`, Lightning, Hugging Face", [*_scripts()]),
+        "extending": ("Custom code", "tasks, metrics, callbacks, methods", [*_extending()]),
+        "analysis": ("Analysis", "`structlearn.analysis`", [*_package("analysis", *ANALYSIS)]),
+        **{name: (title, f"`structlearn.{name}`", [*_package(name)]) for name, title in PACKAGES.items()},
     }
+    links = {
+        part.path: f"{name}.md#{part.anchor}"
+        for name, (_, _, parts) in found.items()
+        for part in parts
+        if isinstance(part, Heading)
+    }
+    links |= {f"structlearn.{name}": f"{name}.md" for name in ("methods", "analysis", *PACKAGES)}
     rows = [f"| [{title}](python/{name}.md) | {content} |" for name, (title, content, _) in found.items()]
-    toctree = ["```{toctree}", ":hidden:", "", *(f"python/{name}" for name in found), "```"]
-    index = "\n".join(["# Python API", "", "| page | content |", "|---|---|", *rows, "", *toctree, ""])
-    return {"reference/python.md": index} | {
-        f"reference/python/{name}.md": f"# {title}\n\n{body}" for name, (title, _, body) in found.items()
-    }
+    result = {"reference/python.md": ["# Python API", "\n".join(["| page | content |", "|---|---|", *rows])]}
+    for name, (title, _, parts) in found.items():
+        result[f"reference/python/{name}.md"] = [
+            f"# {title}",
+            _contents(parts),
+            *(_show(part, links) for part in parts),
+        ]
+    return result
 
 
-def _top_level(page: str) -> str:
-    return _rst(*(_entry("", name) for name in TOP_LEVEL[page]))
+def _contents(parts: list[Part]) -> str:
+    headings = [part for part in parts if isinstance(part, Heading) and part.level == 2]
+    return ", ".join(f"[`{heading.path.rpartition('.')[2]}`](#{heading.anchor})" for heading in headings)
 
 
-def _scripts() -> str:
-    attach = ".. autoclass:: structlearn.huggingface.JobCallback\n   :members: attach"
-    return "\n".join([
-        _top_level("scripts"), "## Lightning\n", _rst(_class("structlearn.lightning.JobCallback")),
-        "## Hugging Face\n", _rst(_class("structlearn.huggingface.Trainer"), attach),
-    ])  # fmt: skip
+def _show(part: Part, links: dict[str, str]) -> str:
+    """Return a part as Markdown. A reference such as ``:func:`prepare``` becomes a link if its target has a heading."""
+    if not isinstance(part, Docstring):
+        return str(part)
+
+    def link(found: re.Match[str]) -> str:
+        name = found[1]
+        shown = name.rpartition(".")[2] if "~" in found[0] else name
+        candidates = (f"{part.scope}.{name}", f"{part.scope.rpartition('.')[0]}.{name}", f"structlearn.{name}", name)
+        target = next((links[path] for path in candidates if path in links), None)
+        return f"[`{shown}`]({target})" if target else f"`{shown}`"
+
+    # A docstring's own links are written for the reference of the configuration, which shows the same text.
+    text = _RELATIVE_LINK.sub(lambda found: f"../{found[1] or 'configuration.md'}{found[2] or ''}", part.text)
+    text = docstring_to_markdown(ROLE.sub(link, text))
+    return f"- **`{part.item}`**: {indent(text, '  ').lstrip()}".rstrip(": ") if part.item else text
 
 
-def _extending() -> str:
-    bases = (
+def _top_level(page: str) -> Iterator[Part]:
+    for name in TOP_LEVEL[page]:
+        yield from _entry(name)
+
+
+def _scripts() -> Iterator[Part]:
+    yield from _top_level("scripts")
+    for name in ("lightning.JobCallback", "huggingface.Trainer", "huggingface.JobCallback"):
+        yield from _entry(name)
+
+
+def _extending() -> Iterator[Part]:
+    yield (
+        "Tasks and metrics need no base class. A [task](../configuration.md#task) is any object with\n"
+        "`loss(model, batch)`. A [metric](../configuration.md#metrics) is a `torchmetrics.Metric`, a class with\n"
+        "`update` and `compute`, or a function of outputs and targets."
+    )
+    yield from _top_level("extending")
+    for name in (
         "methods.method.Method", "methods.options.section", "methods.method.Setting", "regularizers.Regularizer",
         "step_hook.StepHook", "pruning.Pruner", "models.base.Residual",
-    )  # fmt: skip
-    return "\n".join([
-        "## Tasks and metrics\n",
-        "They need no base class. A [task](../configuration.md#task) is any object with `loss(model, batch)`. A",
-        "[metric](../configuration.md#metrics) is a `torchmetrics.Metric`, a class with `update` and `compute`, or a",
-        "function of outputs and targets.\n",
-        "## Callbacks\n", _top_level("extending"),
-        "## Methods and models\n", _rst(*(_entry(*each.rsplit(".", 1)) for each in bases)),
-    ])  # fmt: skip
+    ):  # fmt: skip
+        yield from _entry(name)
 
 
-def _package(name: str, *further: str) -> str:
-    """Return a package's docstring, and then its functions, classes and constants."""
-    module = import_module(f"structlearn.{name}")
-    public = sorted(module.__all__, key=lambda each: (each.isupper(), each[0].isupper()))
-    entries = [_entry(name, each) for each in public] + [_entry(*f"{name}.{each}".rsplit(".", 1)) for each in further]
-    return _rst(_module(name), *entries)
+def _package(package: str, *further: str) -> Iterator[Part]:
+    """Yield a package's docstring, and then its functions, classes and constants."""
+    module = import_module(f"structlearn.{package}")
+    yield Docstring(inspect.getdoc(module), module.__name__)
+    for name in (*sorted(module.__all__, key=lambda name: (name.isupper(), name[0].isupper())), *further):
+        yield from _entry(f"{package}.{name}")
 
 
-def _methods() -> Iterator[str]:
-    """Yield each method with its options. The validators in their types would make the real signatures unreadable."""
+def _methods() -> Iterator[Part]:
+    """Yield each method with its options. The validators in their types would make the signatures unreadable."""
+    yield Docstring(inspect.getdoc(methods), methods.__name__)
     for name, method in sorted(vars(methods).items()):
         if isinstance(method, type) and is_dataclass(method):
-            options = [each for each in fields(method) if each.name != "name"]
-            signature = ", ".join(
-                each.name + ("" if each.default is MISSING else f"={each.default!r}") for each in options
-            )
-            yield f".. autoclass:: structlearn.methods.{name}({signature and '*, '}{signature})"
-            for each in options:
-                default = "(required)" if each.default is MISSING else f"= {each.default!r}"
-                yield f"   .. autoattribute:: {each.name}\n      :annotation: {default}"
+            path = f"{methods.__name__}.{name}"
+            yield Heading(path)
+            yield _code(signature(name, method, with_types=False))
+            yield Docstring(own_docstring(method), path)
+            described = members(method, inherited=True)
+            options = inspect.signature(method).parameters
+            if options:
+                yield "**Options**"
+            for option in options:
+                yield Docstring(described[option].docstring, path, option)
 
 
-def _module(name: str) -> str:
-    return f".. automodule:: structlearn.{name}\n   :no-members:"
-
-
-def _entry(package: str, name: str) -> str:
-    module = f"structlearn.{package}".rstrip(".")
-    value, path = getattr(import_module(module), name), f"{module}.{name}"
+def _entry(relative_path: str) -> Iterator[Part]:
+    path = f"structlearn.{relative_path}"
+    module, _, name = path.rpartition(".")
+    value = getattr(import_module(module), name)
     if isinstance(value, type):
-        return _class(path)
-    if callable(value) and hasattr(unwrap(value), "__code__"):
-        return f".. autofunction:: {path}"
+        yield from _class(path, value)
+    elif inspect.isfunction(inspect.unwrap(value)):
+        yield from (Heading(path), _code(signature(name, value)), Docstring(own_docstring(value), module))
+    else:
+        yield from (Heading(path), _constant(value))
+
+
+def _class(path: str, cls: type) -> Iterator[Part]:
+    """Yield a class, its attributes as a list, and then its methods."""
+    name = path.rpartition(".")[2]
+    yield from (Heading(path, prefix="class "), _code(signature(name, cls)), Docstring(own_docstring(cls), path))
+    listed = MEMBERS.get(path.removeprefix("structlearn."))
+    if listed is None:
+        shown = {key: member for key, member in members(cls).items() if member.docstring}
+    else:
+        available = members(cls, inherited=True)
+        shown = {key: available[key] for key in listed.replace(",", "").split()}
+    attributes = [Docstring(member.docstring, path, key) for key, member in shown.items() if not member.is_method]
+    if attributes:
+        yield from ("**Attributes**", *attributes)
+    for key, member in shown.items():
+        if member.is_method:
+            yield Heading(f"{path}.{key}", level=3)
+            yield from (_code(signature(key, getattr(cls, key))), Docstring(member.docstring, path))
+
+
+def _constant(value: Any) -> str:
     if isinstance(value, tuple | dict | frozenset):
-        choices = ", ".join(f"``{each}``" for each in (sorted(value) if isinstance(value, frozenset) else value))
-        return f".. py:data:: {name}\n   :module: {module}\n\n   {choices}"
-    return f".. py:data:: {name}\n   :module: {module}\n\n   ``{value}``"
+        return ", ".join(f"`{choice}`" for choice in (sorted(value) if isinstance(value, frozenset) else value))
+    return f"`{value}`"
 
 
-def _class(path: str) -> str:
-    members = MEMBERS.get(path.rpartition(".")[2])
-    if members is None:
-        undocumented = "\n   :undoc-members:" if path.endswith(".CallbackContext") else ""
-        return f".. autoclass:: {path}\n   :member-order: bysource\n   :members:{undocumented}"
-    return f".. autoclass:: {path}\n   " + (f":members: {members}" if members else ":no-members:")
-
-
-def _rst(*blocks: str) -> str:
-    return "````{eval-rst}\n" + "\n\n".join(blocks) + "\n````\n"
-
-
-def markdown_to_rst(text: str) -> str:
-    """Convert the tables and fences of a docstring, and reduce its links to their text."""
-
-    def table(found: re.Match[str]) -> str:
-        header, _, *rows = [re.split(r"(?<!\\)\|", line.strip())[1:-1] for line in found[0].splitlines()]
-        items = ["   * - " + "\n     - ".join(cell.strip() for cell in row) for row in (header, *rows)]
-        return indent("\n".join([".. list-table::", "   :header-rows: 1", "", *items, ""]), found[1])
-
-    def fence(found: re.Match[str]) -> str:
-        return f"{found[1]}.. code-block:: {found[2] or 'text'}\n\n{indent(found[3], '   ')}"
-
-    text = re.sub(r"^( *)\|.*\|\n *\|[-:| ]+\|\n(?: *\|.*\|\n)+", table, text + "\n", flags=re.MULTILINE)
-    text = re.sub(r"^( *)```(\w*)\n(.*?)^ *```\n", fence, text, flags=re.MULTILINE | re.DOTALL)
-    return re.sub(r"\[([^\[\]]+)\]\((?:[\w./-]+\.md)?(?:#[\w-]+)?\)", r"\1", text)
-
-
-def setup(app: Any) -> None:
-    """Convert each docstring before napoleon reads it."""
-
-    def convert(_app: Any, kind: str, _name: str, _object: Any, _options: Any, lines: list[str]) -> None:
-        if kind in {"attribute", "data", "property"} and any(lines):
-            lines[0] = f": {lines[0]}"  # napoleon takes all text before the first colon for a type
-        lines[:] = markdown_to_rst("\n".join(lines)).split("\n")
-
-    app.connect("autodoc-process-docstring", convert, priority=400)
+def _code(text: str) -> str:
+    return f"```text\n{text}\n```"

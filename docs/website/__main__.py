@@ -1,13 +1,13 @@
 """Build the site in ``build/docs/html``. Any warning is an error, such as a broken link or anchor."""
 
 import re
-import runpy
 import shutil
 import sys
 from pathlib import Path
 
 from sphinx.cmd.build import build_main
 
+from website.reference import generate_pages
 from website.sources import NAVIGATION, Sources
 
 HERE = Path(__file__).parent
@@ -29,11 +29,8 @@ def build_html(sources: Sources, folder: Path) -> int:
 
 
 def main() -> int:
-    """Collect the pages, with those that each ``docs/make_*.py`` returns from ``pages()``, and build them."""
-    generated: dict[str, str] = {}
-    for program in sorted(HERE.parent.glob("make_*.py")):
-        generated |= runpy.run_path(str(program))["pages"]()
-    code = build_html(Sources(ROOT, generated, NAVIGATION), ROOT / "build" / "docs")
+    """Collect the pages, with a newly generated reference, and build them."""
+    code = build_html(Sources(ROOT, generate_pages(for_site=True), NAVIGATION), ROOT / "build" / "docs")
     print("the site has errors" if code else "open build/docs/html/index.html")
     return code
 

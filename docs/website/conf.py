@@ -6,24 +6,12 @@ from structlearn import __version__
 
 project = html_title = "structlearn"
 release = __version__
-extensions = [
-    "myst_parser",
-    "sphinx.ext.autodoc",
-    "sphinx.ext.napoleon",
-    "sphinx_copybutton",
-    "website.entries",
-    "website.sidebar",
-    "make_python",
-]
+extensions = ["myst_parser", "sphinx_copybutton", "website.entries", "website.sidebar"]
 
 myst_enable_extensions = ["colon_fence", "html_image"]
 myst_heading_anchors = 4
 smartquotes = False  # it would turn --flag into a dash
 highlight_language = "text"
-default_role = "code"
-toc_object_entries_show_parents = "hide"
-maximum_signature_line_length = 100  # a longer signature has one parameter per line
-napoleon_numpy_docstring = False  # a second pass would undo what make_python does for attributes
 
 html_theme = "furo"
 html_theme_options = {"top_of_page_buttons": []}

@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import dataclass
+from textwrap import indent
 from typing import Any, ClassVar
 
 from docutils import nodes
@@ -12,19 +13,19 @@ from sphinx.directives import ObjectDescription
 
 _CODE = re.compile(r"(```.*?```|``.*?``|`.*?`)", re.DOTALL)
 _FLAG = re.compile(r"(?<![\w|-])--[A-Za-z][\w.-]*\w(?: [A-Z]+\b)?")
-_ROLE = re.compile(r":(?:class|func|meth|mod|attr|data):`~?([^`]+)`")
+ROLE = re.compile(r":(?:class|func|meth|mod|attr|data):`~?([^`]+)`")
 
 
 def markdown(text: str) -> str:
     """Return a docstring as Markdown. Outside code, ``<`` stays text, and ``--flag`` becomes code."""
-    pieces = _CODE.split(_ROLE.sub(r"`\1`", text))
+    pieces = _CODE.split(ROLE.sub(r"`\1`", text))
     pieces[::2] = (_FLAG.sub(r"`\g<0>`", each).replace("<", r"\<") for each in pieces[::2])
     return "".join(pieces)
 
 
 @dataclass(frozen=True)
 class Entry:
-    """A key or an option. ``str`` gives its MyST text.
+    """A key or an option.
 
     Attributes:
         name: the key, or the option's spellings.
@@ -38,7 +39,13 @@ class Entry:
     text: str
     owner: str = ""
 
-    def __str__(self) -> str:
+    def as_list_item(self) -> str:
+        """Return it as plain Markdown."""
+        details = f" ({self.details})" if self.details else ""
+        return f"- **`{self.name}`**{details}\n\n{indent(markdown(self.text), '  ')}".rstrip()
+
+    def as_directive(self) -> str:
+        """Return it as MyST, for the site."""
         options = f"---\ndetails: {self.details!r}\nowner: {self.owner!r}\n---"
         return f"`````{{entry}} {self.name}\n{options}\n{markdown(self.text)}\n`````"
 

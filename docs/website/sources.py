@@ -40,7 +40,7 @@ class Sources:
 
     Args:
         root: the repository.
-        generated: the text of generated pages, by their path below ``docs/``. They replace committed stubs.
+        generated: the text of generated pages, by their path below ``docs/``. They replace the committed ones.
         navigation: the sidebar's pages, by caption.
     """
 
@@ -87,6 +87,9 @@ class Sources:
             return f"{unsearched}{title}``````{LANGUAGES[path.suffix]}\n{text.rstrip()}\n``````\n"
         text = _NEEDS.sub(lambda found: f"{found[1]}:::{{note}}\n{found[1]}{NEEDS[found[2]]}\n{found[1]}:::", text)
         text = self._relink(text, path.parent, name)
+        if subpages := [page for page in self.generated if page.parent == path.with_suffix("")]:
+            entries = (f"{path.stem}/{page.stem}" for page in subpages)
+            text += "\n".join(["", "```{toctree}", ":hidden:", "", *entries, "```", ""])
         if self.docs in path.parents or path in self.listed:
             return text
         if path.name == "README.md":

@@ -60,16 +60,9 @@ def test_an_example_prints_what_it_shows(name, tmp_path, monkeypatch, request):
     assert not result.failed, "".join(report)
 
 
-def test_each_package_of_the_reference_has_an_example():
+def test_each_package_of_the_reference_has_an_example(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "docs")
     packages = [*runpy.run_path(str(ROOT / "docs" / "make_python.py"))["PACKAGES"], "methods"]
     assert {"analysis/__init__.py:module", *(f"structlearn/{name}/__init__.py:module" for name in packages)} <= {
         *EXAMPLES
     }
-
-
-def test_markdown_in_a_docstring_becomes_rst():
-    convert = runpy.run_path(str(ROOT / "docs" / "make_python.py"))["markdown_to_rst"]
-    assert convert("See [this](a/b.md#c), f[i](x).\n\n```yaml\na: 1\n```\n\n| a | b |\n|---|---|\n| `c` | d |") == (
-        "See this, f[i](x).\n\n.. code-block:: yaml\n\n   a: 1\n\n"
-        ".. list-table::\n   :header-rows: 1\n\n   * - a\n     - b\n   * - `c`\n     - d\n"
-    )

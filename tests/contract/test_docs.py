@@ -1,12 +1,20 @@
 """What the documents say is so: links, paths and the version. tests/docs runs their code."""
 
+import os
 import re
+import subprocess
 import tomllib
+from collections import Counter
+from collections.abc import Iterator
+from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 import pytest
 import yaml
+from doc_pages import MANUAL, tokens
 
 import structlearn
 
@@ -16,11 +24,9 @@ PAGES = sorted(
     for path in ROOT.rglob("*.md")
     if not any(part.startswith(".") or part in {"runs", "build", "shared"} for part in path.relative_to(ROOT).parts)
 )
-OURS = [path for path in PAGES if path.parent == ROOT or ROOT / "docs" in path.parents]
 
 FENCE = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```", re.MULTILINE | re.DOTALL)
 SPAN = re.compile(r"`([^`]+)`")
-LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 
 
 def name(value: Any) -> str | None:
@@ -31,10 +37,36 @@ def prose(path: Path) -> str:
     return FENCE.sub("", path.read_text(encoding="utf-8"))
 
 
-def anchors(path: Path) -> set[str]:
-    """The anchors of a page's headings, as they are made from Markdown: small letters, hyphens for blanks."""
-    headings = re.findall(r"^#+ (.+)$", FENCE.sub("", path.read_text(encoding="utf-8")), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+@cache
+def anchors(page: Path) -> set[str]:
+    """The anchors of a page's headings, as GitHub makes them: small letters, hyphens for blanks, repeats numbered."""
+    found, repeats = set(), Counter[str]()
+    for opening, content in pairwise(tokens(page)):
+        if opening.type == "heading_open":
+            title = "".join(child.content for child in content.children if child.type in {"text", "code_inline"})
+            anchor = re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
+            found.add(f"{anchor}-{repeats[anchor]}" if repeats[anchor] else anchor)
+            repeats[anchor] += 1
+    return found
+
+
+def links(page: Path) -> Iterator[str]:
+    """The targets of all links and images, also in HTML."""
+    for block in tokens(page):
+        for token in (block, *(block.children or ())):
+            yield from (unquote(token.attrs[key]) for key in ("href", "src") if key in token.attrs)
+            if token.type in {"html_block", "html_inline"}:
+                yield from re.findall(r'(?:href|src)="([^"]+)"', token.content)
+
+
+@cache
+def paths_in_a_clone() -> set[Path]:
+    """Files and their folders. What git ignores is not among them, nor is a path through a symbolic link."""
+    if not (ROOT / ".git").exists():
+        return {ROOT, *ROOT.rglob("*")}
+    line = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    files = [ROOT / file for file in subprocess.check_output(line, cwd=ROOT, text=True).split("\0")]
+    return {path for file in files if file.exists() for path in (file, *file.parents) if path.is_relative_to(ROOT)}
 
 
 # --- links ---------------------------------------------------------------------------------------------
@@ -42,18 +74,16 @@ def anchors(path: Path) -> set[str]:
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
 def test_relative_links_lead_somewhere(page: Path) -> None:
-    for link in LINK.findall(prose(page)):
+    for link in links(page):
         target, _, anchor = link.partition("#")
         if re.match(r"[a-z]+:", target):
             continue
-        file = (page.parent / target) if target else page
-        assert file.exists(), f"{link}: there is no {file}"
-        if file.resolve().parent == ROOT / "docs" / "reference":  # generated: `make docs` checks these anchors
-            continue
+        file = Path(os.path.normpath(page.parent / target)) if target else page
+        assert file in paths_in_a_clone(), f"{link}: a clone has no {file}"
         assert not anchor or anchor in anchors(file), f"{link}: {file.name} has no such heading"
 
 
-@pytest.mark.parametrize("page", [page for page in OURS if page.name != "CHANGELOG.md"], ids=name)
+@pytest.mark.parametrize("page", [page for page in MANUAL if page.name != "CHANGELOG.md"], ids=name)
 def test_source_paths_exist(page: Path) -> None:
     ours = re.compile(r"(structlearn|hpc|jobs|analysis|tests|benchmarks|experiments|examples)/[a-z_0-9/]*(\.py|/)")
     paths = [span for span in SPAN.findall(prose(page)) if ours.fullmatch(span)]
@@ -65,7 +95,7 @@ def test_source_paths_exist(page: Path) -> None:
 
 def test_the_handwritten_pages_have_at_most_18000_words() -> None:
     """As ``wc -w`` counts, code included. Reference material belongs in the docstrings that the site is made from."""
-    words = {name(page): len(page.read_bytes().split()) for page in OURS}
+    words = {name(page): len(page.read_bytes().split()) for page in MANUAL}
     assert sum(words.values()) <= 18_000, words
 
 

@@ -20,7 +20,7 @@ from structlearn.hpc.files.record_tables import GROUPS
 from structlearn.hpc.trained.landscape.result_file import LandscapeResult
 
 ROOT = Path(__file__).parents[2]
-PAGE = runpy.run_path(str(ROOT / "docs" / "make_formats.py"))["pages"]()["reference/formats.md"]
+PAGE = "\n\n".join(runpy.run_path(str(ROOT / "docs" / "make_formats.py"))["pages"]()["reference/formats.md"]) + "\n"
 KINDS = {int: "i", float: "f", str: "S"}
 
 

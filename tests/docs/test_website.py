@@ -1,18 +1,13 @@
-"""The site's builder, on a tiny repository, and the generated reference. ``make docs`` builds the real site."""
+"""The site's builder, on a tiny repository. ``make docs`` builds the real site."""
 
 import re
-import runpy
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-import typer
 from doc_pages import DOCS
-
-from structlearn.hpc.config.loading import config_json_schema
-from structlearn.jobs.cli import app
 
 BUILD = """
 from pathlib import Path
@@ -20,7 +15,8 @@ from website.__main__ import build_html
 from website.entries import Entry
 from website.sources import Sources
 
-generated = {"keys.md": f"# Keys\\n\\n## Data\\n\\n{Entry('data.size', 'integer', 'At most <b>, or use --all.')}"}
+entry = Entry("data.size", "integer", "At most <b>, or use --all.")
+generated = {"keys.md": f"# Keys\\n\\n## Data\\n\\n{entry.as_directive()}"}
 raise SystemExit(build_html(Sources(Path.cwd(), generated, {"Pages": ("keys",)}), Path("build")))
 """
 
@@ -77,24 +73,3 @@ def test_the_address_of_an_object_fails_the_build(build: Callable) -> None:
     done = build(f"`{object()}`")
     assert done.returncode != 0
     assert "object at 0x" in done.stderr
-
-
-def generated(name: str, monkeypatch: pytest.MonkeyPatch) -> str:
-    monkeypatch.syspath_prepend(DOCS)
-    return runpy.run_path(str(DOCS / f"make_{name}.py"))["pages"]()[f"reference/{name}.md"]
-
-
-def test_the_reference_has_every_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    page = generated("configuration", monkeypatch)
-    shown = {part for key in re.findall(r"\{entry\} (\S+)", page) for part in key.split(".")}
-    keys = {key for part in config_json_schema(aliases=False)["$defs"].values() for key in part.get("properties", ())}
-    assert keys <= shown
-    assert {"grid", "timeout_min", "launcher"} <= shown
-
-
-def test_the_reference_has_every_command_and_option(monkeypatch: pytest.MonkeyPatch) -> None:
-    sections = dict(re.findall(r"(?ms)^### `(\w+)`$(.*?)(?=^###? )", generated("commands", monkeypatch)))
-    for name, command in typer.main.get_command(app).commands.items():
-        options = [each.opts[0] for each in command.params if each.param_type_name == "option" and not each.hidden]
-        assert not [option for option in options if not re.search(rf"\{{entry\}} .*{option}\b", sections[name])]
-    assert "Exit codes" in sections["train"]

@@ -10,7 +10,8 @@ from markdown_it.token import Token
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
-MANUAL = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
+REFERENCE = DOCS / "reference"
+MANUAL = sorted(page for page in (*ROOT.glob("*.md"), *DOCS.rglob("*.md")) if REFERENCE not in page.parents)
 """The handwritten pages of the manual."""
 RUNNABLE = [
     page
