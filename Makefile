@@ -4,6 +4,8 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
+# The demo needs only a part of that environment.
+DEMO_INSTALLED := $(VENV)/.installed-demo
 # The other MPI library: only one of them works in an environment.
 OPENMPI := $(VENV)-openmpi
 LOWEST := $(VENV)-lowest
@@ -18,9 +20,9 @@ NONE = $(if $(PYTEST),|| test $$? = 5)
 unexport PYTHONDONTWRITEBYTECODE
 ranks slurm methods hpc others lanes likely lowest: export OMP_NUM_THREADS = 1
 
-.PHONY: demo docs test quick lint types imports tests likely ranks slurm methods hpc others lanes lowest format clean
+.PHONY: demo docs reference test quick lint types imports tests likely ranks slurm methods hpc others lanes lowest format clean
 
-demo: $(INSTALLED)
+demo: $(DEMO_INSTALLED)
 	@rm -rf runs/demo
 	@cat examples/demo.yaml; echo
 	$(BIN)/structlearn train examples/demo.yaml --ranks 2
@@ -31,6 +33,10 @@ demo: $(INSTALLED)
 # The site, in build/docs/html. A broken link or anchor fails it.
 docs: $(INSTALLED)
 	PYTHONPATH=docs $(BIN)/python -m website
+
+# The committed pages of docs/reference, from the docstrings. A test fails if they are out of date.
+reference: $(INSTALLED)
+	PYTHONPATH=docs $(BIN)/python -m website.reference
 
 # In parallel. The static checks run while torch is first imported; docs and lanes start when other steps have ended.
 test: $(INSTALLED) $(OPENMPI)/.installed
@@ -100,6 +106,11 @@ clean:
 $(INSTALLED): pyproject.toml constraints.txt
 	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e ".[all]"
+	touch $@ $(DEMO_INSTALLED)
+
+$(DEMO_INSTALLED): pyproject.toml constraints.txt
+	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e ".[mpich,analysis]"
 	touch $@
 
 $(LOWEST)/.installed: pyproject.toml

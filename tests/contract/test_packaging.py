@@ -72,10 +72,25 @@ def test_the_sdist_builds_a_complete_wheel_that_trains(cold: dict[str, str], tmp
 def test_make_demo_shrinks_a_model_on_two_ranks_and_reports(environment: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / "examples").mkdir()
     shutil.copy(ROOT / "examples" / "demo.yaml", tmp_path / "examples")
-    installed = ("INSTALLED=", f"VENV={sys.prefix}")  # use this environment as it is
+    installed = ("DEMO_INSTALLED=", f"VENV={sys.prefix}")  # use this environment as it is
     output = run("make", "-f", ROOT / "Makefile", "demo", *installed, cwd=tmp_path, env=environment)
     assert "2 rank(s)" in output
     assert "auto: chose the learning rate" in output
     assert 0.095 <= float(re.search(r"([\d.]+) of the uncut model", output)[1]) <= 0.1
     assert float(re.search(r"test accuracy +([\d.]+) %", output)[1]) > 96
     assert "units of each layer" in (tmp_path / "runs/demo/report/index.html").read_text(encoding="utf-8")
+
+
+def test_make_demo_installs_what_it_runs_and_make_test_the_rest(cold: dict[str, str], tmp_path: Path) -> None:
+    for name in ("Makefile", "pyproject.toml", "constraints.txt"):
+        shutil.copy(ROOT / name, tmp_path)
+    env = {"PATH": cold["PATH"]}  # without the variables of the make that runs the tests
+
+    def extras(target: str) -> list[str]:
+        return re.findall(r'-e "\.\[(.*)\]"', run("make", "--dry-run", target, cwd=tmp_path, env=env))
+
+    assert extras("demo") == ["mpich,analysis"]
+    (tmp_path / ".venv").mkdir()
+    (tmp_path / ".venv" / ".installed-demo").touch()
+    assert extras("demo") == []
+    assert extras("test") == ["all"]
