@@ -23,7 +23,8 @@ class shade(Method):
     name: Literal["shade"] = "shade"
     strength: NonNegative | Literal["auto"] = 1e-3
     """Factor of this term in the loss of a mini-batch. The term is the sum of the units' variances, given whether the
-    pattern was found. `auto` sets it from the validation loss."""
+    pattern was found. `auto` sets it from the validation loss, and can cost several points of accuracy: compare with a
+    run without SHADE."""
     logits: Flag = False
     """Whether the term has the outputs of the last layer, too (before the softmax; Blot 2018, section 4.3.2). Not with
     Alrao, which has several last layers."""
