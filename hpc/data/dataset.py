@@ -97,6 +97,7 @@ class RawDataset:
         details: further metadata that is needed to prepare inputs for the trained model.
         finish: encodes the training, validation and test samples as model inputs after the split; None: they need no
             encoding.
+        overlap: indices of the samples of ``train`` that must not be trained on, since ``valid`` or ``test`` has them.
     """
 
     train: Samples
@@ -107,6 +108,7 @@ class RawDataset:
     notes: tuple[str, ...] = ()
     details: Mapping[str, Any] = field(default_factory=dict)
     finish: Callable[[Sequence[TensorSamples]], EncodedParts] | None = None
+    overlap: Sequence[int] = ()
 
 
 @dataclass(frozen=True, eq=False)

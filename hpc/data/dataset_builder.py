@@ -27,6 +27,7 @@ from structlearn.hpc.data.custom.map_style import MapStyleSamples
 from structlearn.hpc.data.dataset import DataSet, InputType, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.pretrained_data import PretrainedData
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.split_overlap import mark_overlap
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
 from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset
 from structlearn.hpc.data.trees.batcher import sole_input
@@ -74,6 +75,8 @@ def load_dataset(
     pretrained = prior.pretrained
     data_seed = pretrained.data_seed(config, seed) if pretrained else seed
     source = read_dataset(config, data_seed, prior, check_files=check_files, comm=comm, report=report, limits=limits)
+    if isinstance(config, CustomData | Tabular):
+        source = mark_overlap(source, config)
     if isinstance(source.train, TreeSamples | StreamSamples):
         assert isinstance(config, CustomData)
         if isinstance(source.train, StreamSamples):  # the data's seed holds out what pretrained weights have not seen

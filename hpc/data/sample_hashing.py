@@ -8,6 +8,8 @@ from torch import Tensor
 
 Keys = npt.NDArray[np.uint64]
 
+CHANCE_SHARE: Final = 0.05
+"""Up to this share of a held-out part may have the keys of training samples, as in many published splits."""
 _BLOCK: Final = 1 << 17  # values that fit into a CPU's cache
 
 

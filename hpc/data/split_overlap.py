@@ -4,6 +4,7 @@ Samples in memory are compared by their inputs, and Subsets by their indices. Tr
 that are read on demand are not read for this: their hashes in a new run's history only give a warning.
 """
 
+from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
@@ -14,24 +15,23 @@ from structlearn.hpc.data.custom.map_style import MapStyleSamples
 from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.prior_training import legacy_reading_note
-from structlearn.hpc.data.sample_hashing import Keys
+from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
 from structlearn.hpc.data.sample_history import SampleHistory, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.tree_hash import hash_tree
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
 
-CHANCE_SHARE: Final = 0.05
-"""Up to this share of a held-out part may equal training samples, as in many published splits."""
 _TOO_GOOD: Final = "so the scores are too good; give parts with different samples"
 
 
-def find_overlap(source: RawDataset, config: CustomData | Tabular) -> tuple[Indices, list[str]]:
-    """Return the indices of the training samples to leave out, and notes for the user. At least half remain."""
+def mark_overlap(source: RawDataset, config: CustomData | Tabular) -> RawDataset:
+    """Return a dataset with its ``overlap``, and notes on it. At least half of the training samples remain."""
     given = {"test": source.test, "valid": source.valid if config.validation else None}
     parts = {name: part for name, part in given.items() if part}
     left_out, notes = np.empty(0, np.int64), list[str]()
-    if not parts:
-        return left_out, notes
+    if not parts or isinstance(source.train, StreamSamples):
+        return source
     base, rows = _origin(source.train)
     keys = sample_keys(source.train) if _is_in_memory(source.train) else None
     for name, part in parts.items():
@@ -57,11 +57,11 @@ def find_overlap(source: RawDataset, config: CustomData | Tabular) -> tuple[Indi
         else:
             left_out = np.union1d(left_out, overlap)
             notes.append(f"data: {fault}; they are not trained on")
-    return left_out, notes
+    return replace(source, overlap=left_out.tolist(), notes=(*source.notes, *notes))
 
 
 def overlap_warnings(dataset: DataSet, history: SampleHistory) -> list[str]:
-    """Return warnings on the overlaps that :func:`find_overlap` cannot see, given the history of a new run."""
+    """Return warnings on the overlaps that :func:`mark_overlap` cannot see, given the history of a new run."""
     if dataset.split is None or not isinstance(dataset.train, MapStyleSamples | TreeSamples):
         return []
     train_keys, *held_keys = (history.keys[index] for index in dataset.split.indices)

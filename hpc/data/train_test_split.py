@@ -13,12 +13,11 @@ import numpy as np
 import torch
 
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
-from structlearn.hpc.config.sections.data import CustomData, DataConfig, Tabular, TextFiles
+from structlearn.hpc.config.sections.data import DataConfig, TextFiles
 from structlearn.hpc.data.dataset import RawDataset, Samples, Task, TensorSamples
 from structlearn.hpc.data.pretrained_data import PretrainedData
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.sample_history import Roles, SampleHistory, SampleRole, sample_keys
-from structlearn.hpc.data.split_overlap import find_overlap
 from structlearn.hpc.data.stratified_sampling import Indices, Split, hold_out
 from structlearn.seeding import make_generator
 
@@ -59,7 +58,7 @@ def split_dataset(
             )
     data_seed = inherited.data_seed(config, seed) if inherited else seed
     split = Split(indices, splitter.samples, split_seed, data_seed, inherited is not None)
-    return Partition(tuple(map(splitter.select, indices)), split, (*splitter.notes, *notes))
+    return Partition(tuple(map(splitter.select, indices)), split, tuple(notes))
 
 
 def draw_subset(part: Samples, count: int, config: DataConfig, task: Task, rng: np.random.Generator) -> Samples:
@@ -101,9 +100,7 @@ class _Splitter:
         self.valid = None if source.valid is None or config.validation == 0 else np.arange(ends[0], ends[1])
         self.test = None if source.test is None else np.arange(ends[1], ends[2])
         self._strata = _strata_of(source.train, source.task)
-        self._overlap, self.notes = self.pool[:0], list[str]()
-        if isinstance(config, CustomData | Tabular):
-            self._overlap, self.notes = find_overlap(source, config)
+        self._overlap = source.overlap
 
     def select(self, index: Indices) -> Samples:
         """Return samples by indices that are all in one published part."""

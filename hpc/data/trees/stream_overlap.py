@@ -15,6 +15,7 @@ import numpy as np
 from structlearn.hpc.data.custom.map_style import MAX_HASHED_SAMPLES
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.prior_training import legacy_reading_note
+from structlearn.hpc.data.sample_hashing import CHANCE_SHARE
 from structlearn.hpc.data.trees.stream import CHUNK, StreamSamples, UserStream
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
@@ -78,7 +79,8 @@ def legacy_overlap_notes(train: StreamSamples, parts: HeldParts, scanned: int) -
         trained.update(train.stream.hash_samples(scanned, number=1))
     for name, part in parts.items():
         keys = _hash_samples(part)
-        if _identify_samples(keys) and (count := len(trained.intersection(keys))):
+        count = len(trained.intersection(keys))
+        if _identify_samples(keys) and count > CHANCE_SHARE * len(keys):
             fault = f"the parts overlap: at least {count:,} of the {len(part):,} samples of {name!r} are trained on"
             return (legacy_reading_note(fault),)
     return ()

@@ -116,6 +116,14 @@ def test_a_begun_run_keeps_its_misreading_and_says_so():
     assert len(load_dataset(section(save(PLAIN, "t.xlsx"), legacy_reader=True), 0).notes) == 1
 
 
+def test_rows_of_the_test_file_are_not_trained_on():
+    save(PLAIN, "train.csv")
+    save(PLAIN[:60], "test.csv")
+    dataset = load_dataset(section(".", validation=0), 0)
+    assert dataset.train.targets[:, 0].tolist() == PLAIN.price[60:].tolist()
+    assert "60 of the 260 training samples are also in 'test'" in dataset.notes[1]
+
+
 def workbook(hidden=(), **sheets):
     with pd.ExcelWriter("t.xlsx") as book:
         for name, table in sheets.items():
