@@ -17,7 +17,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -34,6 +33,7 @@ from structlearn.hpc.config.sections.exchange import Sync as SyncConfig
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.machine.launcher import detect_launch
+from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 
 # (name, model, options, shape of an image, batch, steps in a round)
 NETWORKS: list[tuple[str, str, dict[str, Any], tuple[int, ...], int, int]] = [
@@ -109,9 +109,8 @@ def main() -> None:
     arguments = asked.parse_args()
     rounds, chosen = arguments.rounds, [row for row in NETWORKS if arguments.only in (None, row[0])]
     if detect_launch() is None:
-        mpiexec = Path(sys.prefix) / "bin" / "mpiexec"
-        root = ["--allow-run-as-root", "--bind-to", "none"] if (mpiexec.parent / "ompi_info").exists() else []
-        raise SystemExit(subprocess.run([mpiexec, *root, "-n", "2", sys.executable, *sys.argv], check=False).returncode)
+        line = mpiexec_command(find_mpiexec(), 2, [sys.executable, "-m", __spec__.name, *sys.argv[1:]])
+        raise SystemExit(subprocess.run(line, env=rank_environment(2), check=False).returncode)
     torch.set_num_threads(1)
     comm = connect_ranks(300.0)
     os.sched_setaffinity(0, {sorted(os.sched_getaffinity(0))[comm.local_rank]})  # gloo's threads will follow

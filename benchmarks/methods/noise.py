@@ -103,7 +103,7 @@ def main() -> None:
         "| ranks | network | plain step, ms | a measured step over it | at the default interval |",
         "|---|---|---|---|---|",
     ]
-    two = run_on_ranks(2, sys.argv, limit_s=1800)
+    two = run_on_ranks(2, ["-m", __spec__.name, *sys.argv[1:]], limit_s=1800)
     for ranks, every, found in ((1, SINGLE_RANK_INTERVAL, measured(rounds)), (2, MULTI_RANK_INTERVAL, two)):
         for name, sides in found.items():
             always, never, (calls,) = sides.values()
