@@ -30,7 +30,7 @@ from structlearn.regularizers import Shade, Variational
 from structlearn.regularizers.shadow import Shadowed
 from structlearn.schedule_free import AutoRate, ScheduleFreeAverage
 from structlearn.structure.uncut_sizes import was_cut
-from structlearn.torch_utils.restore_state import override_attribute, preserve_values
+from structlearn.torch_utils.restore_state import override_attribute, preserve_modes, preserve_values
 from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
 from structlearn.training import Training
 from structlearn.training.model_conventions import model_inputs
@@ -227,7 +227,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     # --- files -----------------------------------------------------------------------------------------
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
-        """Save ``run.export_model()``. A checkpoint gets the model as it is trained instead, and the methods' state."""
+        """Save ``run.export_model()``. A checkpoint gets the layers as they are trained, and the methods' state."""
         if _internal_call and output_dir is not None:
             super().save_model(output_dir, _internal_call)
             if self.args.should_save:
@@ -253,8 +253,6 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         state = self.run.state_dict()
         state["model"] = self._unsaved_tensors(checkpoint)
         del state["optimizer"]
-        if self._average is not None:  # Trainer loads the best model without its optimizer, which holds the average
-            state["leads"] = self._average.leads()
         skeleton, tensors = flatten_state(state)
         copies = {name: each.to("cpu", copy=True).contiguous() for name, each in tensors.items()}
         save_file(copies, checkpoint / STATE_FILE, metadata={"skeleton": json.dumps(skeleton)})
@@ -270,9 +268,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 names.update(file.keys())
         saved = [each for name, each in self.model.state_dict(keep_vars=True).items() if name in names]
         skipped = {*map(id, saved), *(id(each) for each in self.model.parameters() if not each.requires_grad)}
-        return {
-            name: each for name, each in self.run.model.state_dict(keep_vars=True).items() if id(each) not in skipped
-        }
+        tensors, values = self.run.model.state_dict(keep_vars=True), self.run.model.state_dict()
+        return {name: values[name] for name, tensor in tensors.items() if id(tensor) not in skipped}
 
     def _load_methods(self, checkpoint: Path) -> None:
         """Restore the methods' state, and give the model the shape that it has in a checkpoint."""
@@ -284,8 +281,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         with safe_open(path, "pt") as file:
             state = unflatten_state(json.loads(file.metadata()["skeleton"]), load_file(path))
         self.run.load_state_dict(state, partial=True)
-        for name, lead in ({} if self._average is None else self._average.leads()).items():
-            lead.copy_(state["leads"].get(name, torch.zeros(())))
+        if self._average is not None and "leads" in state:  # earlier checkpoints have the training weights
+            with preserve_modes(self.run.model):
+                self.run.model.train()
+                for name, lead in self._average.leads().items():
+                    lead.copy_(state["leads"].get(name, torch.zeros(())))
 
 
 def _check_arguments(trainer: Trainer) -> None:

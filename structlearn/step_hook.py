@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from torch import Tensor, nn
     from torch.optim import Optimizer
@@ -46,6 +46,15 @@ class StepHook:
 
     def start_again(self) -> None:
         """Reset the state: the model has new weights, and its training restarts."""
+
+    def inspect_weights(self) -> None:
+        """Take note of new initial weights, which the user has given the model before the first step."""
+
+    def after_load(self) -> None:
+        """Take note of other weights, which the user has loaded into the model in mid-training."""
+
+    def parameters_added(self, added: Sequence[Tensor]) -> None:
+        """Take note of parameters that have joined the optimizer, right before their first step."""
 
     def answer(self, model: nn.Module) -> None:
         """Turn a copy of the model into the final model, in place; a weight average loads its weights, for example."""

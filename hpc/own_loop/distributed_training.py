@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from structlearn.alrao import Alrao
 from structlearn.budget import StepPruner
 from structlearn.budget.cut_schedule import CutSchedule
+from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.config.run_config import Config
@@ -61,8 +62,10 @@ class DistributedTraining(Training):
     - `export_model` returns the consensus inside :meth:`consensus` and after :meth:`finish`, else this rank's model.
     - With `auto`, each rank chooses its own rate. If one diverges, all return to the mean of their last good states.
     - With `budget` or a `target`, the ranks prune together, by their mean step count and the largest `steps` given.
-    - `compress` sends the parameters that require gradients at :meth:`optimizer`. One that is unfrozen later is
-      averaged only for the consensus.
+    - When a rank unfreezes parameters, all ranks merge their weights and train these too. With `compress` or an outer
+      step, weights that a rank loads go to all ranks.
+    - The state dicts of the model and the optimizer resume the training, but only :meth:`state_dict` has the messages
+      and residuals that an exact continuation needs. All ranks load that of the optimizer.
     - An uncaught exception on one rank ends all of them. So does a rank that hangs, after ``deadline_s``. A rank whose
       script ends without :meth:`finish` says so and leaves. When a rank leaves, ``peers="matrix"`` becomes uniform.
     - DistributedDataParallel, transformers' Trainer, sparsity, and pruning without a `target` are refused.
@@ -91,6 +94,12 @@ class DistributedTraining(Training):
         check_exchange_options(self._config, methods, self._world.size)
         check_transport(self._config, self._world)
         self._group: RankGroup | None = None
+        self._has_anchor = method.compress != "none" or (isinstance(method, local_sgd) and method.has_outer_step)
+        self._has_loaded_weights = False
+        self._unfrozen: list[str] = []
+        """Names of the parameters that this rank waits to train."""
+        self._loaded: list[Tensor] = []
+        """Copies of the loaded weights, while this rank waits to give them to the others."""
         self._in_consensus = self._is_finished = self._has_stepped = False
         super().__init__(model, methods, setting, criterion=criterion, seed=seed)
 
@@ -139,7 +148,7 @@ class DistributedTraining(Training):
         with self._guard.communicating():
             own_seed = torch.initial_seed() % 2**31 if self._seed is None else self._seed
             config = replace(self._config, seed=self._world.all_gather(own_seed, "hear the seed of rank 0")[0])
-            self._replica = Replica(self, config, self._world, self._next_pruning_step, self._prune)
+            self._replica = Replica(self, config, self._world, self._next_pruning_step, self._prune, self._update)
             self._group = group = RankGroup(self._world, self._replica, config.compute.deadline_s, self._guard)
             self._agree_on_schedule()
             group.open()
@@ -199,6 +208,61 @@ class DistributedTraining(Training):
                 f"{type(self._config.exchange).__name__} to do; train run.model itself, or leave the method out"
             )
 
+    # --- changes by the user ---------------------------------------------------------------------------
+
+    def _catch_up(self) -> None:
+        self._check_is_training("optimizer.step()")
+        with self._without_default_group():
+            super()._catch_up()
+        self._share_loaded_weights()
+
+    def _inspect_weights(self) -> None:
+        super()._inspect_weights()
+        self._has_loaded_weights = True
+
+    def _after_load(self, is_new: bool) -> None:
+        super()._after_load(is_new)
+        self._has_loaded_weights |= is_new
+
+    def _share_loaded_weights(self) -> None:
+        """Restart an exchange that sends changes, which it would measure from the weights before the load."""
+        if self._has_loaded_weights and self._has_anchor:
+            self._ask_for_update()
+
+    def _update_parameters(self, unfrozen: Sequence[str]) -> None:
+        assert self._group is not None
+        assert self._late is not None
+        added = set(self._late.added_by_user())
+        for name, parameter in self.model.named_parameters():
+            if parameter.requires_grad and (name in unfrozen or parameter in added):
+                self._unfrozen.append(name)
+                parameter.requires_grad_(False)  # until the pause, all ranks must agree on what is a constant
+        self._ask_for_update()
+
+    def _ask_for_update(self) -> None:
+        assert self._group is not None
+        if self._has_loaded_weights and self._has_anchor:
+            self._loaded = [tensor.detach().clone() for tensor in averaged_tensors(self.model).values()]
+        self._has_loaded_weights = False
+        self._group.update()
+
+    @torch.no_grad()
+    def _update(self, comm: Communicator) -> None:
+        """Train the parameters that any rank has unfrozen, from the weights that one has loaded. Collective."""
+        parameters = dict(self.model.named_parameters())
+        changes = comm.all_gather([self._unfrozen, bool(self._loaded)], "hear what has changed")
+        names = {name for unfrozen, _ in changes for name in unfrozen}
+        for name in names:
+            parameters[name].requires_grad_()
+        super()._update_parameters([name for name in parameters if name in names])
+        if loaders := [rank for rank, (_, has_loaded) in enumerate(changes) if has_loaded]:
+            tensors = list(averaged_tensors(self.model).values())
+            for tensor, value in zip(tensors, self._loaded, strict=False):
+                if tensor.shape == value.shape:  # a cut may have come between
+                    tensor.copy_(value)
+            broadcast_tensors(tensors, comm, "hear the loaded weights", root=loaders[0])
+        self._unfrozen, self._loaded = [], []
+
     # --- cuts ------------------------------------------------------------------------------------------
 
     def _cut_if_due(self, optimizer: Optimizer, *_: Any) -> None:
@@ -257,8 +321,12 @@ class DistributedTraining(Training):
     @contextmanager
     def _meeting(self, call: str) -> Iterator[None]:
         """Run a block on all ranks that have not finished, with no message in flight."""
-        is_needed = self._group is not None and not self._in_consensus and not self._is_finished
-        with self._group.meeting(call) if self._group and is_needed else nullcontext(), self._without_default_group():
+        with ExitStack() as stack:
+            if self._group is not None and not self._in_consensus and not self._is_finished:
+                stack.enter_context(self._training_weights())  # a rank that waits keeps exchanging them
+                self._share_loaded_weights()
+                stack.enter_context(self._group.meeting(call))
+            stack.enter_context(self._without_default_group())
             yield
 
     def _without_default_group(self) -> AbstractContextManager[None]:
@@ -274,7 +342,9 @@ class DistributedTraining(Training):
         if (group := self._group) is None or self._in_consensus or self._is_finished:
             yield
             return
-        with group.meeting("consensus"), ExitStack() as stack:
+        with self._training_weights(), ExitStack() as stack:
+            self._share_loaded_weights()
+            stack.enter_context(group.meeting("consensus"))
             with self._guard.communicating():
                 stack.enter_context(self._holding_consensus(group.exchange))
             yield
@@ -317,13 +387,14 @@ class DistributedTraining(Training):
         if (group := self._group) is None or self._is_finished:
             return
         self._check_is_training("run.finish()")
+        if self._evaluation is not None:
+            self._evaluation.remove()  # the model will hold the average itself
+        self._share_loaded_weights()
         group.finish()
         with self._guard.communicating():
             if group.is_member:
                 self._keep_consensus(group)
             self._share_result(group)
-        if self._evaluation is not None:
-            self._evaluation.remove()
         self._is_finished = True
         self._guard.disarm()
 
@@ -407,3 +478,20 @@ class DistributedTraining(Training):
             broadcast_model(self.model, group.comm)
             group.steps = steps[0]
             group.open()
+
+    def _state_for_optimizer(self) -> dict[str, Any]:
+        """Add this rank's step count. One rank may save alone, so the exchange's state is left out."""
+        return super()._state_for_optimizer() | {"exchange": {"step": 0 if self._group is None else self._group.steps}}
+
+    def _resume(self, plain: dict[str, Any], state: dict[str, Any]) -> None:
+        """Load what the optimizer's state dict holds, and start a new exchange at its step. Collective."""
+        if (group := self._group) is None or self._is_finished:
+            super()._resume(plain, state)
+            return
+        self._check_is_training("optimizer.load_state_dict()")
+        with self._meeting("optimizer.load_state_dict"), self._guard.communicating():
+            group.close()
+            super()._resume(plain, state)
+            group.steps = max(group.comm.all_gather(state.get("exchange", {}).get("step", 0), "compare the states"))
+            group.open()
+        self._has_loaded_weights = True

@@ -9,6 +9,9 @@ A *meeting* is a call that all ranks make, each at a step of its own: an evaluat
    a finished rank's stale weights never slow down the rest.
 4. If all that remain are in the same call, the meeting takes place. Otherwise they resume.
 
+An *update* is no meeting: a rank whose weights were loaded, or which trains other parameters now, asks for one pause.
+There all ranks merge their weights, take over the change, and continue with a new exchange.
+
 Ranks that have left only take part in step 2. The others pause ten times in a deadline, so that these do not time out.
 
 Ranks of a synchronous strategy also vote in each step on whether any of them has trained. Only a waiting rank needs
@@ -34,6 +37,7 @@ from structlearn.hpc.exchange.strategy import ExchangeCounters
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
 
 FINISH: Final = "finish"
+UPDATE: Final = "update"
 MAX_OPEN_VOTES: Final = 8
 """Steps by which a rank that trains may be ahead of the slowest one between two exchanges."""
 _PAUSES_PER_DEADLINE: Final = 10
@@ -71,6 +75,10 @@ class Participant(Protocol):
 
     def merge(self, exchange: Exchange) -> None:
         """Give all ranks of an exchange the same weights. Collective."""
+        ...
+
+    def update(self, comm: Communicator) -> None:
+        """Make the changes for which any of these ranks has asked, between two exchanges. Collective."""
         ...
 
 
@@ -208,6 +216,12 @@ class RankGroup:
         with self._guard.communicating():
             self.resume()
 
+    def update(self) -> None:
+        """Wait for the next pause, in which all members call :meth:`Participant.update`."""
+        self._wait_for_members(UPDATE)
+        with self._guard.communicating():
+            self.resume()
+
     def finish(self) -> None:
         """Leave, and wait until all ranks have finished. Those that were the last are still members, in a pause."""
         self._wait_for_members(FINISH)
@@ -265,9 +279,16 @@ class RankGroup:
         exchange.quiesce()
         self.consensus_errors += exchange.consensus_errors
         exchange.consensus_errors.clear()
-        everyone, self._announced = self._hear_calls(), True
+        everyone = self._hear_calls()
         calls = {rank: everyone[rank] for rank in self.members}
+        self._announced = UPDATE not in calls.values()  # a meeting needs another pause
         self._participant.at_pause(exchange, exchange.global_step(self.steps), set(calls.values()))
+        if UPDATE in calls.values():
+            self._participant.merge(exchange)
+            self.close()
+            self._participant.update(self.comm)
+            self.open()
+            return self._call == UPDATE
         staying = {rank: call for rank, call in calls.items() if call != FINISH}
         if staying and staying != calls:
             self._continue_with(list(staying))

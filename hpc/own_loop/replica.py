@@ -50,6 +50,7 @@ class Replica:
         world: all ranks.
         next_pause: returns the step after which ``prune`` is due.
         prune: does what pruning needs after a step of the run.
+        update: makes the changes for which any rank has asked.
     """
 
     def __init__(
@@ -59,7 +60,9 @@ class Replica:
         world: Communicator,
         next_pause: Callable[[], int | None],
         prune: Callable[[Exchange, int], None],
+        update: Callable[[Communicator], None],
     ) -> None:
+        self.update = update
         self._training, self._world, self.next_pause, self._prune = training, world, next_pause, prune
         pruning = next((each for each in training.methods if isinstance(each, UnitRemoval)), config.pruning)
         self.config = replace(config, pruning=pruning)

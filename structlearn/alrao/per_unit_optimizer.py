@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from abc import abstractmethod
 from typing import TYPE_CHECKING, Any, Final
 
@@ -90,7 +91,7 @@ class PerUnit(Optimizer):
         for name, module in network.named_modules():
             if isinstance(module, Heads):
                 rates[torch.tensor(table.layers[name])] = rate_grid(module.count, lr_min, lr_max)
-        self._model = network
+        self._model, self._decay = network, decay
         self._no_decay = set(no_decay_parameters(network, decay))
         self._alrao = network if isinstance(network, Alrao) else None
         self._names = list(named)
@@ -99,6 +100,7 @@ class PerUnit(Optimizer):
         lost = torch.zeros(len(rates), dtype=torch.bool, device=device)
         group = {"params": list(named.values()), "rates": rates.to(device), "lost": lost}
         super().__init__([group], {"lr": 1.0, "clip_units": clip_units, **defaults})
+        self.register_load_state_dict_pre_hook(self._check_unit_count)  # an earlier hook may prune the model
         self._initial_rates = rates.clone()
         """The rates on the host, as they were before any unit was lost."""
         self._find_statistics()
@@ -193,10 +195,7 @@ class PerUnit(Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the result of `state_dict`, rates and lost units included."""
-        device, count = self.param_groups[0]["rates"].device, len(self._table)
-        if (saved := len(state_dict["param_groups"][0]["rates"])) != count:
-            raise ValueError(f"the state is of a model of {saved} units, but this one has {count}")
-        clip = self.param_groups[0]["clip_units"]
+        device, clip = self.param_groups[0]["rates"].device, self.param_groups[0]["clip_units"]
         super().load_state_dict(state_dict)
         for group in self.param_groups:
             group.setdefault("clip_units", clip)  # earlier versions had no such option
@@ -204,6 +203,48 @@ class PerUnit(Optimizer):
                 group[key] = torch.as_tensor(group[key]).to(device, copy=True)
         self._broadcast_rates()
         self._save_statistics()
+
+    def _check_unit_count(self, _optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
+        saved, count = len(state_dict["param_groups"][0]["rates"]), len(self._table)
+        if saved != count:
+            raise ValueError(f"the state is of a model of {saved} units, but this one has {count}")
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Train more of the model's parameters, with the rates of their units. They join the only group."""
+        if not self.param_groups:
+            super().add_param_group(param_group)
+            return
+        (group,) = self.param_groups
+        given = param_group["params"]
+        added = [given] if isinstance(given, Tensor) else list(given)
+        if options := sorted(param_group.keys() - {"params"}):
+            warnings.warn(
+                f"Alrao has a rate for each unit and one parameter group, so it ignores {', '.join(options)} of the "
+                f"added group",
+                stacklevel=2,
+            )
+        self.set_parameters(list(dict.fromkeys([*group["params"], *added])))
+
+    def set_parameters(self, parameters: list[Tensor]) -> None:
+        """Train these parameters of the model from now on, in this order.
+
+        Raises:
+            ValueError: one of them is not in the model.
+        """
+        (group,) = self.param_groups
+        names: dict[Tensor, str] = {parameter: name for name, parameter in self._model.named_parameters()}
+        if not names.keys() >= set(parameters):
+            raise ValueError(
+                "Alrao trains the units of its model, and got a parameter that is not in it; make it a part of the "
+                "model from the start, or give it an optimizer of its own"
+            )
+        sizes_before = self._unit_sizes()
+        group["params"], self._names = parameters, [names[parameter] for parameter in parameters]
+        self._no_decay = set(no_decay_parameters(self._model, self._decay))
+        self._set_unit_table(self._table, group["rates"].device)
+        self._broadcast_rates()
+        sizes = self._unit_sizes()
+        group["start"] = torch.where(sizes > sizes_before, sizes.maximum(group["start"]), group["start"])
 
     def redraw(self, rates: Tensor) -> None:
         """Set the rates of all units, [units]; no unit counts as lost any more."""

@@ -53,6 +53,7 @@ class MovingAverage(StepHook):
             them, so that a step need not distinguish them from running statistics.
         frozen: Names of the BatchNorms that were in evaluation mode in the last step; their statistics are never
             recomputed.
+        is_outdated: Whether the user has loaded other weights since the last step. These are then the result.
     """
 
     def __init__(self, model: "nn.Module", decay: float) -> None:
@@ -62,6 +63,7 @@ class MovingAverage(StepHook):
         self._model, self._decay, self.steps = model, decay, 0
         self.values = {name: _float32_copy(value) for name, value in averaged_tensors(model).items()}
         self.frozen: list[str] = []
+        self.is_outdated = False
         self._norms = tracking_batch_norms(model)
         self._slots: list[tuple[nn.Module, str]] = []
 
@@ -72,7 +74,7 @@ class MovingAverage(StepHook):
         if not self._slots:  # a state_dict in every step takes three times as long as this list (ResNet-50)
             split = [name.rpartition(".") for name in self.values]
             self._slots = [(self._model.get_submodule(layer), name) for layer, _, name in split]
-        self.steps += 1
+        self.steps, self.is_outdated = self.steps + 1, False
         self.frozen = [name for name, norm in self._norms.items() if not norm.training]
         with torch.no_grad():
             current = [getattr(module, name) for module, name in self._slots]
@@ -97,7 +99,15 @@ class MovingAverage(StepHook):
         from structlearn.torch_utils.averaging_rules import averaged_tensors
 
         self.values = {name: _float32_copy(value) for name, value in averaged_tensors(self._model).items()}
-        self.steps, self._slots = steps, []
+        self.steps, self._slots, self.is_outdated = steps, [], False
+
+    def inspect_weights(self) -> None:
+        """Reset the average to the new initial weights."""
+        self.restart(0)
+
+    def after_load(self) -> None:
+        """Let the loaded weights be the result. If training continues, so does the average."""
+        self.is_outdated = True
 
     def start_again(self) -> None:
         """Reset the average to the model's current values."""
@@ -112,11 +122,13 @@ class MovingAverage(StepHook):
         """Load the average into the model, or into a copy of it that holds the current values."""
         from structlearn.torch_utils.averaging_rules import load_average
 
-        load_average(model, self.values)
+        if not self.is_outdated:
+            load_average(model, self.values)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the average, the number of steps in it, and the frozen BatchNorms."""
-        return {"values": dict(self.values), "steps": self.steps, "frozen": list(self.frozen)}
+        state = {"values": dict(self.values), "steps": self.steps, "frozen": list(self.frozen)}
+        return {**state, "is_outdated": True} if self.is_outdated else state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
@@ -127,6 +139,7 @@ class MovingAverage(StepHook):
             saved, average = values[name], self.values[name]
             self.values[name] = average.copy_(saved) if average.shape == saved.shape else saved.to(average, copy=True)
         self.steps, self.frozen = int(state["steps"]), list(state.get("frozen", ()))
+        self.is_outdated = bool(state.get("is_outdated"))
 
     def _from_legacy_keys(self, values: "dict[str, Tensor]") -> "dict[str, Tensor]":
         """Convert an earlier version's state, which used state_dict keys (wrappers change these), to tensor names."""

@@ -62,11 +62,14 @@ class auto(ScheduleFreeMethod):
 
     In your own loop, the notes of `schedule_free` apply, and:
 
-    - Call `run.optimizer()` without arguments, and use no scheduler. `run.learning_rate` is the chosen rate; the logger
-      `structlearn` reports it (INFO) and each recovery (WARNING).
-    - Take the loss from `run.loss`. When you accumulate gradients, divide it by the number of batches.
+    - Call `run.optimizer()` without arguments. `run.learning_rate` is the chosen rate; the logger `structlearn` reports
+      it (INFO) and each recovery (WARNING).
+    - A scheduler, or an `lr` that the script sets, is ignored with one warning. But 0 freezes a parameter group, and a
+      group whose `lr` is more than a hundredth of the highest one gets that fraction of the rate.
+    - Take the loss from `run.loss`. When you accumulate gradients, divide it by the number of batches. The size of any
+      other loss is estimated from its gradient at the model's outputs, which is rougher.
+    - The rate is chosen again when unfrozen or added parameters more than double the trained weights.
     - Clip with `clip`. `clip_grad_norm_` hides the size of the gradient, so the rate may get too high.
-    - Save `run.state_dict()`. The optimizer's state alone lacks the rate.
     """
 
     name: Literal["auto"] = "auto"
@@ -88,13 +91,14 @@ class schedule_free(ScheduleFreeMethod):
     Gradients are computed at the training weights, and the result is their running average. There is no
     `optimizer.train()` or `optimizer.eval()` to call.
 
-    - The average is used by `run.export_model()`, and by `run.model(x)` in evaluation mode without gradients. An
-      evaluation holds one more copy of the weights until the next step.
-    - Everything else sees the training weights: `run.model.state_dict()`, copies of the model, and calls of its
-      submodules or of `forward`. Loading weights into the model starts a new average.
-    - BatchNorm statistics are recomputed for the average, on the latest 1,024 training samples (at most 128 MiB).
-      `run.state_dict()` then contains these samples. Frozen BatchNorms keep their statistics. With SyncBatchNorm, all
-      processes must evaluate or export together.
+    - `run.export_model()` and `run.model.state_dict()` have the average. So has the model itself from `eval()` to
+      `train()`, for `generate`, submodules and copies too; that takes one more copy of the weights. A loop that trains
+      in evaluation mode gets the average only without gradients.
+    - In training mode, the parameters and copies of the model have the training weights. `optimizer.state_dict()` holds
+      these too, for an exact resume. Loading other weights into the model starts a new average.
+    - BatchNorm statistics are recomputed for the average, on the process's latest 1,024 training samples (at most 128
+      MiB). The state of the training and of the optimizer then contains these samples. Frozen BatchNorms keep their
+      statistics.
     - Keep the parameters in float32: 16 bits round the average away. Autocast is fine.
     """
 

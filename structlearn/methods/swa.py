@@ -94,7 +94,7 @@ class UniformAverage(MovingAverage):
         """Load the mean into a copy of the model and recompute its statistics. Do nothing before averaging starts."""
         from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics
 
-        if self.steps:
+        if self.steps and not self.is_outdated:
             super().answer(model)
             if self._batches is not None:
                 recompute_batch_norm_statistics(model, (inputs for inputs, _ in self._batches), frozen=self.frozen)

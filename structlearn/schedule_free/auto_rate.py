@@ -22,7 +22,7 @@ from structlearn.torch_utils.delayed_read import DelayedRead
 from structlearn.torch_utils.reductions import accumulation_dtype
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from torch.optim import Optimizer
 
@@ -107,6 +107,25 @@ class AutoRate(ScheduleFreeAverage):
         """Choose the first learning rate for the weights that were loaded, and take them as the last good state."""
         self.probe = RateProbe.from_model(self.model, pretrained=self._pretrained)
         self._copy_model()
+        self._set_rate()
+
+    def after_load(self) -> None:
+        """Begin a new average at the loaded weights, and take them as the last good state."""
+        super().after_load()
+        self._copy_model()
+
+    def parameters_added(self, added: Sequence[Tensor]) -> None:
+        """Choose the rate again if most of the trained weights are new: it was chosen for the others' gradients."""
+        trained = sum(parameter.numel() for group in self.optimizer.param_groups for parameter in group["params"])
+        if 2 * sum(parameter.numel() for parameter in added) > trained and self.steps:
+            self.read_measurement()
+            self.probe.keeps_loss |= self.steps >= PROBE_EVERY  # the present loss is lower, and would lower the rate
+            recoveries = self.health.recoveries
+            self.start_again()
+            self.health.recoveries = recoveries
+        for name, tensor in self._changing_tensors().items():
+            if name not in self.values:
+                self.values[name] = tensor.detach().to(accumulation_dtype(tensor), copy=True)
         self._set_rate()
 
     # --- the learning rate -----------------------------------------------------------------------------
@@ -194,7 +213,7 @@ class AutoRate(ScheduleFreeAverage):
         if self._pending is None:
             return
         (norm, loss_sum, count), health, self._pending = self._pending.read(), self.health, None
-        if loss_sum > 0:
+        if loss_sum > 0 and not self.probe.keeps_loss:
             self.probe.loss = loss_sum / count
         if health.diverged or not norm < self._limit(EXPLODED):
             if not health.diverged and health.recoveries == MAX_RECOVERIES:
@@ -307,6 +326,9 @@ class AutoRate(ScheduleFreeAverage):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
+        tensors = averaged_tensors(self.model)
+        for name in (state["values"].keys() - self.values.keys()) & tensors.keys():  # unfrozen since the start
+            self.values[name] = tensors[name].detach().to(accumulation_dtype(tensors[name]), copy=True)
         super().load_state_dict(state)
         self.probe, self.health = RateProbe(**state["probe"]), Health(**state["health"])
         self._losses.copy_(state["losses"])

@@ -66,8 +66,9 @@ class ScheduleFreeAverage(StepHook):
     def replace_if_diverged(self, model: nn.Module) -> None:
         """Load the last good state, if there is one, into a model in which :meth:`answer` has left NaN."""
 
-    def inspect_weights(self) -> None:
-        """Take note of new initial weights, which were loaded before the first step."""
+    def after_load(self) -> None:
+        """Begin a new average at the loaded weights, since the old one does not belong to them."""
+        self.optimizer.restart()
 
     def start_again(self) -> None:
         """Begin a new average at the model's current weights."""

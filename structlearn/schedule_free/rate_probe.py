@@ -67,6 +67,8 @@ class RateProbe:
     """Running mean of the gradients' 1-norms; 0 before the first."""
     peak_norm: float = 0.0
     """The highest value of `norm`."""
+    keeps_loss: bool = False
+    """Whether `loss` is final, because the rate is being chosen a second time in the same training."""
 
     @classmethod
     @torch.no_grad()

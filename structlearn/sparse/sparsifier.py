@@ -221,6 +221,10 @@ class Sparsifier(StepHook, ABC):
         if not (self._zeros_are_kept and keeps_zeros(optimizer)):
             self.masks.on_weights()
 
+    def after_load(self) -> None:
+        """Set the pruned weights among the loaded ones to zero."""
+        self.masks.on_weights()
+
     def follow(self, cut: Cut) -> None:
         """Cut the masks as the model was cut."""
         self.masks.follow(cut)

@@ -3,148 +3,212 @@
 from __future__ import annotations
 
 import warnings
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from structlearn.schedule_free.average import BATCH_NORM_SAMPLES
 from structlearn.step_hook import StepHook
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
-from structlearn.torch_utils.restore_state import use_buffer_copies
-from structlearn.torch_utils.spectral_norm import spectral_norms
-from structlearn.training.recent_inputs import EagerHook, RecentInputs
+from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, TrainOverride
+from structlearn.torch_utils.restore_state import override_attribute
+from structlearn.training.recent_inputs import RecentInputs
+from structlearn.training.user_loop.weight_swap import WeightSwap
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from structlearn.schedule_free import ScheduleFreeAverage
     from structlearn.structure import Cut
 
 
-class AveragedEvaluation(StepHook):
-    """Makes a model compute with the averaged weights whenever it is called in evaluation mode and without gradients.
+class AveragedEvaluation(ModelHooks, StepHook):
+    """Gives a model the averaged weights from `eval()` until it trains again, and puts them into its `state_dict`.
 
-    The weights are swapped for the duration of each call, so all other code sees the training weights. BatchNorm
-    statistics are recomputed for the average once after each step, on copies of the latest training inputs.
+    The parameters themselves hold the average, so `generate`, submodules and copies use it too. BatchNorm statistics
+    are recomputed for it once after each step, on copies of the latest training inputs.
+
+    Some loops train in evaluation mode, and some put only a part of the model into it. Then the mode does not show what
+    a call is for, and the average is only used without gradients.
 
     Args:
         average: The average of the model's weights.
     """
 
     def __init__(self, average: ScheduleFreeAverage) -> None:
-        self._average, self._model = average, average.model
+        super().__init__(average.model)
+        self._average, self._swap = average, WeightSwap(average, self._refit)
         self._norms = tracking_batch_norms(self._model)
         self._inputs = RecentInputs(self._model, BATCH_NORM_SAMPLES)
-        self._other: list[tuple[Tensor, Tensor]] = []
-        """Each tensor that has an average, with the values that it does not hold at the moment."""
-        self._versions: list[tuple[int, int]] = []
-        """Address and version counter of each parameter when the average was computed."""
-        self._swapped = self._stepped = False
-        self._handles: list[Any] = []
-        self._attach()
+        self._evaluated: nn.Module | None = None
+        """The model, or the part of it, whose evaluation mode the average is loaded for."""
+        self._outermost: nn.Module | None = None
+        """The module whose `forward`, `train` or `state_dict` the user has called, until that returns."""
+        self._is_saving = self._is_fitting = self._watches_parts = False
+        self._switched_parts: set[nn.Module] = set()
+        """The parts on which the user has called `eval()`. Those in `_trained_parts` stayed so in the last step."""
+        self._trained_parts: set[nn.Module] = set()
+        self._has_evaluation_graph = False
+        """Whether the last call with gradients used the average."""
+        self._trains_in_evaluation = False
+        """Whether the gradients of the last step were computed in evaluation mode."""
+        self.attach()
 
-    def _attach(self) -> None:
-        before, after = EagerHook(self._before_call, self._is_needed), EagerHook(self._swap_back, self._is_needed)
-        self._handles = [
-            self._model.register_forward_pre_hook(before, with_kwargs=True, prepend=True),
-            self._model.register_forward_hook(after, always_call=True),
-            self._model.register_load_state_dict_post_hook(EagerHook(self._after_load)),
-        ]
+    def _register(self) -> list[Handle]:
+        before_saving, after_saving = EagerHook(self._before_saving), EagerHook(self._after_saving)
+        before_call, after_call = EagerHook(self._before_call, self._is_needed), EagerHook(self._end, self._is_inside)
+        before_part = EagerHook(self._before_call, lambda: not torch.compiler.is_compiling())
+        handles: list[Handle] = []
+        for module in self._model.modules():
+            if next(module.parameters(), None) is None and module not in self._norms.values():
+                continue
+            handles.append(TrainOverride(module, self._switch_mode))
+            handles.append(module.register_state_dict_pre_hook(before_saving))
+            handles.append(module.register_state_dict_post_hook(after_saving))
+            if module is self._model or self._watches_parts:
+                before = before_call if module is self._model else before_part
+                handles.append(module.register_forward_pre_hook(before, with_kwargs=True, prepend=True))
+                handles.append(module.register_forward_hook(after_call, always_call=True))
+        return handles
+
+    def _watch_parts(self, *, enabled: bool) -> None:
+        """Add or remove hooks on the calls of submodules. They slow a step down, so ordinary training has none."""
+        if enabled != self._watches_parts:
+            self._watches_parts = enabled
+            if self._is_attached:
+                self.attach()
 
     def remove(self) -> None:
-        """Remove the hooks from the model."""
-        self._swap_back()
-        while self._handles:
-            self._handles.pop().remove()
+        """Give the model its training weights, and remove the hooks."""
+        self.restore()
+        super().remove()
 
     @contextmanager
-    def detached(self) -> Iterator[None]:
-        """Remove the hooks within the block: the model computes with the training weights, and can be copied."""
-        had_hooks = bool(self._handles)
-        self.remove()
-        try:
+    def training_weights(self) -> Iterator[None]:
+        """Give the model its training weights within the block, in any mode."""
+        evaluated = self._evaluated
+        self.restore()
+        with self.detached():
             yield
-        finally:
-            if had_hooks:
-                self._attach()
+        if evaluated is not None and not evaluated.training and self._handles:
+            self._load_average(evaluated)
+        self.load_if_evaluating()  # the block may have called eval()
+
+    def load_if_evaluating(self) -> None:
+        """Give the model the average if it is in evaluation mode, and does not train in that."""
+        if self._handles and not self._model.training and not self._trains_in_evaluation:
+            self._load_average(self._model)
+
+    # --- swapping --------------------------------------------------------------------------------------
+
+    def _load_average(self, evaluated: nn.Module) -> None:
+        if self._average.steps:
+            if not self._swap.holds_average:
+                self._swap.load_average()
+            self._evaluated = evaluated
+
+    def _refit(self) -> None:
+        with override_attribute(self, "_is_fitting", value=True):
+            self._fit_statistics(self._model)
+
+    def restore(self, *_: Any) -> None:
+        """Give the model its training weights, until it is evaluated again."""
+        self._swap.restore()
+        self._evaluated = None
 
     # --- the model's hooks -----------------------------------------------------------------------------
 
+    def _switch_mode(self, module: nn.Module, training: bool, switch: Callable[[], Any]) -> Any:
+        if self._outermost is not None or self._is_fitting:
+            return switch()
+        # A model's own train() may merge an adapter into its weights, so it always finds the average.
+        if not training and module is self._model:
+            self._load_average(module)
+        elif not training and self._evaluated is not self._model:
+            self._switched_parts.add(module)
+            if module not in self._trained_parts and self._average.steps:
+                self._watch_parts(enabled=True)
+                self._load_average(module)
+        with override_attribute(self, "_outermost", module):
+            result = switch()
+        if training:
+            self.restore()
+        return result
+
     def _is_needed(self) -> bool:
-        """Return whether the forward hooks may have work. In training without BatchNorm they have none."""
-        return self._swapped or bool(self._norms) or not torch.is_grad_enabled()
+        """Return whether to call the hook. In training without BatchNorm, it must not break a compiled graph."""
+        has_work = self._swap.holds_average or self._has_evaluation_graph or bool(self._norms)
+        return has_work or not torch.is_grad_enabled() or not torch.compiler.is_compiling()
 
-    def _before_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._swap_back()  # after a KeyboardInterrupt, torch does not call the forward hook
-        if torch.is_grad_enabled():
-            if self._norms and self._model.training:
-                self._inputs.keep(args, kwargs)
-        elif not self._model.training and self._average.steps:
-            # The user may have moved, cast or edited the weights since the last call.
-            versions = [(each.data_ptr(), each._version) for each in self._model.parameters()]  # noqa: SLF001
-            if self._other and versions == self._versions:
-                self._swap()
-            else:
-                self._load_average()
-                self._versions = versions
+    def _is_inside(self) -> bool:
+        return self._outermost is not None
 
-    def _swap_back(self, *_: Any) -> None:
-        if self._swapped:
-            self._swap()
+    def _before_call(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any] | None = None) -> None:
+        if kwargs is None:  # an earlier hook of this call has removed this one
+            return
+        # The model itself always counts as outermost: after a KeyboardInterrupt, torch does not call the forward hook.
+        if self._is_fitting or (self._outermost is not None and module is not self._model):
+            return
+        self._outermost = module
+        if not torch.is_grad_enabled():
+            if module is self._model and module.training:
+                self.restore()
+            elif not self._model.training:
+                self._load_average(self._model)
+            return
+        if self._model.training or self._trains_in_evaluation:
+            self.restore()
+        self._has_evaluation_graph = not self._model.training
+        if module is self._model and module.training and self._norms:
+            self._inputs.keep(args, kwargs)
 
-    def _after_load(self, *_: Any) -> None:
-        """Begin a new average at weights that are loaded in mid-training, since the old one does not belong to them."""
-        self._other = []
-        if self._stepped:
-            self._average.optimizer.restart()
-        elif not self._average.steps:
-            self._average.inspect_weights()
+    def _end(self, module: nn.Module, *_: Any) -> None:
+        if module is self._outermost and not self._is_fitting:
+            self._outermost = None
 
-    def _swap(self) -> None:
-        held = [(tensor, tensor.data) for tensor, _ in self._other]
-        for tensor, values in self._other:
-            tensor.data = values
-        self._other, self._swapped = held, not self._swapped
-        torch.clear_autocast_cache()  # it holds casts of the other weights
+    def _before_saving(self, module: nn.Module, _prefix: str, keep_vars: bool) -> None:
+        if self._outermost is None and self._average.steps and not self._swap.holds_average and not keep_vars:
+            self._swap.load_average()
+            self._outermost, self._is_saving = module, True
 
-    def _load_average(self) -> None:
-        """Swap in copies of the tensors that the average changes, and turn them into the average."""
-        parameters, statistics = dict(self._model.named_parameters()), _statistics(self._model)
-        with torch.inference_mode(mode=False), torch.no_grad(), self.detached():
-            self._other = [(parameters[name], parameters[name].detach().clone()) for name in self._average.leads()]
-            self._swap()
-            try:
-                with use_buffer_copies(self._model):
-                    self._average.answer(self._model)
-                    self.answer(self._model)
-                    fitted = _statistics(self._model)
-            except BaseException:
-                self._swap()
-                self._other = []
-                raise
-            self._swap()
-            self._other += zip(statistics, fitted, strict=True)
-            self._swap()
+    def _after_saving(self, module: nn.Module, *_: Any) -> None:
+        if self._is_saving and module is self._outermost:
+            self._swap.restore(keeps_edits=False)
+            self._outermost, self._is_saving = None, False
 
     # --- as a step hook --------------------------------------------------------------------------------
 
-    def forget_average(self, *_: Any) -> None:
-        """Discard the average of the previous step. It is a post-hook of the optimizer's step."""
-        self._other, self._stepped = [], True
+    def before_step(self) -> None:
+        """Give the model its training weights, and note in which modes the gradients were computed."""
+        self.restore()
+        self._outermost, self._is_saving = None, False
+        self._trains_in_evaluation = self._has_evaluation_graph or not self._model.training
+        self._has_evaluation_graph = False
+        self._trained_parts = {part for part in self._switched_parts if not part.training}
+        self._watch_parts(enabled=self._trains_in_evaluation)
+        self._swap.forget()
 
     def follow(self, cut: Cut) -> None:
-        """Discard the average in the old shapes."""
-        self._other = []
+        """Discard the statistics in the old shapes."""
+        self._swap.forget()
 
     def start_again(self) -> None:
-        """Discard the average of the old weights."""
-        self._other = []
+        """Discard the statistics of the old weights."""
+        self._swap.forget()
+
+    def after_load(self) -> None:
+        """Discard the statistics of the old weights."""
+        self._swap.forget()
 
     def answer(self, model: nn.Module) -> None:
         """Recompute the BatchNorm statistics of the model, or of a copy, which holds the averaged weights."""
         self._average.replace_if_diverged(model)
+        self._fit_statistics(model)
+
+    def _fit_statistics(self, model: nn.Module) -> None:
         if not self._average.steps or self._norms.keys() <= set(self._average.frozen):
             return
         if not (inputs := self._inputs.calls()):
@@ -153,24 +217,26 @@ class AveragedEvaluation(StepHook):
                 "was never called as a whole in training; train with run.model(inputs)",
                 stacklevel=2,
             )
-        for name, norm in tracking_batch_norms(model).items():
-            if inputs and name not in self._average.frozen:
-                norm.running_mean.nan_to_num_()
-                norm.running_var.nan_to_num_()
-        recompute_batch_norm_statistics(model, inputs, frozen=self._average.frozen, forward=self._inputs.replay)
+        with ExitStack() as stack:
+            for name, norm in tracking_batch_norms(model).items():
+                if inputs and name not in self._average.frozen:
+                    norm.running_mean.nan_to_num_()
+                    norm.running_var.nan_to_num_()
+                if isinstance(norm, nn.SyncBatchNorm):  # one rank may evaluate or save alone
+                    stack.callback(vars(norm).pop, "forward")
+                    vars(norm)["forward"] = partial(nn.BatchNorm2d.forward, norm)
+            recompute_batch_norm_statistics(model, inputs, frozen=self._average.frozen, forward=self._inputs.replay)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the latest training inputs."""
-        return self._inputs.state_dict()
+        """Return the latest training inputs, and whether the loop trains in evaluation mode."""
+        state = self._inputs.state_dict()
+        if self._trains_in_evaluation:
+            state["trains_in_evaluation"] = True
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
         self._inputs.load_state_dict(state)
-        self._other, self._stepped = [], False
-
-
-def _statistics(model: nn.Module) -> list[Tensor]:
-    """Return the buffers that are fitted to the weights: those of BatchNorm and spectral norm."""
-    vectors = [vector for norm in spectral_norms(model) for vector in norm.vectors]
-    norms = tracking_batch_norms(model).values()
-    return list(dict.fromkeys([*vectors, *(each for norm in norms for each in (norm.running_mean, norm.running_var))]))
+        self._trains_in_evaluation = bool(state.get("trains_in_evaluation"))
+        self._watch_parts(enabled=self._trains_in_evaluation)
+        self._swap.forget()

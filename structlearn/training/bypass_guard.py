@@ -44,6 +44,8 @@ _RESERVED: Final[Any] = WeakIdKeyDictionary()
 _STAND_INS: Final[weakref.WeakKeyDictionary[Optimizer, nn.Module]] = weakref.WeakKeyDictionary()
 _CHECKED: Final[weakref.WeakKeyDictionary[Optimizer, int]] = weakref.WeakKeyDictionary()
 """Optimizers that may step, with their number of parameter groups at the time."""
+_STEPPED: Final[weakref.WeakSet[Optimizer]] = weakref.WeakSet()
+"""Optimizers that have taken a step, and not as a part of another one."""
 _STEPPING: Final[weakref.WeakSet[Optimizer]] = weakref.WeakSet()
 """Owners of reservations that are within a step. An optimizer that steps then is a part of the owner."""
 
@@ -64,6 +66,11 @@ def refuse_others(mine: Optimizer) -> None:
     """Do as :func:`reserve_for_optimizer` without a model: a module that lives as long as the optimizer stands in."""
     _STAND_INS[mine] = nn.ParameterList(_optimizer_parameters(mine))
     reserve_for_optimizer(_STAND_INS[mine], mine)
+
+
+def other_optimizers(mine: Optimizer) -> list[Optimizer]:
+    """Return the optimizers that have taken a step, except this one and its parts."""
+    return [optimizer for optimizer in _STEPPED if optimizer is not mine]
 
 
 def _reserve_parameters(model: nn.Module, parameters: Iterable[Tensor], reservation: _Reservation) -> None:
@@ -96,6 +103,8 @@ def _register_hook() -> None:
 def _check_step(optimizer: Optimizer, _args: Any, _named: Any) -> None:
     if _CHECKED.get(optimizer) == len(optimizer.param_groups):
         return
+    if not _STEPPING:
+        _STEPPED.add(optimizer)
     kind = type(optimizer).__name__
     for reservation in _reservations_of(optimizer):
         if reservation.optimizer is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from abc import ABC, abstractmethod
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -11,7 +12,7 @@ from structlearn.budget import StepPruner
 from structlearn.checks import check_count
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.process_group import Collectives
-from structlearn.schedule_free import ScheduleFreeAdamW, ScheduleFreeAverage
+from structlearn.schedule_free import ScheduleFreeAverage
 from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.training.auto_strength import AutoStrength
@@ -26,7 +27,7 @@ from structlearn.training.compatibility import (
 from structlearn.training.earlier_layers import replace_parameters
 from structlearn.training.epoch_end import EpochTracker
 from structlearn.training.method_setup import create_step_hooks
-from structlearn.training.optimizer_factory import create_optimizer
+from structlearn.training.optimizer_factory import create_optimizer, optimizer_decay
 from structlearn.training.optimizer_hooks import OptimizerHooks
 from structlearn.training.prepared_model import PreparedModel
 from structlearn.training.recent_inputs import InputRecorder
@@ -50,7 +51,7 @@ if TYPE_CHECKING:
     from structlearn.weight_decay import Decay
 
 
-class OptimizedModel(PreparedModel):
+class OptimizedModel(PreparedModel, ABC):
     """The base class of :class:`~structlearn.training.training.Training`, whose arguments it has."""
 
     def __init__(self, model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None) -> None:
@@ -73,6 +74,9 @@ class OptimizedModel(PreparedModel):
     ) -> Optimizer:
         """Create the model's optimizer, with the hooks of all methods on its steps.
 
+        Parameters that are unfrozen later join it, unless you add them yourself or another optimizer trains them. Its
+        `state_dict` also holds the state of the methods, so that and the model's resume the training.
+
         Args:
             make: An optimizer class or factory, called with the parameters and `options`. The default is that of a
                 method (`auto`, Alrao); otherwise SGD, with the learning rate 1 for scaled layers
@@ -87,14 +91,18 @@ class OptimizedModel(PreparedModel):
         create = partial(create_optimizer, self.model, self.methods, make, options, decay=decay, seed=self._seed)
         optimizer = self.begin(create())
         self._create_optimizer = create
-        self._evaluate_with_average(optimizer)
+        self._adopt_optimizer(optimizer, optimizer_decay(self.methods, decay))
         return optimizer
+
+    def _adopt_optimizer(self, optimizer: Optimizer, decay: Decay) -> None:
+        """Do what only an optimizer of :meth:`optimizer` gets, whose weight decay applies to `decay`."""
+        self._evaluate_with_average(optimizer)
 
     def _evaluate_with_average(self, optimizer: Optimizer) -> None:
         for average in [each for each in self.acting if isinstance(each, ScheduleFreeAverage)]:
             self._evaluation = AveragedEvaluation(average)
             self.acting.append(self._evaluation)
-            optimizer.register_step_post_hook(self._evaluation.forget_average)
+            optimizer.register_step_pre_hook(self._evaluation.restore)  # before a closure computes the gradients
 
     def begin(
         self,
@@ -109,19 +117,23 @@ class OptimizedModel(PreparedModel):
         Args:
             optimizer: The optimizer.
             samples: Returns typical inputs, for a trial pruning and for `absorb`; by default the example.
-            cuts: Whether optimizer steps make the cuts towards a size. If not, the caller makes them.
+            cuts: Whether optimizer steps make the cuts towards a size. If not, the caller makes them, and saves the
+                methods' state itself.
             warn: Shows a warning about units that cannot be pruned.
         """
         if self._optimizer is not None:
             raise ValueError("this training has an optimizer already; prepare the model again for another one")
+        if self._unit_removal() is not None and self.structure is not None and self.structure.plan:
+            raise ValueError(
+                "the model was cut to the pruned weights that were loaded and used, so its pruning cannot continue; "
+                "prepare it again, and load the state_dicts of the model and the optimizer before you call it"
+            )
         check_optimizer(optimizer, self.model, self.methods)
         self._samples = samples or self._example_on_device
         if method := self._unit_removal():
-            self._create_pruner(method, optimizer, warn)
-            if distillation := find_self_distillation(self.regularizers):
-                assert isinstance(self.pruner, StepPruner)
-                with attribute_errors_to(method, self.model):
-                    distillation.begin(self.pruner.structure, self.pruner.remaining_share)
+            with self._training_weights():  # trial passes must not cut the model to pruned weights that are waiting
+                self._create_pruner(method, optimizer, warn)
+                self._begin_distillation(method)
         hooks = self._create_step_hooks(optimizer)
         self._optimizer = optimizer
         self._initial_lrs = [{"lr": copy.copy(each["lr"])} if "lr" in each else {} for each in optimizer.param_groups]
@@ -133,7 +145,19 @@ class OptimizedModel(PreparedModel):
             self._sizes = SizeModels(self.pruner, self._export)
             optimizer.register_step_post_hook(self._cut_if_due)
         reserve_for_optimizer(self.model, optimizer)
+        if cuts:
+            self._follow_loop(optimizer)
         return optimizer
+
+    @abstractmethod
+    def _follow_loop(self, optimizer: Optimizer) -> None:
+        """Register the hooks that only a user's loop needs."""
+
+    def _begin_distillation(self, method: UnitRemoval) -> None:
+        if distillation := find_self_distillation(self.regularizers):
+            assert isinstance(self.pruner, StepPruner)
+            with attribute_errors_to(method, self.model):
+                distillation.begin(self.pruner.structure, self.pruner.remaining_share)
 
     def _create_step_hooks(self, optimizer: Optimizer) -> list[StepHook]:
         collectives = Collectives(self._model_device())
@@ -225,11 +249,3 @@ class OptimizedModel(PreparedModel):
     def active_optimizer(self) -> Optimizer | None:
         """The optimizer of :meth:`optimizer` or :meth:`begin`; None before."""
         return self._optimizer
-
-    @property
-    def learning_rate(self) -> float:
-        """The learning rate of the first parameter group; with `auto`, the one that it has chosen, without warm-up."""
-        if self._optimizer is None:
-            raise RuntimeError("there is no optimizer yet; call run.optimizer() first")
-        scale = self._optimizer.scale if isinstance(self._optimizer, ScheduleFreeAdamW) else 1.0
-        return float(self._optimizer.param_groups[0]["lr"] * scale)

@@ -45,7 +45,7 @@ def create_optimizer(
             raise ValueError(f"{own.name} has an optimizer of its own; call optimizer() without arguments")
         if isinstance(own, AllRates):
             return own.optimizer(model, int(torch.randint(2**62, ())) if seed is None else seed_for(seed, "rates"))
-        factory, decay = own.optimizer, own.decay
+        factory = own.optimizer
     if factory is None:
         scaled = any(map(is_scaled, methods))
         lr = defaults.SCALED_SGD_LR if scaled else defaults.SGD_LR
@@ -54,4 +54,9 @@ def create_optimizer(
     if "weight_decay" in options:
         options = {**options, "weight_decay": initial_decay(options["weight_decay"])}
     trainable = [each for each in model.parameters() if each.requires_grad]
-    return factory(make_param_groups(trainable, no_decay_parameters(model, decay)), **options)
+    return factory(make_param_groups(trainable, no_decay_parameters(model, optimizer_decay(methods, decay))), **options)
+
+
+def optimizer_decay(methods: Sequence[Method], given: Decay) -> Decay:
+    """Return the parameters that weight decay applies to: as given, unless a method has its own optimizer."""
+    return next((method.decay for method in methods if isinstance(method, ScheduleFreeMethod)), given)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from torch import Tensor, nn
     from torch.optim import Optimizer
@@ -31,12 +31,16 @@ class OptimizerHooks:
         regularizers: The regularizers whose terms the loss must include.
         pruner: The pruner, if any. Its `factor` multiplies the learning rate of each step.
         acting: The other step hooks, in the order in which they are called.
+
+    Attributes:
+        before_methods: Called in each step once the gradients are ready, before any method sees them.
     """
 
     def __init__(
         self, optimizer: Optimizer, regularizers: Regularizers, pruner: BasePruner | None, acting: Sequence[StepHook]
     ) -> None:
         self._regularizers, self.pruner, self.acting = regularizers, pruner, list(acting)
+        self.before_methods: Callable[[], None] = lambda: None
         self._saved_lrs: list[Any] = []
         self._device = _parameters(optimizer)[0].device
         optimizer.register_step_pre_hook(self._pre_step)
@@ -61,6 +65,7 @@ class OptimizerHooks:
         return ((args[0], computed, *args[2:]), named) if len(args) > 1 else (args, {**named, "closure": computed})
 
     def _prepare_step(self, optimizer: Optimizer) -> None:
+        self.before_methods()
         self._check_step(optimizer)
         _unscale_gradients(optimizer)
         share: Tensor | float = 1.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from structlearn.sparse import Sparsifier
     from structlearn.step_hook import StepHook
     from structlearn.structure import Cut
+    from structlearn.torch_utils.model_hooks import ModelHooks
     from structlearn.training.averaged_evaluation import AveragedEvaluation
     from structlearn.training.recent_inputs import InputRecorder
     from structlearn.training.step_cuts import StepCuts
@@ -68,6 +69,8 @@ class PreparedModel:
         self._optimizer: Optimizer | None = None
         self._manual_updates = ManualUpdateDetector(model, "")
         self._evaluation: AveragedEvaluation | None = None
+        self._model_hooks: list[ModelHooks] = []
+        """The other hooks that watch what a user's loop does to the model."""
         self._step_cuts: StepCuts | None = None
         self._inputs: InputRecorder | None = None
         """The latest training inputs, for the cuts of a pruner."""
@@ -146,6 +149,10 @@ class PreparedModel:
     @torch.no_grad()
     def follow(self, decision: Decision) -> Cut:
         """Apply a pruning decision to the model, the optimizer's state, and all methods."""
+        with self._training_weights():
+            return self._follow(decision)
+
+    def _follow(self, decision: Decision) -> Cut:
         if decision.head is not None:
             assert isinstance(self.model, Alrao)
             cut = self.model.keep(decision.head, self._optimizer)
@@ -193,9 +200,15 @@ class PreparedModel:
     def _example_if_given(self) -> Example | None:
         return None if self.setting.inputs is None else self._example_on_device()
 
-    def _training_weights(self) -> AbstractContextManager[None]:
-        """Return a context in which the model never computes with averaged weights, and can be copied."""
-        return nullcontext() if self._evaluation is None else self._evaluation.detached()
+    @contextmanager
+    def _training_weights(self) -> Iterator[None]:
+        """Give the model its training weights within the block, and remove the hooks that watch the user's loop."""
+        with ExitStack() as stack:
+            if self._evaluation is not None:
+                stack.enter_context(self._evaluation.training_weights())
+            for hooks in self._model_hooks:
+                stack.enter_context(hooks.detached())
+            yield
 
     @contextmanager
     def _copyable(self) -> Iterator[None]:

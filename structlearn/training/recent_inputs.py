@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
+from structlearn.torch_utils.model_hooks import EagerHook
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -91,10 +93,13 @@ class InputRecorder(RecentInputs):
         """Begin to keep inputs, or stop and drop them."""
         self._remove_hook()
         if enabled:
-            hook = EagerHook(self.keep, lambda: self._model.training and torch.is_grad_enabled())
+            hook = EagerHook(self._before_call, lambda: self._model.training and torch.is_grad_enabled())
             self._hook = self._model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
         else:
             self.clear()
+
+    def _before_call(self, _model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self.keep(args, kwargs)
 
     def _remove_hook(self) -> None:
         if self._hook is not None:
@@ -118,21 +123,6 @@ class InputRecorder(RecentInputs):
         for call in calls:
             self.replay(model, call)
         return len(calls)
-
-
-class EagerHook:
-    """A module hook that calls a function outside torch.compile, if a condition holds. A copy or pickle never does."""
-
-    def __init__(self, call: Callable[..., None] | None = None, condition: Callable[[], bool] = lambda: True) -> None:
-        self._call, self._condition = None if call is None else torch.compiler.disable(call), condition
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return EagerHook, ()
-
-    def __call__(self, _module: nn.Module, *arguments: Any) -> None:
-        """Call the function with the hook's arguments, without the module."""
-        if self._call is not None and self._condition():
-            self._call(*arguments)
 
 
 def _map_tensors(value: Any, function: Callable[[Tensor], Tensor]) -> Any:

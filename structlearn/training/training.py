@@ -1,6 +1,6 @@
 """`Training`, which `prepare` returns: the interface of all methods to a training loop.
 
-It has the steps, the epochs and the saved state; the other modules of this package do the work.
+It has the steps, the epochs and the export; the other modules of this package do the work.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, ClassVar
 
+import torch
 from torch import distributed
 
 from structlearn.alrao import Alrao
@@ -23,18 +24,14 @@ from structlearn.process_group import Collectives, broadcast_value, is_distribut
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision
 from structlearn.sparse.sparsifier import reset_optimizer_state
-from structlearn.structure import Plan
-from structlearn.structure.plan import plan_between
 from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
 from structlearn.training.compatibility import (
     check_methods,
 )
-from structlearn.training.earlier_layers import methods_with_attention
 from structlearn.training.epoch_end import Epoch
 from structlearn.training.model_conventions import is_causal_language_model
 from structlearn.training.model_export import finish_export
-from structlearn.training.optimized_model import OptimizedModel
-from structlearn.training.state_check import check_state_fits
+from structlearn.training.resumable_model import ResumableModel
 from structlearn.training.training_loss import TrainingLoss
 
 if TYPE_CHECKING:
@@ -47,7 +44,7 @@ if TYPE_CHECKING:
     from structlearn.training.task_losses import Criterion
 
 
-class Training(OptimizedModel):
+class Training(ResumableModel):
     """A model with its methods, and their hooks on its optimizer. :func:`prepare` creates one.
 
     Layers are converted and regularizers attached immediately. The structure, pruners and penalties are created with
@@ -131,6 +128,8 @@ class Training(OptimizedModel):
         self._check_ready()
         loss, task_loss = self._loss.in_training(self.model, self.regularizers, outputs, targets)
         self.auto_strength.observe_loss(task_loss)
+        if self._estimate is not None and not torch.compiler.is_compiling():
+            self._estimate.remove()
         for each in self.acting:
             each.observe_loss(loss)
         return loss
@@ -169,7 +168,8 @@ class Training(OptimizedModel):
                     f"auto sets {', '.join(self.strengths)} from the validation loss; pass it: "
                     f"run.end_epoch(score, valid_loss=...)"
                 )
-            self._adjust_strengths(float(valid_loss))
+            with self._training_weights():
+                self._adjust_strengths(float(valid_loss))
         if self.pruner is None:
             return self._tracker.end_epoch(score, self._model_device())
         if not isinstance(self.pruner, Pruner):
@@ -214,11 +214,9 @@ class Training(OptimizedModel):
         if len(self.sparsifier.levels) == self.sparsifier.planned:
             return False
         self._manual_updates.check()
-        collectives = Collectives(self._model_device())
         with self._training_weights():
-            choice = self.sparsifier.choose(batches, self._loss.of_task, collectives)
-            self.follow(self.sparsifier.apply(choice, self._example_on_device(), collectives))
-        self.start_again()
+            self._prune_weights(batches)
+            self.start_again()
         if self.sparsifier.levels[-1].emptied:
             remedy = ', or give scope="layer"' * any(getattr(each, "scope", "") == "global" for each in self.methods)
             logging.getLogger(__name__).warning("%s%s", self.sparsifier.levels[-1].guard_warning(), remedy)
@@ -226,12 +224,13 @@ class Training(OptimizedModel):
 
     def start_again(self) -> None:
         """Reset the state of the optimizer and the methods, after the model was rewound to its initial weights."""
-        if self._optimizer is not None:
-            reset_optimizer_state(self._optimizer)
-            for group, rate in zip(self._optimizer.param_groups, self._initial_lrs, strict=False):
-                group.update(copy.deepcopy(rate))
-        for each in self.acting:
-            each.start_again()
+        with self._training_weights():
+            if self._optimizer is not None:
+                reset_optimizer_state(self._optimizer)
+                for group, rate in zip(self._optimizer.param_groups, self._initial_lrs, strict=False):
+                    group.update(copy.deepcopy(rate))
+            for hook in self.acting:
+                hook.start_again()
         self.auto_strength.start_again()
         self._tracker.best_score = -inf
 
@@ -254,7 +253,7 @@ class Training(OptimizedModel):
             chosen = int(self.model.switch.posterior().argmax()) if best is None else best
             self.follow(Decision(head=broadcast_value(chosen, self._model_device())))
 
-    # --- results and state -----------------------------------------------------------------------------
+    # --- results ---------------------------------------------------------------------------------------
 
     def export_model(self, size: float | str | None = None) -> nn.Module:
         """Return the trained model as a copy made of standard torch layers, in evaluation mode.
@@ -271,6 +270,7 @@ class Training(OptimizedModel):
         Raises:
             ValueError: the training has no such size, or has not come to it.
         """
+        self._pruned.load_now()
         if size is not None:
             if self._sizes is None:
                 raise ValueError(f"got the size {size}, but this training has no sizes; see methods.budget(sizes=...)")
@@ -296,64 +296,3 @@ class Training(OptimizedModel):
         return finish_export(model, self.setting.inputs, self.methods)
 
     plain = export_model
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return all state, as plain values and tensors: of the model, the optimizer and the methods."""
-        return {
-            "methods": [each.name for each in self.methods],
-            "model": self.model.state_dict(),
-            "optimizer": None if self._optimizer is None else self._optimizer.state_dict(),
-            "plan": None if self.structure is None else self.structure.plan.as_dict(),
-            **({"units": list(method.units)} if (method := self._unit_removal()) else {}),
-            **({"attention": names} if (names := methods_with_attention(self.methods)) else {}),
-            "head": self.head,
-            "pruner": None if self.pruner is None else self.pruner.state_dict(),
-            **({} if self.sparsifier is None else {"sparsity": self.sparsifier.state_dict()}),
-            **({"regularizers": state} if (state := self.regularizers.state_dict()) else {}),
-            **({"sizes": sizes} if self._sizes and (sizes := self._sizes.state_dict()) else {}),
-            **({} if self._inputs is None else {"step_cuts": self._inputs.state_dict()}),
-            **({"auto_strength": state} if (state := self.auto_strength.state_dict()) else {}),
-            "acting": [each.state_dict() for each in self.acting],
-            "epochs": self._tracker.epochs,
-            "best": self._tracker.best_score,
-        }
-
-    def load_state_dict(self, state: dict[str, Any], *, partial: bool = False) -> None:
-        """Load the result of :meth:`state_dict` into a training prepared in the same way, with its optimizer.
-
-        Methods continue with the `units` that they began with, and without `attention` if they began without it.
-
-        Args:
-            state: The state.
-            partial: It lacks the optimizer and tensors of the model, which a trainer saves and loads itself.
-
-        Raises:
-            ValueError: the methods are others, or there is no optimizer yet; or this training has removed units that
-                the state has, or has another teacher.
-        """
-        has_optimizer = None if partial else self._optimizer is not None
-        check_state_fits(state, [each.name for each in self.methods], self.head, has_optimizer)
-        self._restore_options(state)
-        self.regularizers.load_state_dict(state.get("regularizers", {}))
-        self.auto_strength.load_state_dict(state.get("auto_strength", {}))
-        if self._sizes is not None:
-            self._sizes.load_state_dict(state.get("sizes", []), lambda plan: self.follow(Decision(plan)))
-        if self.structure is not None and (plan := plan_between(self.structure.plan, Plan.from_dict(state["plan"]))):
-            self.follow(Decision(plan))
-        self._manual_updates.stop()
-        if state.get("head") != self.head:
-            self.follow(Decision(head=state["head"]))
-        with self._training_weights():
-            self.model.load_state_dict(state["model"], strict=not partial)
-        if self._optimizer is not None and not partial:
-            self._optimizer.load_state_dict(state["optimizer"])
-        if self.pruner is not None:
-            self.pruner.load_state_dict(state["pruner"])
-        if self._inputs is not None and "step_cuts" in state:
-            self._inputs.load_state_dict(state["step_cuts"])
-        self._record_inputs()
-        if self.sparsifier is not None:
-            self.sparsifier.load_state_dict(state["sparsity"])
-        for each, hook_state in zip(self.acting, state["acting"], strict=True):
-            each.load_state_dict(hook_state)
-        self._tracker.epochs, self._tracker.best_score = int(state["epochs"]), float(state.get("best", -inf))

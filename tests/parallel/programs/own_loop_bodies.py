@@ -313,6 +313,59 @@ def body_differences_between_ranks_are_errors_on_all():
             structlearn.prepare(nn.Linear(2, 2), GOSSIP[0])
 
 
+def body_loaded_weights_survive_every_exchange():
+    loaded = network(seed=7)
+    for method in [*ALL, DILOCO]:
+        for steps_before in (0, 5):
+            run, optimizer = prepared(method)
+            train(run, optimizer, range(steps_before))
+            with run.consensus():
+                pass
+            optimizer.param_groups[0]["lr"] = 0.0
+            run.model.load_state_dict(loaded.state_dict())
+            train(run, optimizer, range(7))
+            run.finish()
+            torch.testing.assert_close(run.model[0].weight, loaded[0].weight, msg=f"{method}, {steps_before}")
+
+
+def body_a_layer_that_ranks_unfreeze_at_different_steps_is_exchanged():
+    for method in [*ALL, DILOCO]:
+        model = network()
+        model[0].requires_grad_(False)
+        run = structlearn.prepare(model, m.auto(), method, seed=1, deadline_s=DEADLINE_S)
+        optimizer, before = run.optimizer(), network(0)[0].weight
+        train(run, optimizer, range(5 + 3 * RANK))
+        run.model.requires_grad_()
+        train(run, optimizer, range(20, 80))
+        run.finish()
+        assert is_same_on_all_ranks(run.model)
+        assert (run.model[0].weight - before).abs().max() > 0.01, method
+        assert accuracy(run.model) > 0.7, method
+
+
+def body_the_state_dicts_of_model_and_optimizer_resume_between_cuts():
+    budget = m.budget(flops=0.4, until_step=24, multiple_of=1)
+    for method in ALL:
+        first, optimizer = prepared(m.auto(), budget, method, steps=60)
+        train(first, optimizer, range(16))
+        with first.consensus():
+            width = first.model[0].out_features
+        first.model.eval()
+        weights, state = copy.deepcopy([first.model.state_dict(), optimizer.state_dict()])
+        rate = first.learning_rate
+        first.finish()
+        run, optimizer = prepared(m.auto(), budget, method, steps=60)
+        run.model.load_state_dict(weights)
+        optimizer.load_state_dict(state)
+        assert run.model[0].out_features == width < 24
+        assert run.learning_rate == rate
+        train(run, optimizer, range(16, 60))
+        run.finish()
+        assert is_same_on_all_ranks(run.model)
+        assert run.model[0].out_features == 9, method
+        assert accuracy(run.model) > 0.6, method
+
+
 if __name__ == "__main__":
     for name in sys.argv[2:] or [each for each in globals() if each.startswith("body_")]:
         try:

@@ -149,7 +149,7 @@ def test_a_bad_batch_before_the_first_snapshot_returns_to_the_initial_state(bad,
     run = train(prepared(model=network(batch_norm=True)), noticed, bad={bad})
     initial = network(batch_norm=True)
     initial[1].num_batches_tracked += noticed
-    assert_same(run.model, initial)
+    torch.testing.assert_close(run.state_dict()["model"], initial.state_dict(), rtol=0, atol=0)
     assert run.learning_rate == hook(run).probe.rate(noticed) / BACKOFF
     assert caplog.messages == [
         (
@@ -180,7 +180,7 @@ def test_a_divergence_in_the_last_steps_does_not_reach_the_result(caplog):
     assert_same(run.export_model(), good)
     with torch.no_grad():
         assert run.model.eval()(INPUTS).equal(good(INPUTS))
-    assert run.model[0].weight.isnan().any()
+    assert run.model.train()[0].weight.isnan().any()
     assert "evaluation and export use the last good weights" in caplog.text
 
 

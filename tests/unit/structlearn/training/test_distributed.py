@@ -58,6 +58,41 @@ distributed.destroy_process_group()
 """
 
 
+LATE_CHANGES = """
+import sys
+import torch
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+import structlearn
+from structlearn import methods as m
+
+rank = int(sys.argv[2])
+distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/store", rank=rank, world_size=2)
+torch.manual_seed(rank)
+net = nn.Sequential(nn.Linear(4, 64), nn.ReLU(), nn.Linear(64, 3))
+net[0].requires_grad_(False)
+run = structlearn.prepare(net, m.auto())
+optimizer = run.optimizer()
+if rank == 0:
+    run.model.load_state_dict({name: 3 * value for name, value in net.state_dict().items()})
+model = DistributedDataParallel(run.model)
+before = run.model[0].weight.clone()
+for step in range(20):
+    run.model[0].requires_grad_(step >= 10)
+    inputs = torch.randn(16, 4)
+    run.loss(model(inputs), inputs[:, :3].argmax(1)).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+assert not run.model[0].weight.equal(before)
+torch.save([run.model.state_dict(), run.state_dict()["model"]], f"{sys.argv[1]}/{rank}.pt")
+distributed.destroy_process_group()
+"""
+
+
+def test_processes_stay_identical_when_one_loads_weights_and_all_unfreeze_a_layer(tmp_path, environment):
+    assert_both_ranks_save_the_same(LATE_CHANGES, tmp_path, environment)
+
+
 def test_all_processes_judge_alraos_output_layers_alike(tmp_path, environment):
     assert_both_ranks_save_the_same(ALRAO, tmp_path, environment)
 

@@ -1,0 +1,119 @@
+"""Hooks that a training keeps on a user's model. They can be taken off for a while, and do nothing in a copy."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
+
+import torch
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from torch import nn
+
+
+class Handle(Protocol):
+    """Undoes the registration of a hook."""
+
+    def remove(self) -> None:
+        """Remove the hook."""
+
+
+class ModelHooks(ABC):
+    """Hooks on the modules of a model. They are on it from :meth:`attach` to :meth:`remove`.
+
+    Args:
+        model: The model.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._handles: list[Handle] = []
+        self._is_attached = False
+        self._suspensions = 0
+
+    @abstractmethod
+    def _register(self) -> list[Handle]:
+        """Register the hooks on the model's present modules."""
+
+    def attach(self) -> None:
+        """Put the hooks on the model, in place of any earlier ones."""
+        self._is_attached = True
+        self._unregister()
+        if not self._suspensions:
+            self._handles = self._register()
+
+    def remove(self) -> None:
+        """Remove the hooks from the model."""
+        self._is_attached = False
+        self._unregister()
+
+    def _unregister(self) -> None:
+        while self._handles:
+            self._handles.pop().remove()
+
+    @contextmanager
+    def detached(self) -> Iterator[None]:
+        """Remove the hooks within the block."""
+        self._suspensions += 1
+        self._unregister()
+        try:
+            yield
+        finally:
+            self._suspensions -= 1
+            if self._is_attached:
+                self.attach()
+
+
+class EagerHook:
+    """A module hook that calls a function outside torch.compile, if a condition holds. A copy or pickle never does."""
+
+    def __init__(self, call: Callable[..., None] | None = None, condition: Callable[[], bool] = lambda: True) -> None:
+        self._call, self._condition = None if call is None else torch.compiler.disable(call), condition
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return EagerHook, ()
+
+    def __call__(self, *arguments: Any) -> None:
+        """Call the function with the hook's arguments, of which the module is the first."""
+        if self._call is not None and self._condition():
+            self._call(*arguments)
+
+
+class TrainOverride:
+    """Stands in for the `train` method of one module, for which torch has no hook. A copy or pickle does not get it.
+
+    Args:
+        module: The module.
+        switch: Called with the module, the new mode, and a function that sets that mode.
+    """
+
+    def __init__(self, module: nn.Module, switch: Callable[[nn.Module, bool, Callable[[], Any]], Any]) -> None:
+        self._module, self._switch = module, switch
+        self._replaced = vars(module).get("train")
+        vars(module)["train"] = self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if self._replaced is None:
+            return partial, (type(self._module).train, self._module)
+        return partial, (self._replaced,)
+
+    def __call__(self, mode: bool = True) -> Any:
+        """Set the module's mode, as `nn.Module.train` does."""
+        train = self._replaced or partial(type(self._module).train, self._module)
+        if torch.compiler.is_compiling():
+            return train(mode)
+        return self._switch(self._module, mode, partial(train, mode))
+
+    def remove(self) -> None:
+        """Give the module its own method back, unless the user has replaced it again."""
+        attributes = vars(self._module)
+        if attributes.get("train") is not self:
+            return
+        if self._replaced is None:
+            del attributes["train"]
+        else:
+            attributes["train"] = self._replaced

@@ -1,0 +1,133 @@
+"""Loading the ``state_dict`` of a pruned model into one that is still whole."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+METADATA_KEY: Final = "structlearn_cuts"
+"""Names the cuts in the metadata of a state dict. An entry of its own would not load into copies of the model."""
+
+
+class PrunedWeights(ModelHooks):
+    """Holds weights with smaller shapes back, until the model has been cut to them.
+
+    A script loads the weights before the optimizer's state, which has the cuts; Lightning even before there is an
+    optimizer. The model cannot be cut at once, because a pruner must see it whole. If the model is used first, no
+    training is being resumed, and the cuts come from the metadata of the state dict.
+
+    Args:
+        model: The model.
+        describe_cuts: Returns the model's cuts as plain data; nothing if it is whole.
+        make_cuts: Cuts the model as that data says.
+    """
+
+    def __init__(
+        self, model: nn.Module, describe_cuts: Callable[[], dict[str, Any]], make_cuts: Callable[[dict[str, Any]], None]
+    ) -> None:
+        super().__init__(model)
+        self._describe_cuts, self._make_cuts = describe_cuts, make_cuts
+        self._waiting: dict[str, Any] = {}
+        self._cuts: dict[str, Any] = {}
+        """The cuts of the waiting weights, if their metadata has survived."""
+        self._guards: list[Handle] = []
+
+    def _register(self) -> list[Handle]:
+        self._guard_calls()
+        return [
+            self._model.register_state_dict_post_hook(EagerHook(self._after_saving)),
+            self._model.register_load_state_dict_pre_hook(EagerHook(self._before_loading)),
+        ]
+
+    def _unregister(self) -> None:
+        super()._unregister()
+        self._remove_guards()
+
+    def _guard_calls(self) -> None:
+        if self._waiting:
+            guard = EagerHook(lambda *_: self.load_now())
+            self._guards = [module.register_forward_pre_hook(guard, prepend=True) for module in self._model.modules()]
+
+    def _remove_guards(self) -> None:
+        while self._guards:
+            self._guards.pop().remove()
+
+    def discard(self) -> None:
+        """Drop the waiting weights."""
+        self._waiting, self._cuts = {}, {}
+        self._remove_guards()
+
+    def _after_saving(self, _model: nn.Module, state: dict[str, Any], prefix: str, metadata: dict[str, Any]) -> None:
+        for name, value in self._waiting.items():
+            if not isinstance(state.get(prefix + name), nn.Parameter):  # with keep_vars, the caller needs the objects
+                state[prefix + name] = value
+        cuts = self._cuts if self._waiting else self._describe_cuts()
+        if cuts:
+            metadata[METADATA_KEY] = cuts
+
+    def _before_loading(
+        self, _model: nn.Module, state: dict[str, Any], prefix: str, metadata: dict[str, Any], *_: Any
+    ) -> None:
+        given = {key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
+        different = self._different_shapes(given)
+        if not different or not all(_is_smaller(given[name], own) for name, own in different.items()):
+            self._waiting.update({name: given[name] for name in given.keys() & self._waiting.keys()})
+            if self._waiting and not self._different_shapes(self._waiting):
+                self.discard()
+            return
+        self.discard()
+        self._waiting, self._cuts = given, metadata.get(METADATA_KEY, {})
+        self._guard_calls()
+        for name, own in different.items():
+            state[prefix + name] = own
+
+    def _different_shapes(self, given: dict[str, Any]) -> dict[str, Tensor]:
+        """Return the model's tensors for which one of another shape is given, by name."""
+        model = self._model
+        tensors = dict(model.named_parameters(remove_duplicate=False)) | dict(
+            model.named_buffers(remove_duplicate=False)
+        )
+        return {
+            name: own
+            for name, own in tensors.items()
+            if isinstance(given.get(name), Tensor) and not nn.parameter.is_lazy(own) and given[name].shape != own.shape
+        }
+
+    def take_if_fitting(self) -> dict[str, Any]:
+        """Return the waiting weights for the caller to load, if the model has their shapes by now."""
+        if self._different_shapes(self._waiting):
+            return {}
+        weights = self._waiting
+        self.discard()
+        return weights
+
+    def load_now(self) -> None:
+        """Cut the model to the waiting weights, if there are any, and load them.
+
+        Raises:
+            RuntimeError: their cuts are not known.
+        """
+        if not self._waiting:
+            return
+        with torch.inference_mode(mode=False):
+            if self._cuts:
+                self._make_cuts(self._cuts)
+            if different := self._different_shapes(self._waiting):
+                name, own = next(iter(different.items()))
+                raise RuntimeError(
+                    f"the loaded {name} has the shape {tuple(self._waiting[name].shape)}, and the model's "
+                    f"{tuple(own.shape)}. If these weights are those of a pruned model, also load the state_dict of "
+                    f"its optimizer, which has the cuts; for inference, save with structlearn.save_pruned"
+                )
+            self._model.load_state_dict(self.take_if_fitting(), strict=False)
+
+
+def _is_smaller(given: Tensor, own: Tensor) -> bool:
+    return given.dim() == own.dim() and all(size <= limit for size, limit in zip(given.shape, own.shape, strict=True))

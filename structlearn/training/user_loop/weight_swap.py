@@ -1,0 +1,118 @@
+"""Swap the training weights of a model for the average of its Schedule-Free optimizer, and back."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+from structlearn.torch_utils.restore_state import use_buffer_copies
+from structlearn.torch_utils.spectral_norm import spectral_norms
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from structlearn.schedule_free import ScheduleFreeAverage
+
+
+def fitted_buffers(average: ScheduleFreeAverage) -> dict[str, Tensor]:
+    """Return the buffers that are fitted to the average, by name: of spectral norms and unfrozen BatchNorms."""
+    model = average.model
+    fitted = {vector for norm in spectral_norms(model) for vector in norm.vectors}
+    for name, norm in tracking_batch_norms(model).items():
+        if name not in average.frozen:
+            fitted |= {norm.running_mean, norm.running_var}
+    return {name: buffer for name, buffer in model.named_buffers() if buffer in fitted}
+
+
+def training_weight(average: Tensor, lead: Tensor, earlier: Tensor) -> Tensor:
+    """Return the training weight that has this average and lead.
+
+    Adding the lead back rounds. So entries that still are the average of the `earlier` training weight get its bits.
+    """
+    earlier, lead = earlier.to(average.device), lead.to(average.device)
+    is_unchanged = average == (earlier - lead).to(average.dtype)
+    return torch.where(is_unchanged, earlier, average + lead).to(average.dtype)
+
+
+class WeightSwap:
+    """Lets a model's tensors point to averaged copies. The training weights keep their memory, which others may view.
+
+    Args:
+        average: The average of the model's weights.
+        refit: Fits the BatchNorm statistics of the model to the weights that it holds.
+    """
+
+    def __init__(self, average: ScheduleFreeAverage, refit: Callable[[], None]) -> None:
+        self._average, self._refit = average, refit
+        self._parameters: dict[Tensor, Tensor] = {}
+        """The training weights of each parameter, while it holds the average."""
+        self._buffers: dict[str, Tensor] = {}
+        """Likewise for the fitted buffers, by name, because moving a model replaces these objects."""
+        self._fitted: dict[str, Tensor] = {}
+        """The buffers of the average. Fitting them takes forward passes, so they are kept until the weights change."""
+        self._versions: list[tuple[int, int]] = []
+        """Address and version counter of each parameter when the buffers were fitted."""
+        self.holds_average = False
+
+    def forget(self) -> None:
+        """Discard the fitted buffers, because the weights have changed."""
+        self._fitted = {}
+
+    @torch.inference_mode(mode=False)
+    @torch.no_grad()
+    def load_average(self) -> None:
+        """Give the model the average."""
+        model, leads = self._average.model, self._average.leads()
+        parameters, buffers = dict(model.named_parameters()), fitted_buffers(self._average)
+        # The user may have moved, cast or edited the weights since the last evaluation.
+        versions = [(parameter.data_ptr(), parameter._version) for parameter in parameters.values()]  # noqa: SLF001
+        is_fitted = self._fitted.keys() == buffers.keys() and versions == self._versions
+        self._parameters = {parameters[name]: parameters[name].data for name in leads}
+        self._buffers = {name: buffer.data for name, buffer in buffers.items()}
+        self.holds_average = True
+        try:
+            for parameter in self._parameters:
+                parameter.data = parameter.data.clone()
+            with use_buffer_copies(model) if buffers else nullcontext():  # a graph may have saved the originals
+                self._average.answer(model)
+                self._average.replace_if_diverged(model)
+                if buffers and not is_fitted:
+                    self._refit()
+                    self._fitted, self._versions = {name: model.get_buffer(name) for name in buffers}, versions
+            for name, buffer in buffers.items():
+                buffer.data = self._fitted[name]
+        except BaseException:
+            self.restore(keeps_edits=False)
+            raise
+        torch.clear_autocast_cache()  # it holds casts of the other weights
+
+    @torch.inference_mode(mode=False)
+    @torch.no_grad()
+    def restore(self, *, keeps_edits: bool = True) -> None:
+        """Give the model its training weights back. With `keeps_edits`, they follow edits and casts of the average."""
+        if not self.holds_average:
+            return
+        for parameter, earlier in self._parameters.items():
+            if not keeps_edits:
+                parameter.data = earlier
+            elif parameter.shape == earlier.shape:
+                lead = self._average.optimizer.lead(parameter)
+                assert lead is not None
+                _assign(parameter, training_weight(parameter.data, lead, earlier), earlier)
+        for name, earlier in self._buffers.items():
+            buffer = self._average.model.get_buffer(name)
+            buffer.data = earlier.to(buffer)
+        self._parameters, self._buffers, self.holds_average = {}, {}, False
+        torch.clear_autocast_cache()
+
+
+def _assign(parameter: Tensor, values: Tensor, memory: Tensor) -> None:
+    """Give a parameter these values; in its earlier memory, unless it has been moved, cast or given another layout."""
+    is_alike = (memory.device, memory.dtype, memory.stride()) == (parameter.device, parameter.dtype, parameter.stride())
+    if not is_alike:
+        memory = parameter.data
+    parameter.data = memory.copy_(values)
