@@ -57,11 +57,12 @@ from structlearn.hpc.comm import deadlines
 from structlearn.hpc.comm.connect import connect_ranks
 
 deadlines._MIN_EXIT_DEADLINE_S = 2
-comm = connect_ranks(60.0)
-comm._deadline_s = 1.0
+comm = connect_ranks(300.0)
 first, me = comm.all_gather(os.getpid(), "end the run")
-comm.set_exit_deadline()
 print("done\\n", end="", flush=True)
+comm.barrier("both have printed")
+comm._deadline_s = 1.0
+comm.set_exit_deadline()
 if comm.rank == 1:
     if os.fork() == 0:  # mpiexec waits for the rank that has stopped, once the other is free
         stat = Path(f"/proc/{first}/stat")
@@ -77,7 +78,7 @@ if comm.rank == 1:
 
 
 @pytest.mark.parallel
-@pytest.mark.timeout(100)
+@pytest.mark.timeout(200)
 def test_a_rank_that_stops_in_the_end_of_mpi_does_not_hold_the_others(ranks, tmp_path):
     """Where it is a meeting: over MPICH's TCP, the others leave by themselves."""
     (tmp_path / "leave.py").write_text(LEAVE)

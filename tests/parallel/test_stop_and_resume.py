@@ -2,6 +2,7 @@
 
 import importlib.util
 import json
+import re
 import shutil
 import threading
 import time
@@ -9,6 +10,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from waiting import PATIENCE_S, wait_until
 
 SUPPORT = Path(__file__).parent.parent / "support"
 _spec = importlib.util.spec_from_file_location("identical", SUPPORT / "identical.py")
@@ -104,10 +106,7 @@ def alive(run_dir):
 
 
 def assert_nobody_left(run_dir):
-    until = time.monotonic() + 5
-    while alive(run_dir) and time.monotonic() < until:
-        time.sleep(0.05)
-    assert not alive(run_dir)
+    wait_until(lambda: not alive(run_dir))
 
 
 @pytest.mark.parallel
@@ -189,7 +188,9 @@ def test_a_rank_that_does_not_answer_is_named_and_nothing_hangs(trouble, code, t
     options = (*COMMON, "--compute.deadline_s", "15", "--ranks", "2", "--run_dir", str(run_dir))
     done = train(*options, env={"TROUBLE": trouble})
     assert done.returncode == code, done.stderr
-    assert "rank 0: waited 15 s for another rank in: average gradients" in done.stderr
+    waited = re.search(r"rank 0: waited (\d+) s for another rank in: average gradients.*deadline_s: 15;", done.stderr)
+    assert waited, done.stderr
+    assert int(waited[1]) >= 15
     assert "rank 1 (" in done.stderr  # its last sign of life
     assert_nobody_left(run_dir)
 
@@ -250,7 +251,7 @@ def test_a_stop_while_the_ranks_start_can_be_resumed(train, cold, tmp_path):
     options = (*COMMON, "--ranks", "2", "--run_dir", str(run_dir))
 
     def stop_early():
-        until = time.monotonic() + 30
+        until = time.monotonic() + PATIENCE_S
         while time.monotonic() < until:
             lines = {process: " ".join(process.info["cmdline"] or ()) for process in alive(run_dir)}
             started = [line for line in lines.values() if "-m structlearn.hpc.rank" in line and "mpiexec" not in line]

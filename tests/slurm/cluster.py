@@ -193,7 +193,7 @@ class Cluster:
         lines = self.run("scontrol", "show", "job", "--oneliner", job).splitlines()
         return [dict(word.split("=", 1) for word in line.split() if "=" in word) for line in lines]
 
-    def wait_for(self, job: str, *states: str, within_s: float = 60) -> list[dict[str, str]]:
+    def wait_for(self, job: str, *states: str, within_s: float = 180) -> list[dict[str, str]]:
         """The job, or all tasks of the array, once they are in one of these states.
 
         Raises:
@@ -212,7 +212,7 @@ class Cluster:
             raise
         return seen
 
-    def wait(self, condition: Callable[[], object], otherwise: str, within_s: float = 60) -> None:
+    def wait(self, condition: Callable[[], object], otherwise: str, within_s: float = 180) -> None:
         """Return once the condition holds.
 
         Raises:

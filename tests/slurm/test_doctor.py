@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -144,7 +143,7 @@ def test_an_interrupted_one_leaves_nothing_behind(number, start, slurm, tmp_path
     try:
         child = start(slurm, "--test-job")
         slurm.wait(lambda: queue(slurm), "there is no test job", 120)
-        time.sleep(1)  # it may not know its job's name yet
+        assert any("waiting for it" in line for line in child.stderr)  # only now does it know its job's name
         os.kill(child.pid, number)
         child.communicate(timeout=120)
         assert child.returncode == 130

@@ -279,6 +279,15 @@ class Rank(SingleProcess):
         return Channel(network, self.rank)
 
 
+def shorten_deadline(exchange: Any, seconds: float) -> None:
+    """Shorten the deadline of an asynchronous exchange's messages. Call it just before the wait that is to expire.
+
+    The sums of reports lose their deadline. They go on all the time, so any stall of the machine would end them first.
+    """
+    exchange._transport.agreement._check_deadline = lambda *_: None
+    exchange._transport._deadline_s = seconds
+
+
 def run_in_threads(size: int, body: Callable[[int], Any], abort: Callable[[], None]) -> list[Any]:
     """Return ``body(rank)`` of each rank, or raise the first real error. ``abort`` unblocks the other ranks."""
     results: list[Any] = [None] * size

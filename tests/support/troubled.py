@@ -45,7 +45,7 @@ class Troubled(nn.Module):
             while True:  # whatever wakes it
                 os.kill(os.getpid(), signal.SIGSTOP)
         elif kind == "sleep":
-            time.sleep(60)
+            time.sleep(600)
         elif kind == "raise":
             raise ValueError("the model has had enough")
 

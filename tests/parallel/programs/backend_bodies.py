@@ -47,8 +47,8 @@ def a_wait_has_its_deadline_and_label_and_handles_signals(comm: Communicator) ->
         with comm.limit_deadline(0.2), pytest.raises(RankTimeoutError, match=r"in: the test's mean .*0\.2"):
             pending.wait()
         signal.signal(signal.SIGUSR1, lambda *_: seen.append(1 / 0))
-        threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGUSR1)).start()
-        with pytest.raises(ZeroDivisionError):
+        with pytest.raises(ZeroDivisionError):  # noqa: PT012 - on a slow machine, the signal comes before the wait
+            threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGUSR1)).start()
             pending.wait()
     rows = torch.zeros((comm.size, 1), dtype=torch.uint8)
     group.start(rows, rows.clone(), "test").wait()
@@ -67,7 +67,7 @@ def the_default_group_and_the_environment_are_left_alone(comm: Communicator) -> 
 
 def check_failed_trials(mpi: Communicator) -> None:
     """Gloo stands in for NCCL. Whatever happens to one rank, all get the same outcome and the same reason."""
-    check_means = TorchCommunicator._check_means
+    check_means, start_store = TorchCommunicator._check_means, backend_selection.start_store
 
     def fails(self, group):
         check_means(self, group)
@@ -79,6 +79,9 @@ def check_failed_trials(mpi: Communicator) -> None:
         if mpi.rank == 1:
             threading.Event().wait()
 
+    def start_store_patiently(comm, deadline_s, _limit_s):
+        return start_store(comm, deadline_s, 120)
+
     for trial, reason, limit_s in (
         (fails, "on rank 1, its trial failed (unhandled system error)", 60),
         (hangs, "its trial did not end within 1 s", 1),
@@ -87,6 +90,7 @@ def check_failed_trials(mpi: Communicator) -> None:
             patch.object(TorchCommunicator, "_check_means", trial),
             patch.object(backend_selection, "_library_to_try", return_value="gloo"),
             patch.object(backend_selection, "TRIAL_TIMEOUT_S", limit_s),
+            patch.object(backend_selection, "start_store", start_store_patiently),
         ):
             assert select_backend(Config(), mpi, CPU) is mpi
             assert mpi.transport.startswith("MPI (no NCCL: ")

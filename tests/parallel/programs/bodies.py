@@ -122,11 +122,11 @@ def a_rank_that_never_comes_is_an_error(comm: Communicator) -> None:
         comm.barrier("nobody to wait for")
         return
     if comm.rank == 0:
-        with pytest.raises(RankTimeoutError, match="the test's barrier"):
+        with comm.limit_deadline(1.0), pytest.raises(RankTimeoutError, match="the test's barrier"):
             comm.barrier("the test's barrier")
         print("passed", "a_rank_that_never_comes", flush=True)
         comm.abort(0)
-    time.sleep(60)  # then comes after all: a rank that still waits fails, for its barrier ends well
+    time.sleep(200)  # then comes after all: a rank that still waits fails, for its barrier ends well
 
 
 BODIES = [body for name, body in list(globals().items()) if getattr(body, "__module__", "") == __name__]
@@ -136,8 +136,6 @@ if __name__ == "__main__":
     communicator = connect_ranks(deadline_s=300.0)
     assert not isinstance(communicator, SingleProcess)
     assert communicator._deadline_s == 300.0
-    if "never" in sys.argv[1]:
-        communicator._deadline_s = 1.0  # only now: the start of ranks is no part of it
     try:
         for body in chosen:
             body(communicator)

@@ -223,11 +223,12 @@ def a_rank_that_never_comes_is_named_by_its_bucket(comm: Communicator) -> None:
     if comm.rank == 0:
         inputs, targets = batch((1, 8, 8), 4, 0)
         nn.functional.cross_entropy(model(inputs), targets).backward()
-        with pytest.raises(RankTimeoutError, match=r"in: average gradients \(bucket 1 of \d\)"):
+        label = r"in: average gradients \(bucket 1 of \d\)"
+        with comm.limit_deadline(1.0), pytest.raises(RankTimeoutError, match=label):
             sync.after_backward()
         print("passed", "a_rank_that_never_comes", flush=True)
         comm.abort(0)
-    time.sleep(60)
+    time.sleep(200)
 
 
 BODIES = [
@@ -252,8 +253,6 @@ if __name__ == "__main__":
     communicator = connect_ranks(deadline_s=300.0)
     assert not isinstance(communicator, SingleProcess)
     assert communicator._deadline_s == 300.0
-    if "never" in sys.argv[1]:
-        communicator._deadline_s = 1.0  # only now: the start of ranks is no part of it
     try:
         for body in chosen:
             body(communicator)

@@ -27,7 +27,7 @@ def make(kind):
     elif kind == "kill":
         os.kill(os.getpid(), signal.SIGKILL)
     elif kind == "sleep":
-        time.sleep(60)
+        time.sleep(600)
     elif kind == "raise":
         raise ImportError("a library is missing on this node")
 

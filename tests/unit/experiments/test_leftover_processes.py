@@ -6,10 +6,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from waiting import PATIENCE_S, wait_until
 
 psutil = pytest.importorskip("psutil")
 FILE = Path(__file__).parents[3] / "experiments" / "leftover_processes.py"
-SLEEP = "import time; time.sleep(60)"
+SLEEP = "import time; time.sleep(600)"
 
 
 @pytest.fixture
@@ -22,7 +23,10 @@ def left(monkeypatch):
 
 
 def start(*words, **environment):
-    return subprocess.Popen([sys.executable, *words], env=environment)
+    process = subprocess.Popen([sys.executable, *words], env=environment)
+    # Popen returns a moment before the kernel shows the new command line.
+    wait_until(lambda: process.poll() is not None or Path(f"/proc/{process.pid}/cmdline").read_bytes())
+    return process
 
 
 def test_a_command_that_ends_leaves_nothing(left, tmp_path):
@@ -47,7 +51,7 @@ def test_what_outlives_a_command_is_counted_and_killed(left, tmp_path, by):
         assert [process.pid for process in left.find_processes(tmp_path, "RUN")] == [orphan.pid]
         end = left.wait_for_command(start("-c", ""), tmp_path, 60.0, "RUN")
         assert (end.hang, end.orphans) == (False, 1)
-        assert orphan.wait(10) == -9
+        assert orphan.wait(PATIENCE_S) == -9
         assert other.poll() is None
     finally:
         orphan.kill()

@@ -251,14 +251,16 @@ def test_a_server_that_does_not_respond_is_named():
 
     def body(comm):
         strategy = easgd.build_easgd(
-            comm, masters.net(0), Easgd(tau=1), PauseSchedule(10**6, None, 2), seed=0, deadline_s=0.2
+            comm, masters.net(0), Easgd(tau=1), PauseSchedule(10**6, None, 2), seed=0, deadline_s=masters.DEADLINE_S
         )
         strategy.resume(0, 0)
         strategy.after_step(1)
+        channel.shorten_deadline(strategy, 0.2)
         with pytest.raises(RankTimeoutError, match=r"report its progress|rank 0, the parameter server") as found:
             strategy.quiesce() if comm.rank else strategy._transport._poll_until(
                 lambda: False, lambda: None, "report its progress"
             )
+        strategy._transport.abandon()
         return str(found.value)
 
     assert "rank 0, the parameter server" in channel.together(world, body)[1]

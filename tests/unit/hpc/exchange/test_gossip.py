@@ -309,7 +309,21 @@ def test_a_run_resumes_with_the_matrix_that_it_began_with(matrices):
 
 
 @pytest.mark.parametrize("progress", PROGRESS)
-def test_the_time_that_a_rank_waits_at_a_pause_is_counted(progress):
+def test_the_time_that_a_rank_waits_at_a_pause_is_counted(progress, monkeypatch):
+    waits = threading.Event()
+    start, wait_for_report = progress_thread.Transport.start, progress_thread.Transport.wait_for_report
+
+    def start_rank_1_late(transport):
+        assert transport._channel.rank == 0 or waits.wait(channel.PATIENCE_S)
+        start(transport)
+
+    def announce_wait(*arguments):
+        waits.set()
+        wait_for_report(*arguments)
+
+    monkeypatch.setattr(progress_thread.Transport, "start", start_rank_1_late)
+    monkeypatch.setattr(progress_thread.Transport, "wait_for_report", announce_wait)
+
     def body(comm):
         run = Run(comm, steps=4, progress=progress)
         begun, counters = time.perf_counter(), run.exchange.counters
@@ -587,9 +601,10 @@ def test_a_message_that_nobody_takes_is_an_error_that_names_the_receiver(progres
     over = []
 
     def body(comm):
-        run = Run(comm, rho=1.0 if comm.rank == 0 else NEVER, progress=progress, peers="ring", deadline_s=0.5)
+        run = Run(comm, rho=1.0 if comm.rank == 0 else NEVER, progress=progress, peers="ring")
         run.exchange.resume(0, 0)
         if comm.rank == 0:
+            channel.shorten_deadline(run.exchange, 0.5)
             try:
                 with pytest.raises(RankTimeoutError, match=r"another rank to receive a gossip message \(rank 1\)"):
                     run.on(0.001)
@@ -597,11 +612,9 @@ def test_a_message_that_nobody_takes_is_an_error_that_names_the_receiver(progres
                 over.append(True)
             return
         while not over:  # reports come, only messages do not
-            try:
-                run.step()
-            except RankTimeoutError:
-                break
+            run.step()
             time.sleep(0.001)
+        run.exchange.abandon_communication()
 
     together(world, body)
 
@@ -609,13 +622,15 @@ def test_a_message_that_nobody_takes_is_an_error_that_names_the_receiver(progres
 @pytest.mark.parametrize("progress", PROGRESS)
 def test_a_rank_that_does_not_come_to_rest_is_an_error(progress):
     def body(comm):
-        run = Run(comm, steps=5, rho=0.5, progress=progress, deadline_s=0.3)
+        run = Run(comm, steps=5, rho=0.5, progress=progress)
         run.exchange.resume(0, 0)
         while run.step() is None:
             time.sleep(0.001)
         if comm.rank == 0:
+            channel.shorten_deadline(run.exchange, 0.3)
             with pytest.raises(RankTimeoutError, match=r"another rank to .*gossip message"):
                 run.exchange.quiesce()
+        run.exchange.abandon_communication()
 
     together(World(2), body)
 
@@ -626,7 +641,7 @@ def test_a_message_that_arrives_damaged_ends_the_run(progress):
     over = []
 
     def body(comm):
-        run = Run(comm, rho=1.0 if comm.rank == 0 else NEVER, progress=progress, deadline_s=5.0)
+        run = Run(comm, rho=1.0 if comm.rank == 0 else NEVER, progress=progress)
         run.exchange.resume(0, 0)
         if comm.rank == 0:
             spoil(world.networks[0])
@@ -637,6 +652,8 @@ def test_a_message_that_arrives_damaged_ends_the_run(progress):
         except Exception as error:  # noqa: BLE001 - it is looked at below
             over.append(error)
             return str(error)
+        finally:
+            run.exchange._transport.abandon()
         return None
 
     def spoil(network):

@@ -125,8 +125,11 @@ def test_the_longest_silent_rank_comes_first(run_dir, clock):
 
 
 def test_a_rank_that_has_made_no_step_is_at_the_start(run_dir):
+    before = time.time()
     beating(run_dir).beat("running", "loading")
-    assert "loading at start, 0 s ago" in describe_last_heartbeats(run_dir)
+    written = json.loads(heartbeat_path(run_dir, 0).read_text())["heartbeat"]
+    assert before <= written <= time.time()
+    assert "loading at start, 0 s ago" in describe_last_heartbeats(run_dir, lambda: written)
 
 
 @pytest.mark.parametrize("broken", ["", "{", "not json"])

@@ -29,7 +29,8 @@ from structlearn.hpc.images.open_dataset import open_images
 pack_writer.COMMIT_S = 0.0
 def watch(done, size):
     print(done, flush=True)
-    time.sleep(0.02)
+    if done == int(sys.argv[3]):
+        time.sleep(600)
 packing.pack_images(
     open_images(Path(sys.argv[1])), Path(sys.argv[2]), packing.Recoding(), on_progress=watch, report=print
 )
@@ -134,7 +135,7 @@ def test_killed_at_any_moment_it_goes_on(images: Path, tmp_path: Path) -> None:
     whole = packed(images, tmp_path / "whole.h5").file.read_bytes()
     out, command = tmp_path / "x.h5", [sys.executable, "-c", PROGRAM, str(images), str(tmp_path / "x.h5")]
     for stop in (5, 12, 19):
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        with subprocess.Popen([*command, str(stop)], stdout=subprocess.PIPE, text=True) as process:
             assert process.stdout is not None
             while next(process.stdout).strip() != str(stop):
                 pass

@@ -5,14 +5,15 @@ import os
 import socket
 import subprocess
 import sys
-import threading
 import time
 
 import pytest
+from waiting import PATIENCE_S
 
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import RankTimeoutError, RunError
+from structlearn.hpc.recovery import abort
 from structlearn.hpc.recovery.abort import abort_all_ranks, exit_on_device_failure
 
 
@@ -69,16 +70,22 @@ def test_the_first_error_of_a_start_stays_in_the_status(later_s, kept, tmp_path)
     assert kept in json.loads((tmp_path / "status.json").read_text())["error"]
 
 
-def test_a_rank_that_is_lost_is_gone_for_mpi_a_moment_before_it_is_for_the_kernel(tmp_path, capsys):
+def test_a_rank_that_is_lost_is_gone_for_mpi_a_moment_before_it_is_for_the_kernel(tmp_path, capsys, monkeypatch):
     (tmp_path / "logs").mkdir()
-    victim = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
+    victim = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
+    now, describe = time.time(), abort.describe_last_heartbeats
     for rank, pid in ((0, victim.pid), (1, os.getpid())):
-        sign = {"rank": rank, "pid": pid, "host": socket.gethostname(), "heartbeat": time.time(), "doing": "training"}
+        sign = {"rank": rank, "pid": pid, "host": socket.gethostname(), "heartbeat": now, "doing": "training"}
         (tmp_path / "logs" / f"rank-{rank:04d}.json").write_text(json.dumps(sign))
-    later = threading.Timer(0.05, victim.kill)
-    later.start()
+
+    def describe_then_kill(run_dir, **options):
+        description = describe(run_dir, lambda: now, **options)
+        victim.kill()
+        return description
+
+    monkeypatch.setattr(abort, "describe_last_heartbeats", describe_then_kill)
+    monkeypatch.setattr(abort, "PROCESS_EXIT_WAIT_S", PATIENCE_S)
     abort_all_ranks(GONE, validate_config({"run_dir": str(tmp_path)}), Leaving(), holding=True)
-    later.join()
     victim.wait()
     assert f"rank 0 ({socket.gethostname()}, pid {victim.pid}): training at start, 0 s ago; that process is gone" in (
         capsys.readouterr().err

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from waiting import wait_until
 
 from structlearn import __version__
 from structlearn.hpc.config.loading import config_json_schema, config_to_yaml, validate_config
@@ -397,15 +398,24 @@ def test_a_last_word_that_mpiexec_dropped_is_said_again(
 def test_who_was_lost_is_said_where_the_others_could_not_know(
     structlearn: Called, launched: list[object], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
+    monitors = []
+
+    class Monitor(start_training.RankMonitor):
+        def __init__(self, *arguments: object) -> None:
+            super().__init__(*arguments)
+            monitors.append(self)
+
+    monkeypatch.setattr(start_training, "RankMonitor", Monitor)
+
     def launch(_ranks: int, line: list[str], _stop: object, *, tolerant: bool) -> LaunchResult:
         assert not tolerant
-        victim = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
+        victim = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])
         sign = {"rank": 1, "pid": victim.pid, "host": HOST, "heartbeat": time.time(), "doing": "training", "step": 7}
         (Path(line[3]) / "logs").mkdir(exist_ok=True)
         (Path(line[3]) / "logs" / "rank-0001.json").write_text(json.dumps(sign))
-        time.sleep(0.3)
+        wait_until(lambda: monitors[-1]._pidfds)
         victim.kill()
-        time.sleep(0.3)
+        wait_until(lambda: monitors[-1]._first_exited)
         victim.wait()
         write_final_status(Path(line[3]), "stopped", f"rank 0: {RANK_LOST_MESSAGE} (Exception: Other MPI error)", 75)
         return LaunchResult(

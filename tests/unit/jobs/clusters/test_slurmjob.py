@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 from slurm_commands import slurm_config
+from waiting import SimulatedClock, is_sleep_command, start_timeouts_when
 
 from structlearn.hpc.errors import RunError
 from structlearn.jobs.clusters import slurm_time_limit, slurmjob
@@ -104,7 +105,8 @@ def test_a_controller_that_is_away_is_waited_for(fake, pair, tmp_path, monkeypat
 
 def test_a_step_that_does_not_come_is_not_waited_for_for_ever(fake, pair, monkeypatch) -> None:
     monkeypatch.setattr(slurmjob, "_EMPTY_STEP_S", 0.1)
-    fake(srun="exec sleep 10")
+    start_timeouts_when(monkeypatch, is_sleep_command)
+    fake(srun="exec sleep 600")
     skip_used_step_ids([pair.run_dir("a")], "12_3", 1)
     assert len(fake.called("srun")) == 1
 
@@ -194,6 +196,7 @@ def test_ranks_are_started_as_their_needs_say(pair) -> None:
 
 def test_a_step_that_does_not_end_is_waited_for_and_then_told(fake, monkeypatch) -> None:
     monkeypatch.setattr(slurmjob, "_STEP_END_S", 1.5)
+    monkeypatch.setattr(slurmjob, "time", SimulatedClock())
     fake(scontrol='printf "StepId=12_3.batch UserId=0\\nStepId=12_3.extern UserId=0\\n"')
     assert wait_for_steps("12_3@beta")
     fake(scontrol='printf "StepId=12_3.batch UserId=0\\nStepId=12_3.4 UserId=0\\n"')
@@ -259,7 +262,7 @@ def test_a_run_that_began_after_slurms_signal_is_stopped_by_its_job(fake, pair, 
     began = pair.run_dir("b") / "began"
     clock = SimpleNamespace(time=time.time, sleep=time.sleep, monotonic=lambda: 200 * began.exists())
     monkeypatch.setattr("structlearn.jobs.ranks.job_controller.time", clock)
-    fake(srun=ranks(f"case $run in */b) touch {began}; exec sleep 20;; esac\n{DONE}"), scontrol="")
+    fake(srun=ranks(f"case $run in */b) touch {began}; exec sleep 200;; esac\n{DONE}"), scontrol="")
     assert made(pair, "a", "b") == 75
     assert [(each.how, each.code) for each in read_attempts(pair.run_dir("b"))] == [("stopped", 138)]
     assert fake.called("scontrol")[-1] == "scontrol requeue 12"

@@ -5,12 +5,13 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from waiting import wait_until
 
 from structlearn.jobs.commands import doctor as table
 from structlearn.jobs.commands.doctor import run_checks, run_doctor
@@ -95,8 +96,22 @@ def test_checks_run_side_by_side_and_answer_in_order(checks: Any) -> None:
 
 
 def test_a_check_that_hangs_or_breaks_does_not_hold_up_the_others(checks: Any, monkeypatch: Any) -> None:
+    released, threads = threading.Event(), []
+
+    class Thread(threading.Thread):
+        def start(self) -> None:
+            threads.append(self)
+            super().start()
+
+        def join(self, timeout: float | None = None) -> None:
+            """Let the deadline pass only once the two checks that do not hang have ended."""
+            wait_until(lambda: sum(not thread.is_alive() for thread in threads) == 2)
+            super().join(timeout)
+
+    monkeypatch.setattr(table, "threading", SimpleNamespace(Thread=Thread))
+
     def hang() -> Iterator[Finding]:
-        time.sleep(30)
+        released.wait(600)
         yield WORKS
 
     def broken() -> Iterator[Finding]:
@@ -106,6 +121,7 @@ def test_a_check_that_hangs_or_breaks_does_not_hold_up_the_others(checks: Any, m
     monkeypatch.setattr(table, "DEADLINE_S", 0.3)
     checks({"training": hang, "mpi": broken, "cpu": finding(Finding("cpu", "ok", "2"))})
     training, mpi, cpu = run_checks()
+    released.set()
     assert (training.status, training.finding) == ("fail", "no response within 0.3 s")
     assert (mpi.status, mpi.finding) == ("fail", "the check itself failed: ZeroDivisionError: division by zero")
     assert cpu.status == "ok"

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import is_sleep_command, start_timeouts_when
 
 from structlearn.hpc.errors import RunError
 from structlearn.jobs.clusters.backends import mpi_plugin_for
@@ -196,6 +197,7 @@ def test_many_partitions_are_not_all_told(cluster: Fakes) -> None:
 
 def test_commands_that_hang_hold_up_the_answer_once(cluster: Fakes, monkeypatch: Any) -> None:
     monkeypatch.setattr(slurm_checks, "QUERY_TIMEOUT_S", 1.0)
+    start_timeouts_when(monkeypatch, is_sleep_command)
     began = time.monotonic()
     hang = "DO exec sleep 600"
     found = cluster(

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import SimulatedClock
 
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.jobs.clusters import slurm
@@ -218,6 +219,7 @@ def scheduler(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Scheduler:
         monkeypatch.setattr(slurm_test_job, "detect_mpi_plugin", lambda: "pmi2")
         monkeypatch.setattr(slurm_test_job, "POLL_S", 0.01)
         monkeypatch.setattr(slurm_test_job, "SETTLE_S", 0.05)
+        monkeypatch.setattr(slurm_test_job, "time", SimulatedClock())
         return asked
 
     return start
@@ -325,13 +327,16 @@ def test_without_slurm_it_is_said(monkeypatch: Any, tmp_path: Path) -> None:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_a_signal_cancels_the_job_and_removes_its_files(number: int, scheduler: Scheduler, tmp_path: Path) -> None:
     before = signal.getsignal(signal.SIGHUP)
-    asked = scheduler("PENDING|Priority|", lambda _: signal.setitimer(signal.ITIMER_REAL, 0.3) and None)
-    handler = signal.signal(signal.SIGALRM, lambda *_: os.kill(os.getpid(), number))
-    try:
-        with pytest.raises(KeyboardInterrupt):
-            make(TWO, 600)
-    finally:
-        signal.signal(signal.SIGALRM, handler)
+    asked = scheduler("PENDING|Priority|")
+    clock = slurm_test_job.time
+
+    def interrupt_once(_seconds: float) -> None:
+        del clock.sleep
+        signal.raise_signal(number)
+
+    clock.sleep = interrupt_once
+    with pytest.raises(KeyboardInterrupt):
+        make(TWO, 600)
     assert ("scancel", "7") in asked
     assert list(tmp_path.iterdir()) == []
     assert signal.getsignal(signal.SIGHUP) == before

@@ -40,6 +40,7 @@ started = here / "started"
 started.write_text(str(int(started.read_text() or 0) + 1 if started.exists() else 1))
 def say(**status):
     (here / "status.json").write_text(json.dumps({"heartbeat": time.time(), **status}))
+UNTIL_SEEN = f"import os, time\\nwhile not os.path.exists({str(here / 'seen')!r}): time.sleep(0.01)"
 def checkpoint(name):
     folder = here / "checkpoints" / name
     folder.mkdir(parents=True)
@@ -67,7 +68,7 @@ elif word == "hangs":  # as srun, which waits for a node that was lost
     time.sleep(1000)
 elif word == "orphaned":
     import socket, subprocess
-    rank = subprocess.Popen(["sleep", "1"])
+    rank = subprocess.Popen([sys.executable, "-S", "-c", UNTIL_SEEN])
     say(state="running", host=socket.gethostname(), pid=rank.pid)
     rank.wait()
     time.sleep(1000)
@@ -76,6 +77,7 @@ elif word == "says":
     print("srun: error: task 0 exited", flush=True)
     sys.exit(1)
 elif word == "silent":
+    (here / f"silent-{os.getpid()}").touch()
     time.sleep(1000)
 elif word == "mute":  # as srun, after a rank that MPI's start has ended on this node; others were on one that is lost
     import subprocess
@@ -83,7 +85,7 @@ elif word == "mute":  # as srun, after a rank that MPI's start has ended on this
     package.mkdir(parents=True)
     (package / "__init__.py").touch()
     (package.parent / "__init__.py").touch()
-    (package / "rank.py").write_text("import time; time.sleep(1)")
+    (package / "rank.py").write_text(UNTIL_SEEN)
     subprocess.run([sys.executable, "-m", "structlearn.hpc.rank", str(here)], cwd=here, env={})
     time.sleep(1000)
 elif word == "elsewhere":
@@ -106,6 +108,22 @@ elif word == "until":
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch) -> None:
     monkeypatch.setattr(module, "RESTART_DELAY_S", 0.01)
+
+
+@pytest.fixture
+def in_step(monkeypatch) -> None:
+    """Tell a rank when it has been seen, and shorten the wait for a heartbeat only in a start that stays silent."""
+    have_ranks_ended, usual_s = module.RunProcess._have_ranks_ended, module.FIRST_HEARTBEAT_S
+
+    def look(self) -> bool:
+        is_silent = (self._run_dir / f"silent-{self._child.pid}").exists()
+        monkeypatch.setattr(module, "FIRST_HEARTBEAT_S", 0.5 if is_silent else usual_s)
+        ended = have_ranks_ended(self)
+        if self._seen:
+            (self._run_dir / "seen").touch()
+        return ended
+
+    monkeypatch.setattr(module.RunProcess, "_have_ranks_ended", look)
 
 
 @pytest.fixture
@@ -252,6 +270,7 @@ def test_a_command_that_outlives_its_ranks_is_ended_and_the_job_goes_back(run_of
     assert made(folder) == 0
 
 
+@pytest.mark.usefixtures("in_step")
 def test_a_command_whose_rank_0_is_gone_without_a_word_is_ended(run_of, monkeypatch) -> None:
     monkeypatch.setattr(module, "LINGER_S", 0.2)
     monkeypatch.setattr(module, "POLL_S", 0.1)
@@ -260,6 +279,7 @@ def test_a_command_whose_rank_0_is_gone_without_a_word_is_ended(run_of, monkeypa
     assert [each.how for each in read_attempts(folder)] == ["failed", "done"]
 
 
+@pytest.mark.usefixtures("in_step")
 def test_a_command_whose_ranks_ended_before_their_first_sign_of_life_is_ended(run_of, monkeypatch) -> None:
     monkeypatch.setattr(module, "LINGER_S", 0.2)
     monkeypatch.setattr(module, "POLL_S", 0.1)
@@ -268,9 +288,10 @@ def test_a_command_whose_ranks_ended_before_their_first_sign_of_life_is_ended(ru
     assert [each.how for each in read_attempts(folder)] == ["failed", "done"]
 
 
+@pytest.mark.usefixtures("in_step")
 def test_ranks_that_never_come_are_not_waited_for(run_of, monkeypatch) -> None:
-    for name, seconds in {"LINGER_S": 0.2, "POLL_S": 0.1, "FIRST_HEARTBEAT_S": 0.5}.items():
-        monkeypatch.setattr(module, name, seconds)
+    monkeypatch.setattr(module, "LINGER_S", 0.2)
+    monkeypatch.setattr(module, "POLL_S", 0.1)
     folder = run_of("silent", "done")
     assert made(folder) == 0
     assert [each.how for each in read_attempts(folder)] == ["failed", "done"]

@@ -1,11 +1,11 @@
 """Subprocesses with a timeout: they return in time or are killed, and leave no process behind."""
 
 import sys
-import time
 from pathlib import Path
 
 import psutil
 import pytest
+from waiting import PATIENCE_S, start_timeouts_when, wait_until
 
 from structlearn.jobs.ranks.probes import (
     FILES_PROBE,
@@ -54,7 +54,7 @@ def test_bytes_that_are_no_text_do_not_matter() -> None:
     )
 
 
-def test_who_does_not_answer_is_ended_with_all_that_he_started(tmp_path: Path) -> None:
+def test_who_does_not_answer_is_ended_with_all_that_he_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where neither listens to a polite word, and a child holds the pipe open for longer than a test may take."""
     text = f"""
 import os, signal, time
@@ -64,21 +64,22 @@ if child:
     open({str(tmp_path / "pids")!r}, "w").write(f"{{os.getpid()}} {{child}}")
 time.sleep(900)
 """
+    start_timeouts_when(monkeypatch, lambda _: (tmp_path / "pids").exists() and (tmp_path / "pids").read_text())
     answer = run_with_timeout(program(text), 1.5)
     assert answer == CommandResult(ok=False, out="", problem="no response within 1.5 s")
-    until = time.monotonic() + 30
     pids = [int(pid) for pid in (tmp_path / "pids").read_text(encoding="utf-8").split()]
-    while any(map(alive, pids)) and time.monotonic() < until:
-        time.sleep(0.02)
-    assert not any(map(alive, pids))
+    wait_until(lambda: not any(map(alive, pids)))
 
 
 def alive(pid: int) -> bool:
-    return psutil.pid_exists(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
 
 
 def test_a_program_ends_itself_when_nobody_else_does() -> None:
-    answer = run_with_timeout(python_command("import time; time.sleep(60)", limit_s=1), 30)
+    answer = run_with_timeout(python_command("import time; time.sleep(600)", limit_s=1), PATIENCE_S)
     assert answer.problem == "exit code -14"  # SIGALRM
 
 

@@ -6,6 +6,7 @@ import time
 import pytest
 import torch
 from torch import Tensor
+from waiting import wait_until
 
 from structlearn.hpc.data.loading.in_memory import prefetch_batches
 
@@ -49,9 +50,7 @@ def test_works_ahead_but_not_further_than_told() -> None:
     samples = Slow()
     batches = prefetch_batches(samples, INDICES, 3, CPU)
     next(batches)
-    deadline = time.monotonic() + 10
-    while len(samples.asked) < 4 and time.monotonic() < deadline:
-        time.sleep(0.001)
+    wait_until(lambda: len(samples.asked) >= 4)
     time.sleep(0.02)
     assert samples.asked == [0, 1, 2, 3]
     batches.close()

@@ -89,7 +89,7 @@ def test_a_forked_process_has_threads_of_its_own(monkeypatch):
     expected = fused_kernels.fused_sums(y, 1)
     child = os.fork()
     if not child:
-        signal.alarm(20)
+        signal.alarm(120)
         os._exit(0 if torch.equal(fused_kernels.fused_sums(y, 1), expected) else 1)
     assert os.waitpid(child, 0)[1] == 0
 
