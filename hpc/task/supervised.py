@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -27,6 +28,7 @@ from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task,
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.torch_utils.reductions import upcast
 
 
 @dataclass(eq=False)
@@ -120,6 +122,8 @@ class SupervisedTask(Task):
         given = self.call.shift_targets(split_batch(batch)[1])
         changed = self.regularizers.targets(given)
         outputs, targets = self._align(self._compute_outputs(model, batch), changed)
+        if self.criterion is not None:
+            self.regularizers.observe_criterion(partial(self._loss_of_output, targets=changed))
         weight = None
         if self.batch_reduction == "weighted":
             weight = self._weight(outputs, targets, given)
@@ -130,6 +134,10 @@ class SupervisedTask(Task):
         as_it_is = self.deviation is None or self.criterion is not None
         reported = loss.detach() if as_it_is else self._unscaled_mse(outputs.detach(), targets)
         return BatchLoss(loss, reported, weight, outputs, targets)
+
+    def _loss_of_output(self, output: Any, targets: Tensor) -> Tensor:
+        logits = upcast(self.call.shift_logits(require_logits(output)))
+        return self.loss(*self._align(logits, targets))
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the mean loss of outputs against targets, or against class probabilities of the same shape."""

@@ -58,11 +58,13 @@ class budget(UnitRemoval, SizeTarget):
     distill: Flag | None = None
     """Learn from the unpruned model, as with the regularizer `distill` and its defaults. This costs a forward pass of
     that model in every step, and checkpoints hold it. If the output layer is new, the teacher is copied right before
-    the first cut. Otherwise it has the initial weights, and from the first cut on also teaches the inputs of all linear
-    and convolutional layers: the mean of log(1 + relative squared error), with a factor that falls from 15 to 0 over
-    each size's steps. These inputs stay in memory until the loss, also under activation checkpointing. null: true for a
-    pretrained model, unless it has another teacher, distillation would be refused, or `prepare` has a `criterion` other
-    than the cross-entropy and no `task`."""
+    the first cut, and fades out over each size's steps. Otherwise it has the initial weights, and from the first cut on
+    also teaches the inputs of all linear and convolutional layers: the mean of log(1 + relative squared error), with a
+    factor that falls from 15 to 0 over each size's steps. These inputs stay in memory until the loss, also under
+    activation checkpointing. The teacher counts less on each sample and batch whose targets the model predicts better,
+    so the data may differ from those that it was trained on. null: true for a pretrained model, unless it has another
+    teacher, distillation would be refused, its outputs cannot be compared with the targets, or `prepare` has a
+    `criterion` other than the cross-entropy and no `task`."""
     units: Annotated[tuple[UnitKind, ...], *units_field(*ALL_UNITS)] = ALL_UNITS
     """What may be removed. channels: those of convolutions, linear and recurrent layers. heads: attention heads; with
     grouped queries, a key and value head with all its query heads. width: channels under LayerNorm, RMSNorm or

@@ -43,6 +43,9 @@ class distill(Method):
     The teacher gets the model's arguments, in evaluation mode and under the same autocast. That costs one more forward
     pass in each step. Exports, exchanges and FLOP counts leave it out. A resumed training refuses a teacher with other
     weights. Not with Alrao, a custom task, or ``data.carry: true`` (the default for `lstm`).
+
+    Unlike the teacher of `budget`, this one keeps its weight where it contradicts the targets, which may be noisy.
+    There is a warning if its loss on the first 50 batches is more than twice the model's.
     """
 
     name: Literal["distill"] = "distill"

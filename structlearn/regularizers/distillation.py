@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import warnings
 import zlib
 from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
@@ -33,6 +34,15 @@ if TYPE_CHECKING:
     from structlearn.torch_utils.example_inputs import Example
 
 _NO_LOGITS: Final = "distillation needs a model that returns a tensor, or an object or dict with `logits`"
+COMPARED_BATCHES: Final = 50
+"""After this many batches, a given teacher's loss is compared with the student's. That waits for the device, once."""
+
+
+class Prediction(NamedTuple):
+    """A model's whole output for a batch, and the logits in it."""
+
+    logits: Tensor
+    output: Any
 
 
 class Distillation(Regularizer):
@@ -48,6 +58,9 @@ class Distillation(Regularizer):
     The teacher runs in :meth:`loss`, in evaluation mode and without gradients, with the arguments and the autocast of
     the model's last call. So other passes through the model, as for counting FLOPs, never run it. It is no submodule:
     neither the model's state nor its copies have it.
+
+    The teacher always has the given weight, since it may know better than the targets. There is a warning if its loss
+    on the first 50 batches is more than twice the student's.
 
     Args:
         model: The student. It returns a tensor, or an object with `logits`.
@@ -82,6 +95,8 @@ class Distillation(Regularizer):
         self._divergence = DistillationLoss(task, check_positive("temperature", temperature))
         self._teacher: FrozenTeacher | None = None
         self._last, self._is_listening = _LastCall(), False
+        self._compared_losses: list[Tensor] | None = []
+        """The student's and the teacher's loss of each of the first batches; None: they have been compared."""
         if teacher is not None:
             self.set_teacher(teacher)
 
@@ -135,7 +150,7 @@ class Distillation(Regularizer):
 
     def loss(self, targets: Tensor | None) -> Tensor | None:
         """Run the teacher on the model's last batch, and return the term; None in evaluation and without a teacher."""
-        call, logits = self._last.take()
+        call, student = self._last.take()
         if self._teacher is None or not self.weight or not self.model.training:
             return None
         if call is None:
@@ -143,9 +158,38 @@ class Distillation(Regularizer):
                 "distillation needs the arguments of the model, which was not called since the last loss; call "
                 "model(...) as a whole, once for each loss"
             )
-        if logits is None:
+        if student is None:
             raise ValueError(_NO_LOGITS)
-        return self.weight * self._divergence(logits, self._teacher.logits(call, self._first_weight(logits)), targets)
+        teacher = self._teacher.predict(call, self._first_weight(student.logits))
+        return self.weight * self._term(student, teacher, targets, call.kwargs)
+
+    def _term(
+        self, student: Prediction, teacher: Prediction, targets: Tensor | None, _kwargs: Mapping[str, Any]
+    ) -> Tensor:
+        """Return the term of a batch, without its weight."""
+        term = self._divergence(student.logits, teacher.logits, targets)
+        if not torch.compiler.is_compiling() and not term.is_meta:
+            self._warn_of_poor_teacher(student.logits, teacher.logits, targets)
+        return term
+
+    def _warn_of_poor_teacher(self, student: Tensor, teacher: Tensor, targets: Tensor | None) -> None:
+        if self._compared_losses is None:
+            return
+        losses = [self._divergence.sample_losses(logits, targets) for logits in (student, teacher)]
+        if losses[0] is None or losses[1] is None:
+            return
+        self._compared_losses.append(torch.stack([losses[0].sum(), losses[1].sum()]))
+        if len(self._compared_losses) < COMPARED_BATCHES:
+            return
+        student_loss, teacher_loss = torch.stack(self._compared_losses).sum(0).tolist()
+        self._compared_losses = None
+        if teacher_loss > 2 * student_loss > 0:
+            warnings.warn(
+                f"distill: on {COMPARED_BATCHES} batches, the teacher's loss is {teacher_loss / student_loss:.1f} "
+                f"times the model's, so it may hold the model back; check that it was trained on such data, with the "
+                f"classes in this order, or lower the weight",
+                stacklevel=2,
+            )
 
     def restructured(self) -> None:
         """Forget the last call, whose graph has the old shapes. The teacher is not pruned."""
@@ -201,13 +245,13 @@ class _Call(NamedTuple):
 
 
 class _LastCall:
-    """Forward hooks that keep the student's last call in training, and its logits. A copy of it starts empty."""
+    """Forward hooks that keep the student's last call in training, and its prediction. A copy of it starts empty."""
 
     structural: ClassVar = False
 
     def __init__(self) -> None:
         self._call: _Call | None = None
-        self._logits: Tensor | None = None
+        self._prediction: Prediction | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _LastCall, ()
@@ -216,18 +260,18 @@ class _LastCall:
         """Keep copies of the arguments: the student may change them in place."""
         if model.training:
             args, kwargs = _cloned((args, kwargs))
-            self._call, self._logits = _Call(args, kwargs, None), None
+            self._call, self._prediction = _Call(args, kwargs, None), None
 
     def after(self, model: nn.Module, _args: Any, output: Any) -> None:
-        """Keep the logits, and the state of autocast on their device."""
-        if model.training and self._call is not None:
-            self._logits = logits = find_logits(output)
-            if isinstance(logits, Tensor) and not logits.is_meta and torch.is_autocast_enabled(logits.device.type):
+        """Keep the prediction, and the state of autocast on its device."""
+        if model.training and self._call is not None and (logits := find_logits(output)) is not None:
+            self._prediction = Prediction(logits, output)
+            if not logits.is_meta and torch.is_autocast_enabled(logits.device.type):
                 self._call = _Call(self._call.args, self._call.kwargs, torch.get_autocast_dtype(logits.device.type))
 
-    def take(self) -> tuple[_Call | None, Tensor | None]:
-        """Return the call and the logits, and forget them."""
-        taken, self._call, self._logits = (self._call, self._logits), None, None
+    def take(self) -> tuple[_Call | None, Prediction | None]:
+        """Return the call and the prediction, and forget them."""
+        taken, self._call, self._prediction = (self._call, self._prediction), None, None
         return taken
 
 
@@ -243,9 +287,13 @@ class FrozenTeacher:
     def __deepcopy__(self, _memo: dict[int, Any]) -> FrozenTeacher:
         return self
 
-    @torch.no_grad()
     def logits(self, call: _Call, like: Tensor) -> Tensor:
-        """Return the logits for a call of the student, on the device and with the dtype of its weight `like`."""
+        """Return the logits of :meth:`predict`."""
+        return self.predict(call, like).logits
+
+    @torch.no_grad()
+    def predict(self, call: _Call, like: Tensor) -> Prediction:
+        """Return the prediction for a call of the student, on the device and with the dtype of its weight `like`."""
         own = next((each for each in self.model.parameters() if each.is_floating_point()), None)
         if own is None or own.device != like.device:
             self.model.to(like.device)
@@ -259,7 +307,7 @@ class FrozenTeacher:
                 f"the teacher returns a {type(output).__name__}; it must return a tensor, or an object or dict with "
                 f"`logits`"
             )
-        return logits
+        return Prediction(logits, output)
 
 
 def _cloned(arguments: tuple[tuple[Any, ...], dict[str, Any]]) -> tuple[tuple[Any, ...], dict[str, Any]]:

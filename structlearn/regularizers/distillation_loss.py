@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.nn.functional import binary_cross_entropy_with_logits, interpolate, mse_loss
 
 from structlearn.method_defaults import IGNORE_INDEX
+from structlearn.torch_utils.reductions import upcast
 
 TASKS: Final = ("classification", "sequence", "segmentation", "multilabel", "regression")
 
@@ -26,8 +27,13 @@ class DistillationLoss:
         self._axis: int | None = None
         """The axis of the classes in the last batch that showed it."""
 
-    def __call__(self, student: Tensor, teacher: Tensor, targets: Tensor | None) -> Tensor:
-        """Return the mean divergence of a batch, in float32 at least. Raise ValueError if the shapes do not fit."""
+    def __call__(
+        self, student: Tensor, teacher: Tensor, targets: Tensor | None, weights: Tensor | None = None
+    ) -> Tensor:
+        """Return the mean divergence of a batch, in float32 at least. Raise ValueError if the shapes do not fit.
+
+        `weights` are factors of the terms: one for each sample, or one for all.
+        """
         dtype = torch.promote_types(student.dtype, torch.float32)
         student, teacher = student.to(dtype), teacher.to(student.device, dtype)
         targets = targets if isinstance(targets, Tensor) else None
@@ -35,7 +41,9 @@ class DistillationLoss:
             student, teacher = (_enlarged(each, targets) for each in (student, teacher))
         self.check_outputs(student, teacher)
         if self._task == "regression":
-            return mse_loss(student, teacher)
+            if weights is None:
+                return mse_loss(student, teacher)
+            return _weighted((student - teacher).square(), weights).mean()
         student, teacher = student / self._temperature, teacher / self._temperature
         if self._task == "multilabel":
             soft = teacher.sigmoid()
@@ -48,7 +56,30 @@ class DistillationLoss:
             soft = log_p.exp()
             terms = torch.where(soft == 0, 0.0, soft * (log_p - log_q)).sum(axis)  # a masked class has the logit -inf
             counted = None if targets is None else _counted(targets, axis)
+        if weights is not None:
+            terms = _weighted(terms, weights)
         return self._temperature**2 * _masked_mean(terms, counted)
+
+    @torch.no_grad()
+    def sample_losses(self, outputs: Tensor, targets: Tensor | None) -> Tensor | None:
+        """Return the task's loss of each sample, summed over its targets; None if the outputs do not predict these."""
+        if not isinstance(targets, Tensor):
+            return None
+        outputs = torch.atleast_1d(upcast(outputs))
+        if self._task == "segmentation":
+            outputs = _enlarged(outputs, targets)
+        if self._task not in {"regression", "multilabel"}:
+            losses = _cross_entropies(outputs, targets, self._class_axis(outputs, targets))
+        elif outputs.numel() != targets.numel():
+            return None
+        else:
+            values = targets.reshape(outputs.shape).to(outputs.dtype)
+            if self._task == "regression":
+                losses = (outputs - values).square().masked_fill(values.isnan(), 0.0)
+            else:
+                losses = binary_cross_entropy_with_logits(outputs, values, reduction="none")
+                losses = losses.masked_fill(values == IGNORE_INDEX, 0.0)
+        return None if losses is None else losses.unsqueeze(-1).flatten(1).sum(1)
 
     def check_outputs(self, student: Tensor, teacher: Tensor) -> None:
         """Raise ValueError unless two models' logits have one shape. Images of logits may differ in resolution."""
@@ -82,6 +113,28 @@ class DistillationLoss:
         if self._axis is None or self._axis not in fitting:
             self._axis = fitting[0]
         return self._axis
+
+
+def _weighted(terms: Tensor, weights: Tensor) -> Tensor:
+    return terms * weights.reshape(-1, *[1] * (terms.dim() - 1))
+
+
+def _cross_entropies(logits: Tensor, targets: Tensor, axis: int) -> Tensor | None:
+    """Return the cross-entropy at each position, and 0 where the target is no class; None if the shapes do not fit."""
+    log_p = logits.log_softmax(axis).movedim(axis, -1)
+    if targets.is_floating_point():
+        targets = targets.movedim(axis, -1)
+    positions = targets[..., 0] if targets.is_floating_point() else targets
+    if _is_shifted(log_p[..., 0], positions):
+        log_p = log_p[:, :-1]
+    if positions.numel() != log_p[..., 0].numel():
+        return None
+    if targets.is_floating_point():
+        probabilities = targets.reshape(log_p.shape)
+        return torch.where(probabilities > 0, -probabilities * log_p, 0.0).sum(-1)
+    classes = targets.reshape(*log_p.shape[:-1], 1).long()
+    known = classes.clamp(0, log_p.shape[-1] - 1)
+    return torch.where(classes == known, -log_p.gather(-1, known), 0.0).squeeze(-1)
 
 
 def _not_classes(problem: str) -> ValueError:

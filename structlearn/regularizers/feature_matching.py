@@ -35,7 +35,7 @@ class FeatureMatching:
 
     def __init__(self, structure: Structure, remaining: Callable[[], float]) -> None:
         model = structure.model
-        self._structure, self._uncut, self._remaining = structure, structure.of(model), remaining
+        self._structure, self._uncut, self.remaining = structure, structure.of(model), remaining
         self._layers: dict[nn.Module, str] = {
             layer: name
             for name, layer in model.named_modules()
@@ -66,7 +66,7 @@ class FeatureMatching:
     @contextmanager
     def comparing(self, teacher: nn.Module) -> Iterator[list[Tensor]]:
         """Compare the student's last call with the teacher's in this block. The list then holds the term, if any."""
-        terms, own, weight = list[Tensor](), self._student.take(), INITIAL_WEIGHT * self._remaining()
+        terms, own, weight = list[Tensor](), self._student.take(), INITIAL_WEIGHT * self.remaining()
         if not own or weight <= 0:
             yield terms
             return

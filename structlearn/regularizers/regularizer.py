@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from torch import Tensor, nn
 
@@ -43,6 +43,9 @@ class Regularizer:
     def targets(self, targets: Tensor) -> Tensor:
         """Return the targets to learn in this step, in place of those given."""
         return targets
+
+    def observe_criterion(self, loss_of: Callable[[Any], Tensor]) -> None:
+        """Receive a custom loss before :meth:`loss`, as a function of a model's output for the last batch."""
 
     def loss(self, targets: Tensor) -> Tensor | None:
         """Return the term to add to the mean loss of the last batch, strength included: a scalar.
@@ -105,6 +108,11 @@ class Regularizers:
         for each in self.each:
             targets = each.targets(targets)
         return targets
+
+    def observe_criterion(self, loss_of: Callable[[Any], Tensor]) -> None:
+        """Give the regularizers a custom loss, as a function of a model's output for the last batch."""
+        for regularizer in self.each:
+            regularizer.observe_criterion(loss_of)
 
     def added(self, loss: Tensor, targets: Tensor) -> Tensor:
         """Return the task's loss of the last batch, with the terms that the regularizers add."""

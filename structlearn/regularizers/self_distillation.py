@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import warnings
-from typing import TYPE_CHECKING, Any
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
 
 from structlearn.is_pretrained import has_learned_structure
 from structlearn.process_group import Collectives
-from structlearn.regularizers.distillation import Distillation, FrozenTeacher, has_teacher
+from structlearn.regularizers.distillation import Distillation, FrozenTeacher, Prediction, has_teacher
 from structlearn.regularizers.feature_matching import FeatureMatching, remove_feature_hooks
 from structlearn.regularizers.output_layer import find_output_layer
+from structlearn.torch_utils.example_inputs import LABEL_KEYS
+from structlearn.torch_utils.model_outputs import output_field, with_logits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from torch import Tensor, nn
-
     from structlearn.structure import Structure
+
+SHARPNESS: Final = 4.0
+"""The exponent of the teacher's weight. On small MLPs, a stale teacher cost up to 2.2 points with 1, and 1.5 with 3.
+With 10 it cost 1.1, but on 200 samples a good teacher gained 3.0 points in place of 4.1."""
 
 
 class SelfDistillation(Distillation):
@@ -27,6 +35,19 @@ class SelfDistillation(Distillation):
 
     Only a teacher with trained outputs also teaches its hidden features (:class:`FeatureMatching`). Otherwise these
     have not adapted to the task, and would hold the model back.
+
+    The teacher counts only as far as it predicts the present targets. Let r be the likelihood of a sample's targets
+    under the teacher, divided by that under the model; in a regression, the model's squared error divided by the
+    teacher's. The sample's term has the weight w(r) = min(1, r)^4. Features are shared by all samples, so their term
+    has the weight w of the product of the batch's r. With a custom loss, or with only the model's own, r is 1 for the
+    whole batch, or 0 if the teacher's loss is the higher.
+
+    A teacher that is right on just some samples would still tilt the model towards these, which cost up to 5 points. So
+    the weights are multiplied by w of the batch's geometric mean of r. A copy from before the first cut has only begun
+    to learn the task; its factor is the fraction of the training that is left, which is the same on all ranks.
+
+    This needs no state and no exchange. Rejected: one weight from running means of both losses. It drops a good teacher
+    once the model has memorized a small training set, which is where a teacher helps most.
 
     Args:
         model: The model.
@@ -47,6 +68,11 @@ class SelfDistillation(Distillation):
         self.has_trained_outputs: bool | None = None
         self.waits_for_cut = False
         self._features: FeatureMatching | None = None
+        self._task = task
+        self._loss_of: Callable[[Any], Tensor] | None = None
+        """A custom loss, as a function of a model's output for the last batch."""
+        self._batch_weight: Tensor | float = 1.0
+        """The teacher's weight for the last batch as a whole."""
 
     def begin(self, structure: Structure, remaining: Callable[[], float]) -> None:
         """Make the teacher of the initial weights, unless the model has another one, or a new output layer.
@@ -91,6 +117,11 @@ class SelfDistillation(Distillation):
             vars(other).pop("forward", None)
         return other
 
+    def observe_criterion(self, loss_of: Callable[[Any], Tensor]) -> None:
+        """Judge the teacher's next prediction by this loss."""
+        if self.teacher is not None:
+            self._loss_of = loss_of
+
     def loss(self, targets: Tensor | None) -> Tensor | None:
         """Return the term of the last batch, once there is a teacher."""
         if self.teacher is None or self._features is None:
@@ -98,12 +129,46 @@ class SelfDistillation(Distillation):
         try:
             with self._features.comparing(self.teacher) as feature_terms:
                 term = super().loss(targets)
-            return None if term is None else sum(feature_terms, term)
+            return None if term is None else sum((self._batch_weight * features for features in feature_terms), term)
         except ValueError as error:
             if not self.optional:
                 raise
             self._give_up(str(error))
             return None
+
+    def _term(
+        self, student: Prediction, teacher: Prediction, targets: Tensor | None, kwargs: Mapping[str, Any]
+    ) -> Tensor:
+        """Return the divergence of a batch, in which each sample counts as far as the teacher predicts it."""
+        self._divergence.check_outputs(student.logits, teacher.logits)
+        labels = _class_labels(kwargs, student.logits) if targets is None else targets
+        log_ratios = self._log_likelihood_ratios(student, teacher, labels)
+        if log_ratios is None:
+            if self.optional:
+                raise ValueError("its outputs cannot be compared with the targets, so it may not suit these data")
+            self._batch_weight = 1.0
+            return self._divergence(student.logits, teacher.logits, targets)
+        self._batch_weight = _teacher_weight(log_ratios.sum())
+        factor = _teacher_weight(log_ratios.mean()) if self.has_trained_outputs else self._remaining_share()
+        return self._divergence(student.logits, teacher.logits, targets, factor * _teacher_weight(log_ratios))
+
+    def _remaining_share(self) -> float:
+        return 1.0 if self._features is None else self._features.remaining()
+
+    @torch.no_grad()
+    def _log_likelihood_ratios(self, student: Prediction, teacher: Prediction, targets: Tensor | None) -> Tensor | None:
+        """Return log r for each sample, or one for the batch; None if nothing shows it."""
+        loss_of, self._loss_of = self._loss_of, None
+        if loss_of is not None:
+            with suppress(RuntimeError):  # a loss that takes derivatives of the outputs cannot judge a teacher
+                return _batch_log_ratio(loss_of(_copied_output(student)), loss_of(_copied_output(teacher)))
+        student_loss = self._divergence.sample_losses(student.logits, targets)
+        teacher_loss = self._divergence.sample_losses(teacher.logits, targets)
+        if student_loss is None or teacher_loss is None:
+            return _batch_log_ratio(output_field(student.output, "loss"), output_field(teacher.output, "loss"))
+        if self._task == "regression":
+            student_loss, teacher_loss = student_loss.log(), teacher_loss.log()
+        return (student_loss - teacher_loss).nan_to_num(0.0, 1e4, -1e4)  # both may be infinite
 
     def restructured(self) -> None:
         """Forget the last call, and find the teacher's counterparts of the remaining units."""
@@ -158,6 +223,30 @@ class SelfDistillation(Distillation):
         uncut = self.copy_of(self.model if self.teacher is None else self.teacher)
         uncut.load_state_dict(state["teacher"])
         self._teacher = FrozenTeacher(uncut)
+
+
+def _teacher_weight(log_ratio: Tensor) -> Tensor:
+    return (SHARPNESS * log_ratio.clamp(max=0.0)).exp()
+
+
+def _batch_log_ratio(student_loss: Tensor | None, teacher_loss: Tensor | None) -> Tensor | None:
+    """Return log r from two losses whose unit is not known: 0, or minus infinity if the teacher's is the higher."""
+    if student_loss is None or teacher_loss is None:
+        return None
+    return torch.where(teacher_loss.mean() <= student_loss.mean(), 0.0, -torch.inf)
+
+
+def _copied_output(prediction: Prediction) -> Any:
+    """Return a model's output with a copy of its logits, which a custom loss may modify."""
+    return with_logits(prediction.output, prediction.logits.clone(), output_field(prediction.output, "loss"))
+
+
+def _class_labels(kwargs: Mapping[str, Any], logits: Tensor) -> Tensor | None:
+    """Return the classes that a model was given for its own loss, if there is one for each row of its logits."""
+    labels = next((kwargs[key] for key in LABEL_KEYS if key in kwargs), None)
+    if not isinstance(labels, Tensor) or labels.is_floating_point() or logits.dim() != 2:
+        return None
+    return labels if labels.shape == logits.shape[:1] else None
 
 
 def _has_trained_output_layer(model: nn.Module) -> bool:

@@ -4,7 +4,7 @@ import warnings
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, mse_loss
 
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
@@ -41,6 +41,13 @@ TASK_LOSSES: Final[Mapping[str, Criterion]] = {
     "multilabel": _multilabel_loss,
     "segmentation": cross_entropy,
 }
+
+
+def is_standard_loss(criterion: Criterion) -> bool:
+    """Return whether a criterion is torch's form of a task's loss, without weights for classes."""
+    if isinstance(criterion, nn.CrossEntropyLoss | nn.BCEWithLogitsLoss | nn.MSELoss):
+        return not list(criterion.buffers())
+    return criterion in (cross_entropy, binary_cross_entropy_with_logits, mse_loss)
 
 
 class InferredTaskLoss:

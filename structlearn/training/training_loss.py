@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import weakref
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -12,7 +13,7 @@ from torch import Tensor, nn
 from structlearn.alrao import Alrao
 from structlearn.method_defaults import IGNORE_INDEX
 from structlearn.torch_utils.model_outputs import find_logits, output_field
-from structlearn.training.task_losses import TASK_LOSSES, Criterion, InferredTaskLoss
+from structlearn.training.task_losses import TASK_LOSSES, Criterion, InferredTaskLoss, is_standard_loss
 
 if TYPE_CHECKING:
     from structlearn.methods.method import Task
@@ -36,6 +37,7 @@ class TrainingLoss:
         self._task, self._causal = task, causal
         self.criterion = criterion or TASK_LOSSES.get(task, _no_builtin_loss)
         self.is_custom = criterion is not None and not isinstance(criterion, InferredTaskLoss)
+        self._has_other_objective = self.is_custom and not is_standard_loss(self.criterion)
         self._takes_any_output = self.is_custom and not getattr(criterion, "__module__", "").startswith("torch.nn.")
         self._is_reproducible: bool | None = None
         """Whether the model's own loss is the task's loss of its logits; None: they have not been compared."""
@@ -81,6 +83,8 @@ class TrainingLoss:
                 raise RuntimeError("loss was called twice for one output of the model; keep its result")
             self._last_outputs = weakref.ref(main)
         counted = regularizers.heard
+        if self._has_other_objective:
+            regularizers.observe_criterion(partial(self.of_task, targets=targets))
         task_loss, targets = self._training_loss(model, regularizers, outputs, targets)
         loss = regularizers.added(task_loss, targets)
         # A loss that is only logged does not count for the step. torch.compile cannot trace the hook that detects it.

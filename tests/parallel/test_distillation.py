@@ -5,6 +5,8 @@ import runpy
 import shutil
 from pathlib import Path
 
+import h5py
+import numpy as np
 import pytest
 import torch
 
@@ -55,3 +57,16 @@ def test_the_teacher_of_the_first_cut_is_saved_once_and_survives_another_number_
         assert done.returncode == 0, done.stderr
         torch.testing.assert_close(saved_teacher(tmp_path / run_dir), teacher, rtol=0, atol=0)
     assert differences(tmp_path / "whole", tmp_path / "broken") == []
+
+
+def test_the_weighted_logits_of_the_uncut_model_teach_two_ranks_as_they_teach_one(train, tmp_path):
+    losses = []
+    for ranks in (1, 2):
+        done = train(
+            *COMMON, "--data.batch_size", str(32 // ranks), "--ranks", str(ranks), "--run_dir", f"ranks-{ranks}",
+            "--pruning", "{name: budget, flops: 0.5, distill: true}", "--record.every_steps", "1",
+        )  # fmt: skip
+        assert done.returncode == 0, done.stderr
+        with h5py.File(tmp_path / f"ranks-{ranks}" / "record.h5") as file:
+            losses.append(file["steps/loss"][()])
+    np.testing.assert_allclose(*losses, rtol=0, atol=1e-4)

@@ -11,7 +11,7 @@ from torch.utils.checkpoint import checkpoint
 import structlearn
 from structlearn import methods as m
 from structlearn.process_group import Collectives
-from structlearn.regularizers import feature_matching
+from structlearn.regularizers import feature_matching, self_distillation
 from structlearn.training.uncut_teacher import find_self_distillation
 
 X = torch.randn(32, 12, generator=torch.Generator().manual_seed(0))
@@ -53,10 +53,17 @@ def teacher_of(run):
     return distillation and distillation.teacher
 
 
+@pytest.fixture
+def _full_weight(monkeypatch):
+    """Let the teacher count fully: that of `network` knows nothing of the targets."""
+    monkeypatch.setattr(self_distillation, "SHARPNESS", 0.0)
+
+
 def assert_equal(one, other):
     torch.testing.assert_close(one, other, rtol=0, atol=0)
 
 
+@pytest.mark.usefixtures("_full_weight")
 def test_a_pretrained_model_learns_from_its_initial_weights_as_from_a_given_teacher(monkeypatch):
     monkeypatch.setattr(feature_matching, "INITIAL_WEIGHT", 0.0)
     run = prepared(network())
@@ -69,6 +76,7 @@ def test_a_pretrained_model_learns_from_its_initial_weights_as_from_a_given_teac
     assert not exported._forward_hooks
 
 
+@pytest.mark.usefixtures("_full_weight")
 @pytest.mark.parametrize("form", ["plain", "compiled", "checkpointed"])
 def test_the_remaining_units_are_pulled_to_the_teachers_by_a_term_that_falls_to_zero(form, monkeypatch):
     model = network()
