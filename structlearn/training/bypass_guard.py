@@ -7,6 +7,8 @@ Parameters are identified by their module and their name in it instead.
 
 from __future__ import annotations
 
+import gc
+import warnings
 import weakref
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -33,10 +35,12 @@ class _Reservation:
     Attributes:
         methods: Names of the methods that another optimizer would bypass.
         optimizer: The optimizer that has the right, as long as it exists; None if it has not been created yet.
+        training: The object that can still create it.
     """
 
     methods: str = ""
     optimizer: weakref.ref[Optimizer] | None = None
+    training: weakref.ref[object] | None = None
 
 
 _RESERVED: Final[Any] = WeakIdKeyDictionary()
@@ -50,9 +54,13 @@ _STEPPING: Final[weakref.WeakSet[Optimizer]] = weakref.WeakSet()
 """Owners of reservations that are within a step. An optimizer that steps then is a part of the owner."""
 
 
-def reserve_until_optimizer(model: nn.Module, methods: str) -> None:
-    """Reject the steps of all optimizers on a model's trainable parameters, until they are reserved for one."""
-    _reserve_parameters(model, (each for each in model.parameters() if each.requires_grad), _Reservation(methods))
+def reserve_until_optimizer(model: nn.Module, methods: str, training: object | None = None) -> None:
+    """Object to the steps of all optimizers on a model's trainable parameters, until they are reserved for one.
+
+    While the `training` exists, such steps may be a warm-up before its own, and cause a warning. Else they are errors.
+    """
+    reservation = _Reservation(methods, training=None if training is None else weakref.ref(training))
+    _reserve_parameters(model, (parameter for parameter in model.parameters() if parameter.requires_grad), reservation)
 
 
 def reserve_for_optimizer(model: nn.Module, owner: Optimizer) -> None:
@@ -106,15 +114,19 @@ def _check_step(optimizer: Optimizer, _args: Any, _named: Any) -> None:
     if not _STEPPING:
         _STEPPED.add(optimizer)
     kind = type(optimizer).__name__
-    for reservation in _reservations_of(optimizer):
+    for reservation in {id(found): found for found in _reservations_of(optimizer)}.values():
         if reservation.optimizer is None:
-            raise RuntimeError(
+            problem = (
                 f"this optimizer ({kind}) did not come from run.optimizer(...), so its steps would bypass "
                 f"{reservation.methods}; make it with run.optimizer({kind}, lr=...), or pass it to "
                 f"run.begin(optimizer). Give it to a trainer that would make its own; with transformers, use "
                 f"structlearn.huggingface.Trainer(run, ...)"
             )
-        if reservation.optimizer() not in {None, optimizer, *_STEPPING}:
+            gc.collect()  # a training has reference cycles
+            if reservation.training is None or reservation.training() is None:
+                raise RuntimeError(problem)
+            warnings.warn(problem, stacklevel=3)
+        elif reservation.optimizer() not in {None, optimizer, *_STEPPING}:
             raise RuntimeError(
                 f"another optimizer ({kind}) trains this model, and its methods know nothing of it; step with the "
                 f"one that run.optimizer(...) returned"

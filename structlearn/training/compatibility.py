@@ -113,12 +113,17 @@ def methods_needing_optimizer(methods: Sequence[Method], regularizers: Regulariz
         for each in methods
         if isinstance(each, UnitRemoval | Sparsity | AllRates | ExchangeMethod) or _overrides_any(each, Method, "act")
     ]
-    in_loss = [
-        type(each).__name__
-        for each in regularizers.each
-        if not each.optional and _overrides_any(each, Regularizer, "loss", "targets")
+    return ", ".join(acting + regularizers_needing_loss(regularizers))
+
+
+def regularizers_needing_loss(regularizers: Regularizers) -> list[str]:
+    """Return the names of the regularizers that do not work with a loss that bypasses ``run.loss``."""
+    return [
+        type(regularizer).__name__
+        for regularizer in regularizers.each
+        if regularizer.is_automatic
+        or (not regularizer.optional and _overrides_any(regularizer, Regularizer, "loss", "targets"))
     ]
-    return ", ".join(acting + in_loss)
 
 
 def _overrides_any(instance: object, base: type, *names: str) -> bool:

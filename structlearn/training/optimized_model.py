@@ -12,6 +12,7 @@ from structlearn.budget import StepPruner
 from structlearn.checks import check_count
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.process_group import Collectives
+from structlearn.regularizers import Regularizers
 from structlearn.schedule_free import ScheduleFreeAverage
 from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.torch_utils.restore_state import preserve_rng_state
@@ -66,8 +67,13 @@ class OptimizedModel(PreparedModel, ABC):
     def refuse_bypass(self) -> None:
         """Make it an error to train the model without :meth:`optimizer` or :meth:`begin`, if methods need them."""
         if methods := methods_needing_optimizer(self.methods, self.regularizers):
-            reserve_until_optimizer(self.model, methods)
+            reserve_until_optimizer(self.model, methods, self)
             self._manual_updates = ManualUpdateDetector(self.model, methods)
+
+    def _check_manual_updates(self) -> None:
+        """Raise RuntimeError if the model was trained without its optimizer, unless the methods are all in the loss."""
+        if not self.regularizers.heard or methods_needing_optimizer(self.methods, Regularizers()):
+            self._manual_updates.check()
 
     def optimizer(
         self, make: Callable[..., Optimizer] | None = None, *, decay: Decay = "all", **options: Any

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from structlearn.training.compatibility import regularizers_needing_loss
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
@@ -85,7 +87,7 @@ class OptimizerHooks:
         if all(each.grad is None for each in parameters):
             raise RuntimeError("no parameter has a gradient; call run.loss(outputs, targets).backward() first")
         unheard = [] if self._regularizers.heard else self._regularizers.each
-        if unheard and (missing := ", ".join(type(each).__name__ for each in unheard if not each.optional)):
+        if unheard and (missing := ", ".join(regularizers_needing_loss(self._regularizers))):
             raise RuntimeError(
                 f"the loss of this step did not come from run.loss(outputs, targets), which {missing} needs; with "
                 f"transformers' Trainer, use structlearn.huggingface.Trainer(run, ...)"

@@ -50,8 +50,9 @@ def prepare(
     - Methods that conflict with each other, with the model or with the optimizer are refused. So is an option that
       a `target` overrides; any other option without effect causes a warning.
     - Create the optimizer with ``run.optimizer(...)``, or pass your own to ``run.begin(optimizer)``. If a method acts
-      on steps or on the loss, any other update of the model's parameters is an error. So is a step whose gradients
-      bypass ``run.loss``, if there is a regularizer. Copies of ``run.model`` are not guarded.
+      on steps or on the loss, another optimizer gets a warning before that, and an error after it. It is an error to
+      export a model whose training has bypassed such methods, and so is a step whose gradients bypass ``run.loss``, if
+      a method changes the loss. Copies of ``run.model`` are not guarded.
     - Targets are classes or class probabilities. Targets of -100 are ignored, except in a regression.
     - For a model of transformers, ``run.loss(outputs)`` uses the model's own loss. `label_smoothing`, `label_noise`,
       `reve` and `alrao` need the labels as the second argument, unshifted. Where they compute the loss from the logits,

@@ -161,7 +161,7 @@ class Training(ResumableModel):
                 need it, and are updated now. The ranks' values are averaged.
         """
         self._check_ready()
-        self._manual_updates.check()
+        self._check_manual_updates()
         if self.strengths:
             if valid_loss is None:
                 raise ValueError(
@@ -213,7 +213,7 @@ class Training(ResumableModel):
             raise ValueError("only a ticket has levels; prepare the model with methods.ticket()")
         if len(self.sparsifier.levels) == self.sparsifier.planned:
             return False
-        self._manual_updates.check()
+        self._check_manual_updates()
         with self._training_weights():
             self._prune_weights(batches)
             self.start_again()
@@ -276,7 +276,7 @@ class Training(ResumableModel):
                 raise ValueError(f"got the size {size}, but this training has no sizes; see methods.budget(sizes=...)")
             if (kept := self._sizes.get(size)) is not None:
                 return finish_export(kept, self.setting.inputs, self.methods)
-        self._manual_updates.check()
+        self._check_manual_updates()
         has_stepped = self._optimizer is not None and bool(self._optimizer.state)
         never_cut = isinstance(self.pruner, Pruner) and not self._tracker.epochs
         if never_cut and has_stepped and hasattr(self.model, "main_input_name"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
@@ -42,8 +43,8 @@ class PrunedWeights(ModelHooks):
     def _register(self) -> list[Handle]:
         self._guard_calls()
         return [
-            self._model.register_state_dict_post_hook(EagerHook(self._after_saving)),
-            self._model.register_load_state_dict_pre_hook(EagerHook(self._before_loading)),
+            self._model.register_state_dict_post_hook(_weak_hook(self._after_saving)),
+            self._model.register_load_state_dict_pre_hook(_weak_hook(self._before_loading)),
         ]
 
     def _unregister(self) -> None:
@@ -127,6 +128,17 @@ class PrunedWeights(ModelHooks):
                     f"its optimizer, which has the cuts; for inference, save with structlearn.save_pruned"
                 )
             self._model.load_state_dict(self.take_if_fitting(), strict=False)
+
+
+def _weak_hook(method: Callable[..., None]) -> EagerHook:
+    """Return a hook that does not keep the training alive: the guard against other optimizers asks whether it is."""
+    reference = weakref.WeakMethod(method)
+
+    def call(*arguments: Any) -> None:
+        if (alive := reference()) is not None:
+            alive(*arguments)
+
+    return EagerHook(call)
 
 
 def _is_smaller(given: Tensor, own: Tensor) -> bool:

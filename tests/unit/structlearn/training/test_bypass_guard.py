@@ -52,6 +52,38 @@ def test_methods_that_act_in_the_forward_pass_take_any_optimizer(method):
     assert run.plain()(INPUTS).shape == (12, 3)
 
 
+def test_a_warm_up_with_another_optimizer_gets_one_warning_and_cannot_be_the_whole_training():
+    run = prepared(m.l2_penalty(strength=0.1))
+    first = torch.optim.AdamW(run.model.parameters())
+    with pytest.warns(UserWarning, match=r"this optimizer \(AdamW\) did not come from run\.optimizer"):
+        step(run.model, first)
+    step(run.model, first)
+    with pytest.raises(RuntimeError, match="bypassed l2"):
+        run.export_model()
+    step(run.model, run.optimizer())
+    torch.testing.assert_close(run.export_model().state_dict(), run.model.state_dict())
+
+
+def test_a_method_in_the_loss_works_with_updates_by_hand():
+    run, expected = prepared(m.label_smoothing()), prepared(m.label_smoothing())
+    for training in run, expected:
+        training.optimizer(torch.optim.SGD, lr=0.1)
+        training.loss(training.model(INPUTS), CLASSES).backward()
+    update_by_hand(run.model)
+    expected.active_optimizer.step()
+    torch.testing.assert_close(run.export_model().state_dict(), expected.export_model().state_dict())
+
+
+def test_a_method_in_the_forward_pass_works_with_a_loss_of_the_user():
+    run = prepared(m.dropout())
+    step(run.model, run.optimizer())
+    expected = prepared(m.dropout())
+    optimizer = expected.optimizer()
+    expected.loss(expected.model(INPUTS), CLASSES).backward()
+    optimizer.step()
+    torch.testing.assert_close(run.export_model().state_dict(), expected.export_model().state_dict())
+
+
 def test_begin_takes_an_optimizer_and_others_may_train_other_parameters_only():
     run, scale = prepared(m.magnitude(share=0.5, scope="layer")), nn.Parameter(torch.ones(()))
     other = torch.optim.SGD([scale], lr=0.1)
@@ -87,7 +119,7 @@ def swapping():
 def test_parameters_can_be_swapped_and_stay_guarded(method):
     run = prepared(method)
     run.model.double().float()
-    with pytest.raises(RuntimeError, match=r"did not come from run\.optimizer"):
+    with pytest.warns(UserWarning, match=r"did not come from run\.optimizer"):
         torch.optim.SGD(run.model.parameters()).step()
     optimizer = run.optimizer()
     run.model.load_state_dict(copy.deepcopy(run.model.state_dict()))
