@@ -93,16 +93,8 @@ class budget(UnitRemoval, SizeTarget):
             optional and (setting.is_task_assumed or distillation_obstacle(model, setting.task))
         ):
             return None
-        distillation, pretrained = SelfDistillation(model, task=setting.task, optional=optional), setting.keeps(model)
-        if not pretrained:
-            distillation.enabled, distillation.has_trained_outputs = not optional, False
-        if distillation.enabled and setting.inputs is not None:
-            try:
-                distillation.check_teacher(setting.inputs)
-            except ValueError:  # the model returns no logits
-                if not optional:
-                    raise
-                distillation.enabled = False
+        distillation = SelfDistillation(model, task=setting.task, optional=optional)
+        distillation.decide(pretrained=setting.keeps(model), example=setting.inputs)
         return distillation
 
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "BudgetPruner":

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from structlearn.structure import Structure
+    from structlearn.torch_utils.example_inputs import Example
 
 SHARPNESS: Final = 4.0
 """The exponent of the teacher's weight. On small MLPs, a stale teacher cost up to 2.2 points with 1, and 1.5 with 3.
@@ -73,6 +74,21 @@ class SelfDistillation(Distillation):
         """A custom loss, as a function of a model's output for the last batch."""
         self._batch_weight: Tensor | float = 1.0
         """The teacher's weight for the last batch as a whole."""
+
+    def decide(self, *, pretrained: bool, example: Example | None) -> None:
+        """Set :attr:`enabled` and :attr:`has_trained_outputs` for the model's present weights, before :meth:`begin`.
+
+        Raises:
+            ValueError: the model returns no logits for the example, and distillation is not optional.
+        """
+        self.enabled, self.has_trained_outputs = pretrained or not self.optional, None if pretrained else False
+        if self.enabled and example is not None:
+            try:
+                self.check_teacher(example)
+            except ValueError:
+                if not self.optional:
+                    raise
+                self.enabled = False
 
     def begin(self, structure: Structure, remaining: Callable[[], float]) -> None:
         """Make the teacher of the initial weights, unless the model has another one, or a new output layer.

@@ -92,6 +92,11 @@ class Masks:
         if self._weights:
             torch._foreach_mul_(self._weights, self._factors)
 
+    def are_applied(self) -> bool:
+        """Return whether there are pruned weights, and all of them are zero. This waits for the device."""
+        pairs = zip(self._weights, self._factors, strict=True)
+        return bool(self._weights) and not any(weight[factor == 0].any() for weight, factor in pairs)
+
     def follow(self, cut: Cut) -> None:
         """Prune the masks as the model was pruned."""
         for name, layer in self.layers.items():

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from structlearn.alrao import Alrao, PerUnit
+from structlearn.budget import BudgetPruner
 from structlearn.process_group import Collectives
 from structlearn.pruning.cut_decision import Decision
 from structlearn.schedule_free import AutoRate, ScheduleFreeAdamW
@@ -12,6 +13,7 @@ from structlearn.structure import Plan
 from structlearn.structure.plan import plan_between
 from structlearn.training.checked_structure import checked_structure
 from structlearn.training.optimized_model import OptimizedModel
+from structlearn.training.uncut_teacher import find_self_distillation
 from structlearn.training.user_loop.late_parameters import LateParameters
 from structlearn.training.user_loop.leftover_schedule import IgnoredSchedule, check_factor_on_rates
 from structlearn.training.user_loop.loss_estimate import LossEstimate
@@ -37,6 +39,8 @@ class LoopModel(OptimizedModel):
     engine does none of these things, and gets none of the hooks.
     """
 
+    exchanges_weights: ClassVar[bool] = False
+    """Whether the class implements `local_sgd` and `gossip`."""
     _loss: TrainingLoss
 
     def __init__(self, model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None) -> None:
@@ -138,7 +142,9 @@ class LoopModel(OptimizedModel):
         since_prepare, since_begin = changes
         if since_prepare:
             with self._copyable():
-                self._restart_pruning()
+                self._choose_masks_again()
+                self._choose_teacher_again()
+            self._record_inputs()
         if since_begin:
             self._inspect_weights()
 
@@ -148,10 +154,23 @@ class LoopModel(OptimizedModel):
         if isinstance(self._optimizer, PerUnit):
             self._optimizer.restart()
 
-    def _restart_pruning(self) -> None:
+    def _choose_teacher_again(self) -> None:
+        """Let `budget` merge units and distill as it does for the weights that the model has now."""
+        method = self._unit_removal()
+        # With an exchange, a rank cannot tell here what the others have loaded, and all must cut alike.
+        if method is None or not isinstance(self.pruner, BudgetPruner) or self.exchanges_weights:
+            return
+        self.pruner.merges = pretrained = self.setting.keeps(self.model)
+        if (distillation := find_self_distillation(self.regularizers)) is not None:
+            distillation.remove()
+            distillation.decide(pretrained=pretrained, example=self.setting.inputs)
+            self._begin_distillation(method)
+
+    def _choose_masks_again(self) -> None:
         """Choose the masks for the weights that the model has now."""
         assert self._optimizer_hooks is not None
-        if (earlier := self.sparsifier) is None:
+        earlier = self.sparsifier
+        if earlier is None or earlier.masks.are_applied():  # as in a checkpoint from before the first step
             return
         if earlier.structure.plan:  # the units that are gone cannot come back
             earlier.after_load()

@@ -12,7 +12,7 @@ import warnings
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import distributed
@@ -62,9 +62,6 @@ class Training(ResumableModel):
         criterion: The loss function; None: that of the task.
         seed: Seed for the methods' random numbers; None: use torch's global generator.
     """
-
-    exchanges_weights: ClassVar[bool] = False
-    """Whether the class implements `local_sgd` and `gossip`."""
 
     def __init__(
         self,

@@ -306,6 +306,34 @@ def test_auto_measures_the_gradient_before_trainer_clips_it_and_resumes(tmp_path
     assert trainer.args.max_grad_norm == 0.01
 
 
+def test_a_checkpoint_of_auto_loads_as_the_model_that_was_evaluated(tmp_path):
+    run = prepared("bert", m.auto())
+    (trainer := trainer_of(run, "bert", tmp_path, save_strategy="epoch")).train()
+    loaded = type(build("bert")).from_pretrained(tmp_path / f"checkpoint-{trainer.state.global_step}")
+    torch.testing.assert_close(loaded.state_dict(), run.export_model().state_dict(), rtol=0, atol=0)
+
+
+def test_the_plain_trainer_resumes_auto_and_saves_an_adapter_with_its_average(tmp_path):
+    peft = pytest.importorskip("peft")
+
+    def train(folder, checkpoint=None):
+        torch.manual_seed(0)
+        run = prepared("bert", m.auto(), model=peft.get_peft_model(copy.deepcopy(build("bert")), peft.LoraConfig()))
+        ours = trainer_of(prepared("bert"), "bert", folder, save_strategy="epoch", eval_strategy="no")
+        optimizers = run.optimizer(), None
+        trainer = transformers.Trainer(run.model, ours.args, train_dataset=ours.train_dataset, optimizers=optimizers)
+        trainer.add_callback(SeedEachStep())
+        trainer.train(checkpoint)
+        trainer.save_model(folder / "final")
+        return run.export_model()
+
+    whole = train(tmp_path)
+    resumed = train(tmp_path / "again", str(tmp_path / f"checkpoint-{STEPS // 2}"))
+    loaded = peft.PeftModel.from_pretrained(copy.deepcopy(build("bert")), tmp_path / "final")
+    for other in (resumed, loaded):
+        torch.testing.assert_close(other.state_dict(), whole.state_dict(), rtol=0, atol=0)
+
+
 def test_trainer_adjusts_an_automatic_rate_at_each_evaluation_and_needs_them(tmp_path):
     run = prepared("bert", m.dropout(rate="auto"))
     first = run.strengths["dropout_rate"]

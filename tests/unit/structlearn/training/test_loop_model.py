@@ -258,6 +258,19 @@ def test_weights_given_after_the_optimizer_train_like_those_given_before_prepare
     assert_same(run.export_model(), expected.export_model())
 
 
+def test_budget_distills_and_merges_for_pretrained_weights_that_are_loaded_after_prepare():
+    pretrained = train(started(model=network(seed=5, width=64), make=AdamW, lr=0.03), range(40)).export_model()
+    method = m.budget(flops=0.5)
+    run, expected = started(method, model=network(width=64)), started(method, model=pretrained)
+    assert expected.pruner.merges
+    assert not run.pruner.merges
+    load(run.model, pretrained)
+    states = [train(training, range(1)).state_dict()["regularizers"] for training in (run, expected)]
+    torch.testing.assert_close(*states, rtol=0, atol=0)
+    assert run.pruner.merges
+    assert train(run, range(1, 40)).pruner.phase == "fine_tuning"
+
+
 def test_masks_are_chosen_for_the_weights_that_are_loaded_after_prepare():
     method = m.magnitude(share=0.5, remove_units=False)
     run, expected = started(method), started(method, model=trained())

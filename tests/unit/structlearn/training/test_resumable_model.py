@@ -112,6 +112,16 @@ def test_weights_may_be_loaded_before_prepare(stored):
     assert_same(train(run, range(STOP, STEPS)), train(whole, range(STOP, STEPS)))
 
 
+@pytest.mark.parametrize("method", [m.auto(), m.random(share=0.5, remove_units=False)], ids=lambda method: method.name)
+def test_a_checkpoint_from_before_the_first_step_resumes_in_a_model_with_other_weights(method):
+    whole = started([method])
+    weights, state = saved(whole)
+    run = structlearn.prepare(network(seed=1), method, example=INPUTS[0], trained=False, seed=1)
+    run.model.load_state_dict(weights)
+    run.optimizer().load_state_dict(state)
+    assert_same(train(run, range(6)), train(whole, range(6)))
+
+
 def test_a_training_returns_to_an_earlier_checkpoint():
     run = train(started([m.auto()]), range(STOP))
     weights, state = saved(run)
