@@ -165,7 +165,11 @@ class SelfDistillation(Distillation):
             self._batch_weight = 1.0
             return self._divergence(student.logits, teacher.logits, targets)
         self._batch_weight = _teacher_weight(log_ratios.sum())
-        factor = _teacher_weight(log_ratios.mean()) if self.has_trained_outputs else self._remaining_share()
+        factor: Tensor | float = 1.0
+        if not self.has_trained_outputs:
+            factor = self._remaining_share()
+        elif student.logits.dim() <= 2:  # the r of a sequence or a mask is that of many targets already
+            factor = _teacher_weight(log_ratios.mean())
         return self._divergence(student.logits, teacher.logits, targets, factor * _teacher_weight(log_ratios))
 
     def _remaining_share(self) -> float:
