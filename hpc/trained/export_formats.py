@@ -16,6 +16,9 @@ A safetensors file may also have `structlearn.batch_norms`, from which a run tha
 BatchNorms, and the metadata of [a saved pruned model](#saved-pruned-models). `structlearn.reconfigured` marks weights
 that fit only the `config.json` that was written with them.
 
+Beside a tokenizer or processor, `.preprocessor_checksums.json` has the SHA-256 of each of its files. A later export
+replaces them only if none has changed.
+
 ### Data description
 
 | key | meaning |
@@ -290,7 +293,8 @@ def _export_program(network: ExportableModel, recurrent: AbstractContextManager[
         network.arguments(map_tensors(torch.clone, network.example)),
     )
     try:
-        shapes, free = torch.export.ShapesCollection(), network.axes.batch | network.axes.lengths
+        shapes: Any = torch.export.ShapesCollection()
+        free = network.axes.batch | network.axes.lengths
         for each in (*positional, *keywords.values()):
             shapes[each] = {axis[0]: torch.export.Dim.DYNAMIC for axis in enumerate(each.shape) if axis in free}
         # A failure prints the graph so far.

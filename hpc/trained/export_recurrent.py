@@ -107,7 +107,11 @@ class _OnnxOperators(TorchFunctionMode):
             return self._pack(*args)
         if name.endswith("pad_packed_sequence"):
             return self._pad(*args)
-        if func not in _FUNCTIONS or not _has_onnx_operator(args):
+        if func not in _FUNCTIONS:
+            return func(*args, **(kwargs or {}))
+        if not _has_onnx_operator(args):
+            if self._packed is not None:
+                raise ValueError("packed sequences need a float32 layer without proj_size")
             return func(*args, **(kwargs or {}))
         lengths = None
         if self._packed is not None:
