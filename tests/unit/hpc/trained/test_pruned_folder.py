@@ -65,6 +65,7 @@ def pruned(name, *, uniform=True):
     """Half of the width and of the heads, fewer hidden units, and a block less."""
     model, example = build(name)
     structure = Structure(model, example)
+    structure.protected = frozenset()  # as under a tight budget: DINOv2's mask token would keep the width whole
     shapes, names = Shapes(structure, uniform=True), list(structure.widths)
     keep = {names[index]: structure.widths[names[index]] // 2 for link in shapes.links for index in link}
     keep |= {key: 48 for key, width in keep.items() if width == 64 and name not in {"swin", "dinov2"}}
