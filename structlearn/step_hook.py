@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from torch import Tensor, nn
     from torch.optim import Optimizer
@@ -50,8 +50,13 @@ class StepHook:
     def inspect_weights(self) -> None:
         """Take note of new initial weights, which the user has given the model before the first step."""
 
-    def after_load(self) -> None:
-        """Take note of other weights, which the user has loaded into the model in mid-training."""
+    def after_load(self, names: Collection[str], *, is_whole: bool) -> None:
+        """Take note of other weights, which the user has loaded into the model in mid-training.
+
+        Args:
+            names: The parameters that have changed.
+            is_whole: Whether they are most of the trained weights, and not just a head or a target network.
+        """
 
     def parameters_added(self, added: Sequence[Tensor]) -> None:
         """Take note of parameters that have joined the optimizer, right before their first step."""

@@ -323,7 +323,7 @@ class DistributedTraining(Training):
         """Run a block on all ranks that have not finished, with no message in flight."""
         with ExitStack() as stack:
             if self._group is not None and not self._in_consensus and not self._is_finished:
-                stack.enter_context(self._training_weights())  # a rank that waits keeps exchanging them
+                stack.enter_context(self._training_weights(detaches=False))  # a rank that waits exchanges them
                 self._share_loaded_weights()
                 stack.enter_context(self._group.meeting(call))
             stack.enter_context(self._without_default_group())
@@ -483,15 +483,18 @@ class DistributedTraining(Training):
         """Add this rank's step count. One rank may save alone, so the exchange's state is left out."""
         return super()._state_for_optimizer() | {"exchange": {"step": 0 if self._group is None else self._group.steps}}
 
-    def _resume(self, plain: dict[str, Any], state: dict[str, Any]) -> None:
-        """Load what the optimizer's state dict holds, and start a new exchange at its step. Collective."""
+    @contextmanager
+    def _loading_state(self, steps: int | None = None) -> Iterator[None]:
+        """Load a part of the optimizer's state dict between two exchanges. Collective."""
         if (group := self._group) is None or self._is_finished:
-            super()._resume(plain, state)
+            with self._training_weights():
+                yield
             return
         self._check_is_training("optimizer.load_state_dict()")
-        with self._meeting("optimizer.load_state_dict"), self._guard.communicating():
+        with self._meeting("optimizer.load_state_dict"), self._training_weights(), self._guard.communicating():
             group.close()
-            super()._resume(plain, state)
-            group.steps = max(group.comm.all_gather(state.get("exchange", {}).get("step", 0), "compare the states"))
+            yield
+            if steps is not None:
+                group.steps = max(group.comm.all_gather(steps, "compare the states"))
             group.open()
-        self._has_loaded_weights = True
+        self._has_loaded_weights = steps is not None

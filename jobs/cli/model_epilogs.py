@@ -80,8 +80,8 @@ torch 2.6, onnx is then refused. ShrinkNets' switches on such layers stay in pt2
 All BatchNorms stay in a custom model on dicts, streams or collated batches, with a custom task, or for multilabel or
 segmentation, and in models of transformers and peft, so that `load_state_dict` works.
 
-For a model of transformers, --out FOLDER/model.safetensors also writes `config.json`, with the data's class names,
-if `from_pretrained` then gives the same outputs. A wrapper that only forwards to it is removed, and the adapters of peft
+For a model of transformers, --out FOLDER/model.safetensors also writes `config.json`, with the data's class names, if
+`from_pretrained` then gives the same outputs. A wrapper that only forwards to it is removed, and the adapters of peft
 are merged; --out FOLDER/adapter_model.safetensors writes them for peft instead. The tokenizer or processor that the
 model came with goes into the folder, unless you have saved one there; for a single file, into `FILE.preprocessor`.
 `structlearn.load_pruned` loads other pruned models whose BatchNorms stay. ONNX weights of about 2 GiB or more go to

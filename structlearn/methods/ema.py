@@ -7,7 +7,7 @@ from structlearn.methods.options import Fraction, section
 from structlearn.step_hook import StepHook
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from torch import Tensor, nn
     from torch.optim import Optimizer
@@ -105,9 +105,13 @@ class MovingAverage(StepHook):
         """Reset the average to the new initial weights."""
         self.restart(0)
 
-    def after_load(self) -> None:
-        """Let the loaded weights be the result. If training continues, so does the average."""
-        self.is_outdated = True
+    def after_load(self, names: "Collection[str]", *, is_whole: bool) -> None:
+        """Let the loaded weights be the result. If the training of a whole model continues, so does its average."""
+        if is_whole:
+            self.is_outdated = True
+            return
+        for name in self.values.keys() & set(names):
+            self.values[name].copy_(self._model.get_parameter(name).detach())
 
     def start_again(self) -> None:
         """Reset the average to the model's current values."""

@@ -97,8 +97,8 @@ class schedule_free(ScheduleFreeMethod):
     - In training mode, the parameters and copies of the model have the training weights. `optimizer.state_dict()` holds
       these too, for an exact resume. Loading other weights into the model starts a new average.
     - BatchNorm statistics are recomputed for the average, on the process's latest 1,024 training samples (at most 128
-      MiB). The state of the training and of the optimizer then contains these samples. Frozen BatchNorms keep their
-      statistics.
+      MiB). That takes forward passes, in the first `eval()` or `state_dict()` after a step. The state of the training
+      and of the optimizer contains these samples. Frozen BatchNorms keep their statistics.
     - Keep the parameters in float32: 16 bits round the average away. Autocast is fine.
     """
 

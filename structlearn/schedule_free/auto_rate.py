@@ -22,7 +22,7 @@ from structlearn.torch_utils.delayed_read import DelayedRead
 from structlearn.torch_utils.reductions import accumulation_dtype
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from torch.optim import Optimizer
 
@@ -109,10 +109,11 @@ class AutoRate(ScheduleFreeAverage):
         self._copy_model()
         self._set_rate()
 
-    def after_load(self) -> None:
-        """Begin a new average at the loaded weights, and take them as the last good state."""
-        super().after_load()
-        self._copy_model()
+    def after_load(self, names: Collection[str], *, is_whole: bool) -> None:
+        """Begin a new average at the loaded weights. If they are the whole model, they are the last good state."""
+        super().after_load(names, is_whole=is_whole)
+        if is_whole:
+            self._copy_model()
 
     def parameters_added(self, added: Sequence[Tensor]) -> None:
         """Choose the rate again if most of the trained weights are new: it was chosen for the others' gradients."""

@@ -13,6 +13,8 @@ from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from torch.optim import Optimizer
 
 BATCH_NORM_SAMPLES: Final = 1024
@@ -66,9 +68,13 @@ class ScheduleFreeAverage(StepHook):
     def replace_if_diverged(self, model: nn.Module) -> None:
         """Load the last good state, if there is one, into a model in which :meth:`answer` has left NaN."""
 
-    def after_load(self) -> None:
+    def after_load(self, names: Collection[str], *, is_whole: bool) -> None:
         """Begin a new average at the loaded weights, since the old one does not belong to them."""
-        self.optimizer.restart()
+        if is_whole:
+            self.optimizer.restart()
+        for name, lead in self.leads().items():
+            if name in names:
+                lead.zero_()
 
     def start_again(self) -> None:
         """Begin a new average at the model's current weights."""

@@ -24,7 +24,7 @@ from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.example_inputs import arguments_to_device, example_arguments
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
 
     from torch import nn
     from torch.optim import Optimizer
@@ -221,7 +221,7 @@ class Sparsifier(StepHook, ABC):
         if not (self._zeros_are_kept and keeps_zeros(optimizer)):
             self.masks.on_weights()
 
-    def after_load(self) -> None:
+    def after_load(self, names: Collection[str], *, is_whole: bool) -> None:
         """Set the pruned weights among the loaded ones to zero."""
         self.masks.on_weights()
 

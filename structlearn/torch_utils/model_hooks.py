@@ -35,6 +35,16 @@ class ModelHooks(ABC):
         self._is_attached = False
         self._suspensions = 0
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the overrides of `train`, which a copy of the model does not have."""
+        handles = [handle for handle in self._handles if not isinstance(handle, TrainOverride)]
+        return {**vars(self), "_handles": handles}
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the hooks act. Each hook asks this first."""
+        return self._is_attached and not self._suspensions
+
     @abstractmethod
     def _register(self) -> list[Handle]:
         """Register the hooks on the model's present modules."""
@@ -56,16 +66,22 @@ class ModelHooks(ABC):
             self._handles.pop().remove()
 
     @contextmanager
-    def detached(self) -> Iterator[None]:
-        """Remove the hooks within the block."""
+    def muted(self) -> Iterator[None]:
+        """Let the hooks do nothing within the block. They stay, because new ones make torch.compile compile again."""
         self._suspensions += 1
-        self._unregister()
         try:
             yield
         finally:
             self._suspensions -= 1
-            if self._is_attached:
-                self.attach()
+            if self.is_active and not self._handles:
+                self._handles = self._register()
+
+    @contextmanager
+    def detached(self) -> Iterator[None]:
+        """Remove the hooks within the block, in which the model may be copied or get other modules."""
+        with self.muted():
+            self._unregister()
+            yield
 
 
 class EagerHook:
@@ -75,7 +91,8 @@ class EagerHook:
         self._call, self._condition = None if call is None else torch.compiler.disable(call), condition
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return EagerHook, ()
+        # None.__init__ takes any arguments and does nothing, so the pickle loads without structlearn.
+        return getattr, (None, "__init__")
 
     def __call__(self, *arguments: Any) -> None:
         """Call the function with the hook's arguments, of which the module is the first."""

@@ -12,6 +12,7 @@ from torch import nn
 
 from structlearn.schedule_free.average import BATCH_NORM_SAMPLES
 from structlearn.step_hook import StepHook
+from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, TrainOverride
 from structlearn.torch_utils.restore_state import override_attribute
@@ -47,39 +48,55 @@ class AveragedEvaluation(ModelHooks, StepHook):
         """The model, or the part of it, whose evaluation mode the average is loaded for."""
         self._outermost: nn.Module | None = None
         """The module whose `forward`, `train` or `state_dict` the user has called, until that returns."""
-        self._is_saving = self._is_fitting = self._watches_parts = False
+        self._is_saving = self._watches_parts = False
         self._switched_parts: set[nn.Module] = set()
         """The parts on which the user has called `eval()`. Those in `_trained_parts` stayed so in the last step."""
         self._trained_parts: set[nn.Module] = set()
-        self._has_evaluation_graph = False
-        """Whether the last call with gradients used the average."""
+        self._part_hooks: list[Handle] = []
+        self._has_evaluation_gradients = False
+        """Whether a backward pass has gone through a call in evaluation mode since the last one in training mode."""
         self._trains_in_evaluation = False
         """Whether the gradients of the last step were computed in evaluation mode."""
         self.attach()
 
     def _register(self) -> list[Handle]:
         before_saving, after_saving = EagerHook(self._before_saving), EagerHook(self._after_saving)
-        before_call, after_call = EagerHook(self._before_call, self._is_needed), EagerHook(self._end, self._is_inside)
-        before_part = EagerHook(self._before_call, lambda: not torch.compiler.is_compiling())
-        handles: list[Handle] = []
-        for module in self._model.modules():
-            if next(module.parameters(), None) is None and module not in self._norms.values():
-                continue
+        handles = self._watch_calls([self._model], self._is_needed)
+        for module in self._averaged_modules():
             handles.append(TrainOverride(module, self._switch_mode))
             handles.append(module.register_state_dict_pre_hook(before_saving))
             handles.append(module.register_state_dict_post_hook(after_saving))
-            if module is self._model or self._watches_parts:
-                before = before_call if module is self._model else before_part
-                handles.append(module.register_forward_pre_hook(before, with_kwargs=True, prepend=True))
-                handles.append(module.register_forward_hook(after_call, always_call=True))
+        self._watch_parts(enabled=self._watches_parts)
+        return handles
+
+    def _unregister(self) -> None:
+        super()._unregister()
+        self._remove_part_hooks()
+
+    def _averaged_modules(self) -> list[nn.Module]:
+        norms = set(self._norms.values())
+        return [module for module in self._model.modules() if module in norms or any(True for _ in module.parameters())]
+
+    def _watch_calls(self, modules: list[nn.Module], condition: Callable[[], bool]) -> list[Handle]:
+        before, after = EagerHook(self._before_call, condition), EagerHook(self._after_call, self._is_inside)
+        handles: list[Handle] = []
+        for module in modules:
+            handles.append(module.register_forward_pre_hook(before, with_kwargs=True, prepend=True))
+            handles.append(module.register_forward_hook(after, always_call=True))
         return handles
 
     def _watch_parts(self, *, enabled: bool) -> None:
         """Add or remove hooks on the calls of submodules. They slow a step down, so ordinary training has none."""
-        if enabled != self._watches_parts:
-            self._watches_parts = enabled
-            if self._is_attached:
-                self.attach()
+        self._watches_parts = enabled
+        if not enabled:
+            self._remove_part_hooks()
+        elif self.is_active and not self._part_hooks:
+            parts = [module for module in self._averaged_modules() if module is not self._model]
+            self._part_hooks = self._watch_calls(parts, lambda: not torch.compiler.is_compiling())
+
+    def _remove_part_hooks(self) -> None:
+        while self._part_hooks:
+            self._part_hooks.pop().remove()
 
     def remove(self) -> None:
         """Give the model its training weights, and remove the hooks."""
@@ -91,15 +108,15 @@ class AveragedEvaluation(ModelHooks, StepHook):
         """Give the model its training weights within the block, in any mode."""
         evaluated = self._evaluated
         self.restore()
-        with self.detached():
+        with self.muted():
             yield
-        if evaluated is not None and not evaluated.training and self._handles:
+        if evaluated is not None and not evaluated.training and self.is_active:
             self._load_average(evaluated)
         self.load_if_evaluating()  # the block may have called eval()
 
     def load_if_evaluating(self) -> None:
         """Give the model the average if it is in evaluation mode, and does not train in that."""
-        if self._handles and not self._model.training and not self._trains_in_evaluation:
+        if self.is_active and not self._model.training and not self._trains_in_evaluation:
             self._load_average(self._model)
 
     # --- swapping --------------------------------------------------------------------------------------
@@ -111,7 +128,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
             self._evaluated = evaluated
 
     def _refit(self) -> None:
-        with override_attribute(self, "_is_fitting", value=True):
+        with self.muted():
             self._fit_statistics(self._model)
 
     def restore(self, *_: Any) -> None:
@@ -122,7 +139,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
     # --- the model's hooks -----------------------------------------------------------------------------
 
     def _switch_mode(self, module: nn.Module, training: bool, switch: Callable[[], Any]) -> Any:
-        if self._outermost is not None or self._is_fitting:
+        if self._outermost is not None or not self.is_active:
             return switch()
         # A model's own train() may merge an adapter into its weights, so it always finds the average.
         if not training and module is self._model:
@@ -140,7 +157,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
 
     def _is_needed(self) -> bool:
         """Return whether to call the hook. In training without BatchNorm, it must not break a compiled graph."""
-        has_work = self._swap.holds_average or self._has_evaluation_graph or bool(self._norms)
+        has_work = self._swap.holds_average or bool(self._norms)
         return has_work or not torch.is_grad_enabled() or not torch.compiler.is_compiling()
 
     def _is_inside(self) -> bool:
@@ -150,7 +167,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
         if kwargs is None:  # an earlier hook of this call has removed this one
             return
         # The model itself always counts as outermost: after a KeyboardInterrupt, torch does not call the forward hook.
-        if self._is_fitting or (self._outermost is not None and module is not self._model):
+        if not self.is_active or (self._outermost is not None and module is not self._model):
             return
         self._outermost = module
         if not torch.is_grad_enabled():
@@ -161,22 +178,35 @@ class AveragedEvaluation(ModelHooks, StepHook):
             return
         if self._model.training or self._trains_in_evaluation:
             self.restore()
-        self._has_evaluation_graph = not self._model.training
+        if self._model.training:
+            self._has_evaluation_gradients = False
         if module is self._model and module.training and self._norms:
             self._inputs.keep(args, kwargs)
 
-    def _end(self, module: nn.Module, *_: Any) -> None:
-        if module is self._outermost and not self._is_fitting:
-            self._outermost = None
+    def _after_call(self, module: nn.Module, _args: Any, outputs: Any) -> None:
+        if module is not self._outermost or not self.is_active:
+            return
+        self._outermost = None
+        if torch.is_grad_enabled():
+            hook = partial(self._before_backward, self._swap.holds_average, self._model.training)
+            for output in find_tensors(outputs):
+                if output.grad_fn is not None:
+                    output.grad_fn.register_prehook(hook)
+
+    def _before_backward(self, used_average: bool, was_training: bool, _gradients: Any) -> None:
+        if not used_average:  # the loop may have evaluated the model since this graph's forward pass
+            self.restore()
+        self._has_evaluation_gradients |= not was_training
 
     def _before_saving(self, module: nn.Module, _prefix: str, keep_vars: bool) -> None:
-        if self._outermost is None and self._average.steps and not self._swap.holds_average and not keep_vars:
+        is_outermost = self.is_active and self._outermost is None
+        if is_outermost and self._average.steps and not self._swap.holds_average and not keep_vars:
             self._swap.load_average()
             self._outermost, self._is_saving = module, True
 
-    def _after_saving(self, module: nn.Module, *_: Any) -> None:
+    def _after_saving(self, module: nn.Module, state: dict[str, Any], *_: Any) -> None:
         if self._is_saving and module is self._outermost:
-            self._swap.restore(keeps_edits=False)
+            self._swap.hand_over(state)
             self._outermost, self._is_saving = None, False
 
     # --- as a step hook --------------------------------------------------------------------------------
@@ -185,8 +215,8 @@ class AveragedEvaluation(ModelHooks, StepHook):
         """Give the model its training weights, and note in which modes the gradients were computed."""
         self.restore()
         self._outermost, self._is_saving = None, False
-        self._trains_in_evaluation = self._has_evaluation_graph or not self._model.training
-        self._has_evaluation_graph = False
+        self._trains_in_evaluation = self._has_evaluation_gradients or not self._model.training
+        self._has_evaluation_gradients = False
         self._trained_parts = {part for part in self._switched_parts if not part.training}
         self._watch_parts(enabled=self._trains_in_evaluation)
         self._swap.forget()
@@ -196,10 +226,6 @@ class AveragedEvaluation(ModelHooks, StepHook):
         self._swap.forget()
 
     def start_again(self) -> None:
-        """Discard the statistics of the old weights."""
-        self._swap.forget()
-
-    def after_load(self) -> None:
         """Discard the statistics of the old weights."""
         self._swap.forget()
 

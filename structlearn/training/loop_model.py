@@ -18,7 +18,7 @@ from structlearn.training.user_loop.late_parameters import LateParameters
 from structlearn.training.user_loop.leftover_schedule import IgnoredSchedule, check_factor_on_rates
 from structlearn.training.user_loop.loss_estimate import LossEstimate
 from structlearn.training.user_loop.pruned_weights import PrunedWeights
-from structlearn.training.user_loop.weight_loads import WeightLoads, WeightSums
+from structlearn.training.user_loop.weight_loads import Fingerprint, WeightLoads, are_different, take_fingerprint
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -51,9 +51,9 @@ class LoopModel(OptimizedModel):
         self._late: LateParameters | None = None
         self._schedule: IgnoredSchedule | None = None
         self._estimate: LossEstimate | None = None
-        self._prepared_sums: WeightSums | None = None
+        self._prepared_weights: Fingerprint | None = None
         """The fingerprint of the weights for which masks and teacher were chosen."""
-        self._begun_sums: WeightSums | None = None
+        self._begun_weights: Fingerprint | None = None
         """That of the weights which the optimizer and the step hooks have seen."""
         self._is_data_parallel = False
 
@@ -62,7 +62,7 @@ class LoopModel(OptimizedModel):
         super().refuse_bypass()
         if self._can_be_cut:
             self._pruned.attach()
-            self._prepared_sums = WeightSums(self.model)
+            self._prepared_weights = take_fingerprint(self.model)
 
     @property
     def _can_be_cut(self) -> bool:
@@ -78,7 +78,7 @@ class LoopModel(OptimizedModel):
         self._late = LateParameters(self.model, optimizer)
         self._optimizer_hooks.before_methods = self._before_methods
         if self.methods:
-            self._begun_sums = WeightSums(self.model)
+            self._begun_weights = take_fingerprint(self.model)
             self._loads.attach()
         if self._can_be_cut:
             self._pruned.attach()
@@ -133,10 +133,10 @@ class LoopModel(OptimizedModel):
         """Decide again what depends on the initial weights, if the user has replaced them in any way."""
         if isinstance(self._optimizer, PerUnit):
             check_factor_on_rates(self._optimizer)
-        if self._begun_sums is None:
+        if self._begun_weights is None:
             return
-        sums = WeightSums(self.model)
-        changes = [sums.differs_from(self._prepared_sums or sums), sums.differs_from(self._begun_sums)]
+        now = take_fingerprint(self.model)
+        changes = [are_different(now, self._prepared_weights or {}), are_different(now, self._begun_weights)]
         if self._schedule is not None or self.structure is not None:
             changes = Collectives(self._model_device()).agree(changes)  # only rank 0 may have loaded weights
         since_prepare, since_begin = changes
@@ -173,7 +173,7 @@ class LoopModel(OptimizedModel):
         if earlier is None or earlier.masks.are_applied():  # as in a checkpoint from before the first step
             return
         if earlier.structure.plan:  # the units that are gone cannot come back
-            earlier.after_load()
+            earlier.masks.on_weights()
             return
         earlier.answer(self.model)
         self._create_sparsifier()
@@ -198,7 +198,7 @@ class LoopModel(OptimizedModel):
 
     def _after_load(self, is_new: bool) -> None:
         if self._evaluation is not None:
-            self._evaluation.after_load()
+            self._evaluation.start_again()
             self._evaluation.load_if_evaluating()
 
     def _describe_cuts(self) -> dict[str, Any]:

@@ -201,13 +201,19 @@ class PreparedModel:
         return None if self.setting.inputs is None else self._example_on_device()
 
     @contextmanager
-    def _training_weights(self) -> Iterator[None]:
-        """Give the model its training weights within the block, and remove the hooks that watch the user's loop."""
+    def _training_weights(self, *, detaches: bool = True) -> Iterator[None]:
+        """Give the model its training weights within the block, where the hooks that watch the user's loop do nothing.
+
+        Args:
+            detaches: Also take these hooks off, because the block may copy or change the model.
+        """
         with ExitStack() as stack:
+            watching = list(self._model_hooks)
             if self._evaluation is not None:
                 stack.enter_context(self._evaluation.training_weights())
-            for hooks in self._model_hooks:
-                stack.enter_context(hooks.detached())
+                watching.append(self._evaluation)
+            for hooks in watching:
+                stack.enter_context(hooks.detached() if detaches else hooks.muted())
             yield
 
     @contextmanager

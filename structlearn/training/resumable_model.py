@@ -14,8 +14,11 @@ from structlearn.training.checked_structure import log_on_first_rank
 from structlearn.training.earlier_layers import methods_with_attention
 from structlearn.training.loop_model import LoopModel
 from structlearn.training.state_check import check_state_fits
+from structlearn.training.user_loop.weight_loads import take_fingerprint
 
 if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
     from torch.optim import Optimizer
 
 METHODS_KEY: Final = "structlearn"
@@ -29,11 +32,13 @@ class ResumableModel(LoopModel):
     """Whether the optimizer's state dict is used here, without the methods' state."""
     _lacks_state = False
     """Whether the optimizer has loaded a state dict without the methods' state, and nothing has supplied that."""
+    _loading: dict[str, Any] | None = None
+    """The methods' state, while the optimizer loads its own."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return all state, as plain values and tensors: of the model, the optimizer and the methods."""
         self._pruned.load_now()
-        with self._training_weights():
+        with self._training_weights(detaches=False):
             return {"model": self.model.state_dict(), "optimizer": self._plain_state(), **self._methods_state()}
 
     def _plain_state(self) -> dict[str, Any] | None:
@@ -84,7 +89,9 @@ class ResumableModel(LoopModel):
             self._load_shape(state)
             self.model.load_state_dict(state["model"], strict=not partial)
             if not partial and self._optimizer is not None:
-                self._load_plain_state(state["optimizer"], state)
+                self._arrange_parameters(state)
+                with override_attribute(self, "_is_optimizer_plain", value=True):
+                    self._optimizer.load_state_dict(state["optimizer"])
             self._load_methods(state)
             self._loads.resume({} if partial else None)
 
@@ -99,13 +106,10 @@ class ResumableModel(LoopModel):
         self._manual_updates.stop()
         self._make_cuts(state)
 
-    def _load_plain_state(self, plain: dict[str, Any], state: dict[str, Any]) -> None:
-        assert self._optimizer is not None
+    def _arrange_parameters(self, state: dict[str, Any]) -> None:
         if self._late is not None and "parameters" in state:
             self._late.arrange(state["parameters"])
             self._is_data_parallel = self._wrappers.is_data_parallel()
-        with override_attribute(self, "_is_optimizer_plain", value=True):
-            self._optimizer.load_state_dict(plain)
 
     def _load_methods(self, state: dict[str, Any]) -> None:
         """Load the methods' state, once the model has its shape and the optimizer its state."""
@@ -126,52 +130,77 @@ class ResumableModel(LoopModel):
     def _follow_loop(self, optimizer: Optimizer) -> None:
         super()._follow_loop(optimizer)
         optimizer.register_state_dict_post_hook(self._add_methods_state)
-        optimizer.register_load_state_dict_pre_hook(self._load_with_optimizer, prepend=True)
+        # The cuts come before the optimizer's own state, and the hooks' state after it.
+        optimizer.register_load_state_dict_pre_hook(self._before_optimizer_loads, prepend=True)
+        optimizer.register_load_state_dict_post_hook(self._after_optimizer_loads)
 
     def _add_methods_state(self, _optimizer: Optimizer, plain: dict[str, Any]) -> None:
         if not self._is_optimizer_plain:
             plain[METHODS_KEY] = self._state_for_optimizer()
 
     def _state_for_optimizer(self) -> dict[str, Any]:
-        with self._training_weights():
-            hooks = [type(hook).__name__ for hook in self.acting]
-            return {**self._methods_state(), "hooks": hooks, "training_values": self._loads.training_values()}
+        with self._training_weights(detaches=False):
+            return self._methods_state() | {
+                "hooks": [type(hook).__name__ for hook in self.acting],
+                "training_values": self._loads.training_values(),
+                "fingerprint": take_fingerprint(self.model),
+            }
 
-    def _load_with_optimizer(self, _optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any] | None:
-        """Load everything here, because cuts come before the optimizer's own state, and the hooks' state after it.
-
-        torch then loads what this returns, which are the tensors that the optimizer has already.
-        """
+    def _before_optimizer_loads(self, _optimizer: Optimizer, saved: dict[str, Any]) -> None:
+        self._loading = None
         if self._is_optimizer_plain:
-            return None
-        if METHODS_KEY not in saved:
-            if self._evaluation is not None:
-                self._evaluation.restore()
+            return
+        state = saved.get(METHODS_KEY)
+        if state is None:
             self._lacks_state = bool(saved["state"]) and not self._loads.is_resuming
             self._loads.resume({})
-            return None
-        plain = {key: value for key, value in saved.items() if key != METHODS_KEY}
-        with self._training_weights():
-            self._resume(plain, saved[METHODS_KEY])
-        return self._plain_state()
+        elif not self._only_resets_optimizer(state):
+            with self._loading_state():
+                self._load_layout(state)
+            self._loading = state
+        if self._evaluation is not None:
+            self._evaluation.restore()  # the average belongs to the state that is about to be replaced
 
-    def _resume(self, plain: dict[str, Any], state: dict[str, Any]) -> None:
+    def _only_resets_optimizer(self, state: dict[str, Any]) -> bool:
+        """Return whether a state is from before the first step, or from an earlier level of a lottery ticket."""
+        if self.sparsifier is not None and "sparsity" in state and self._loads.has_stepped:
+            return len(state["sparsity"]["levels"]) < len(self.sparsifier.levels) or not state["has_stepped"]
+        return self._loads.has_stepped and not state["has_stepped"]
+
+    def _loading_state(self, steps: int | None = None) -> AbstractContextManager[None]:
+        """Return the context for a part of the load. The last part gives the step from which an exchange continues."""
+        return self._training_weights()
+
+    def _load_layout(self, state: dict[str, Any]) -> None:
+        """Give the model the shape, and the optimizer the groups, that the optimizer's own state needs."""
         names = [method.name for method in self.methods]
-        has_same_methods = state["methods"] == names
-        if has_same_methods or state["plan"] or state["head"] is not None:
+        if state["methods"] == names or state["plan"] or state["head"] is not None:
             check_state_fits(state, names, self.head, None)
             self._load_shape(state)
         if weights := self._pruned.take_if_fitting():
             self.model.load_state_dict(weights, strict=False)
-        self._load_plain_state(plain, state)
-        if has_same_methods:
-            self._load_methods(state)
-        else:  # a new stage of a training: the methods that it shares with the last one continue
-            saved_hooks = dict(zip(state["hooks"], state["acting"], strict=True))
-            for hook in self.acting:
-                if type(hook).__name__ in saved_hooks:
-                    hook.load_state_dict(saved_hooks[type(hook).__name__])
-        self._loads.resume(state["training_values"] if state["has_stepped"] else None)
+        self._arrange_parameters(state)
+
+    def _after_optimizer_loads(self, _optimizer: Optimizer) -> None:
+        state, self._loading = self._loading, None
+        if state is None:
+            return
+        with self._loading_state(state.get("exchange", {}).get("step", 0)):
+            if state["methods"] == [method.name for method in self.methods]:
+                self._load_methods(state)
+            else:
+                self._load_shared_hooks(state)
+            self._loads.resume(state["training_values"] if state["has_stepped"] else None, state["fingerprint"])
+
+    def _load_shared_hooks(self, state: dict[str, Any]) -> None:
+        """Begin a new stage of a training with other methods. Those that it shares with the last one continue."""
+        if not self._loads.has_stepped:
+            self._before_first_step()  # new methods begin with the weights that have been loaded
+        saved = dict(zip(state["hooks"], state["acting"], strict=True))
+        for hook in self.acting:
+            if type(hook).__name__ in saved:
+                hook.load_state_dict(saved[type(hook).__name__])
+        self._loads.has_stepped = state["has_stepped"]
 
     def _catch_up(self) -> None:
         if self._lacks_state and (self.structure is not None or any(hook.state_dict() for hook in self.acting)):

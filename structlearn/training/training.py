@@ -126,7 +126,7 @@ class Training(ResumableModel):
         loss, task_loss = self._loss.in_training(self.model, self.regularizers, outputs, targets)
         self.auto_strength.observe_loss(task_loss)
         if self._estimate is not None and not torch.compiler.is_compiling():
-            self._estimate.remove()
+            self._estimate.stop()
         for each in self.acting:
             each.observe_loss(loss)
         return loss
@@ -165,7 +165,7 @@ class Training(ResumableModel):
                     f"auto sets {', '.join(self.strengths)} from the validation loss; pass it: "
                     f"run.end_epoch(score, valid_loss=...)"
                 )
-            with self._training_weights():
+            with self._training_weights(detaches=False):
                 self._adjust_strengths(float(valid_loss))
         if self.pruner is None:
             return self._tracker.end_epoch(score, self._model_device())

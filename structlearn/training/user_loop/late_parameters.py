@@ -126,6 +126,7 @@ class LateParameters:
 
     def arrange(self, saved: GroupNames) -> None:
         """Give the optimizer the groups that :meth:`names` has returned. If they do not fit, loading will say so."""
+        self._take_stock()  # groups that the script has added again are not new to the saved training
         present, parameters = self.names(), dict(self._model.named_parameters())
         saved_names = [name for group in saved for name in group]
         foreign = [

@@ -45,22 +45,25 @@ class LossEstimate(ModelHooks):
         self.attach()
 
     def _register(self) -> list[Handle]:
-        hook = EagerHook(self._after_call, lambda: torch.is_grad_enabled() and not torch.compiler.is_compiling())
-        return [self._model.register_forward_hook(hook)]
+        return [self._model.register_forward_hook(EagerHook(self._after_call, self._is_needed))]
 
-    def remove(self) -> None:
+    def _is_needed(self) -> bool:
+        return not torch.compiler.is_compiling() and self.is_active and torch.is_grad_enabled()
+
+    def stop(self) -> None:
         """Stop estimating: the loss is known, or its first steps are over."""
-        super().remove()
+        self._is_attached = False  # removing the hook now would make torch.compile compile the model again
         while self._gradient_hooks:
             self._gradient_hooks.pop().remove()
 
     def _after_call(self, _model: nn.Module, _args: Any, outputs: Any) -> None:
         for output in find_tensors(outputs):
-            if output.requires_grad:
+            if output.requires_grad and not _is_transformed(output):
                 output.register_hook(partial(self._add_output, None if output.dim() else output.detach().clone()))
 
     def _add_output(self, scalar: Tensor | None, gradient: Tensor | None) -> None:
-        if gradient is None or not self._is_attached:
+        # A backward pass that builds a graph is part of the loss, such as a gradient penalty.
+        if gradient is None or not self._is_attached or torch.is_grad_enabled():
             return
         norm = _norm(gradient if scalar is None else gradient * scalar)
         self._output_norms[scalar is not None] = norm + self._output_norms.get(scalar is not None, 0)
@@ -85,7 +88,7 @@ class LossEstimate(ModelHooks):
             self._observe()
         elif self._auto.steps >= 2 * PROBE_EVERY:  # by now `auto` has read the first losses from the device
             self._warn_if_uncertain()
-            self.remove()
+            self.stop()
 
     def _observe(self) -> None:
         outputs, self._output_norms = self._output_norms, {}
@@ -109,6 +112,15 @@ class LossEstimate(ModelHooks):
                 f"auto chooses the learning rate from the initial loss, and {verb} that this was about {loss:.2g}; if "
                 f"it was not, take the loss from run.loss(outputs, targets), with prepare(..., criterion=...)"
             )
+
+
+def _is_transformed(tensor: Tensor) -> bool:
+    """Return whether a tensor belongs to a transform of torch.func. Such tensors have no storage."""
+    try:
+        tensor.untyped_storage()
+    except (RuntimeError, NotImplementedError):
+        return True
+    return False
 
 
 def _norm(gradient: Tensor) -> Tensor:

@@ -15,6 +15,17 @@ if TYPE_CHECKING:
 
 METADATA_KEY: Final = "structlearn_cuts"
 """Names the cuts in the metadata of a state dict. An entry of its own would not load into copies of the model."""
+_NOT_YET_CUT: Final = (
+    "cannot {} this model yet: it takes the pruned weights that were loaded when its optimizer's state is loaded, or "
+    "when it is first called. Do one of these first, or use run.export_model()"
+)
+
+
+class _Guard(EagerHook):
+    """A hook on a model whose weights are waiting. A copy of the model would never get them."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        raise RuntimeError(_NOT_YET_CUT.format("copy or pickle"))
 
 
 class PrunedWeights(ModelHooks):
@@ -53,8 +64,14 @@ class PrunedWeights(ModelHooks):
 
     def _guard_calls(self) -> None:
         if self._waiting:
-            guard = EagerHook(lambda *_: self.load_now())
+            guard = _Guard(self._before_call)
             self._guards = [module.register_forward_pre_hook(guard, prepend=True) for module in self._model.modules()]
+
+    def _before_call(self, *_: Any) -> None:
+        if torch.jit.is_tracing() or torch.compiler.is_compiling():
+            raise RuntimeError(_NOT_YET_CUT.format("trace"))
+        if self.is_active:
+            self.load_now()
 
     def _remove_guards(self) -> None:
         while self._guards:
@@ -66,6 +83,8 @@ class PrunedWeights(ModelHooks):
         self._remove_guards()
 
     def _after_saving(self, _model: nn.Module, state: dict[str, Any], prefix: str, metadata: dict[str, Any]) -> None:
+        if not self.is_active:
+            return
         for name, value in self._waiting.items():
             if not isinstance(state.get(prefix + name), nn.Parameter):  # with keep_vars, the caller needs the objects
                 state[prefix + name] = value
@@ -76,6 +95,8 @@ class PrunedWeights(ModelHooks):
     def _before_loading(
         self, _model: nn.Module, state: dict[str, Any], prefix: str, metadata: dict[str, Any], *_: Any
     ) -> None:
+        if not self.is_active:
+            return
         given = {key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
         different = self._different_shapes(given)
         if not different or not all(_is_smaller(given[name], own) for name, own in different.items()):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -18,27 +18,33 @@ if TYPE_CHECKING:
     from structlearn.step_hook import StepHook
 
 
-class WeightSums:
-    """A fingerprint of a model's weights, which shows any way of replacing them. Taking one waits for the device."""
+Fingerprint = dict[str, list[float]]
+"""The sum and the norm of each parameter, by name."""
+CAST_TOLERANCE: Final = 0.02
+"""A cast to 16 bits changes a fingerprint by less than this fraction of the norm."""
+DEVICE_TOLERANCE: Final = 1e-5
+"""Likewise for the order in which another device adds."""
 
-    def __init__(self, model: nn.Module) -> None:
-        self._sums: dict[str, tuple[float, float]] = {}
-        """The sum and the norm of each parameter."""
-        for name, parameter in model.named_parameters():
-            if type(parameter) is nn.Parameter and parameter.is_floating_point() and not parameter.is_meta:
-                values = parameter.detach().float()
-                self._sums[name] = float(values.sum()), float(values.norm())
 
-    def differs_from(self, other: WeightSums) -> bool:
-        """Return whether the weights differ by more than a cast to 16 bits would round."""
-        pairs = [(self._sums[name], other._sums[name]) for name in self._sums.keys() & other._sums.keys()]
-        return any(math.dist(own, others) > 0.02 * own[1] for own, others in pairs)
+def take_fingerprint(model: nn.Module) -> Fingerprint:
+    """Return a fingerprint of a model's weights, which shows any way of replacing them. This waits for the device."""
+    fingerprint = {}
+    for name, parameter in model.named_parameters():
+        if type(parameter) is nn.Parameter and parameter.is_floating_point() and not parameter.is_meta:
+            values = parameter.detach().float()
+            fingerprint[name] = torch.stack([values.sum(), values.norm()]).tolist()
+    return fingerprint
+
+
+def are_different(one: Fingerprint, other: Fingerprint, tolerance: float = CAST_TOLERANCE) -> bool:
+    """Return whether two fingerprints differ, by more than a fraction of the norm, in a parameter that both have."""
+    return any(math.dist(one[name], other[name]) > tolerance * one[name][1] for name in one.keys() & other.keys())
 
 
 class WeightLoads(ModelHooks):
     """Tells what a call of `load_state_dict`, on a model or on a part of it, means for the training.
 
-    - After the optimizer's state has been loaded, and until the next step, the weights belong to that state.
+    - After the optimizer's state has been loaded, weights belong to it until the model has all of its own.
     - Weights that the model has already, as its `state_dict` shows them, change nothing.
     - Any others are new, and the step hooks are told.
 
@@ -67,6 +73,8 @@ class WeightLoads(ModelHooks):
         """Copies of the parameters that are being loaded."""
         self._resumed: Mapping[str, Tensor] | None = None
         """The :meth:`training_values` of the optimizer's state that was loaded since the last step, if any."""
+        self._expected: Fingerprint | None = None
+        """That state's fingerprint of the training weights, if it has one."""
 
     def _register(self) -> list[Handle]:
         before, after = EagerHook(self._before_load), EagerHook(self._after_load)
@@ -101,14 +109,22 @@ class WeightLoads(ModelHooks):
         """Whether a state has been loaded since the last step, and the weights that belong to it may follow."""
         return self._resumed is not None
 
-    def resume(self, values: Mapping[str, Tensor] | None) -> None:
+    def resume(self, values: Mapping[str, Tensor] | None, expected: Fingerprint | None = None) -> None:
         """Turn averaged weights into those of a saved training, whether the user has loaded them or is about to.
 
         Args:
             values: Its :meth:`training_values`. None: the weights are complete, and any that follow are new.
+            expected: Its fingerprint. Without one, all weights that are loaded before the next step belong to it.
         """
-        self._resumed = None if values is None else {name: value.clone() for name, value in values.items()}
-        self._restore_training_values(self._model)
+        self._resumed, self._expected = values, expected
+        self._continue_resuming(self._model)
+        if self._resumed is not None:  # they may be the model's own tensors, which the coming load overwrites
+            self._resumed = {name: value.clone() for name, value in self._resumed.items()}
+
+    def _continue_resuming(self, loaded: nn.Module) -> None:
+        self._restore_training_values(loaded)
+        if self._expected and not are_different(take_fingerprint(self._model), self._expected, DEVICE_TOLERANCE):
+            self._resumed = None
 
     @torch.no_grad()
     def _restore_training_values(self, loaded: nn.Module) -> None:
@@ -127,7 +143,7 @@ class WeightLoads(ModelHooks):
     # --- the model's hooks -----------------------------------------------------------------------------
 
     def _before_load(self, module: nn.Module, *_: Any) -> None:
-        if self._outermost is not None and module is not self._model:
+        if not self.is_active or (self._outermost is not None and module is not self._model):
             return
         self._outermost = module
         self._before()
@@ -141,7 +157,7 @@ class WeightLoads(ModelHooks):
         self._outermost, earlier, self._earlier = None, self._earlier, {}
         is_new = True
         if self._resumed is not None:
-            self._restore_training_values(module)
+            self._continue_resuming(module)
         elif not self.has_stepped:
             for hook in self._hooks():
                 hook.inspect_weights()
@@ -150,18 +166,30 @@ class WeightLoads(ModelHooks):
         self._after(is_new)
 
     def _settle(self, earlier: Mapping[Tensor, Tensor]) -> bool:
-        """Continue from the weights that were loaded in mid-training, and return whether they are new."""
-        leads: dict[Tensor, Tensor] = {}
-        if (average := self._average) is not None:
-            leads = {self._model.get_parameter(name): lead for name, lead in average.leads().items()}
-        loaded = {parameter for parameter, before in earlier.items() if not parameter.equal(before)}
-        if all(parameter in leads and parameter.equal(earlier[parameter] - leads[parameter]) for parameter in loaded):
-            for parameter in loaded:
-                parameter.copy_(earlier[parameter])
+        """Continue from the weights that were loaded in mid-training, and return whether trained ones are new."""
+        average, parameters = self._average, dict(self._model.named_parameters())
+        leads = {} if average is None else average.leads()
+        loaded, unchanged = [], []
+        for name, parameter in parameters.items():
+            before = earlier.get(parameter)
+            if before is None or parameter.equal(before):
+                unchanged.append(name)
+            elif name in leads and parameter.equal(before - leads[name]):
+                parameter.copy_(before)
+                unchanged.append(name)
+            else:
+                loaded.append(name)
+        if not loaded:
             return False
-        for parameter, lead in leads.items():
-            if parameter not in loaded:  # the rest of the model keeps what it has learned
-                parameter.sub_(lead)
+        # A target network gets no gradients, so it has no lead.
+        trained = {
+            name for name, parameter in parameters.items() if name in leads or (parameter.requires_grad and not leads)
+        }
+        sizes = [sum(parameters[name].numel() for name in trained.intersection(names)) for names in (loaded, unchanged)]
+        is_whole = sizes[0] > sizes[1]
+        if is_whole:  # a new average begins, in which the rest of the model keeps what it has learned
+            for name in leads.keys() & set(unchanged):
+                parameters[name].sub_(leads[name])
         for hook in self._hooks():
-            hook.after_load()
-        return True
+            hook.after_load(loaded, is_whole=is_whole)
+        return sizes[0] > 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -56,6 +56,8 @@ class WeightSwap:
         """The buffers of the average. Fitting them takes forward passes, so they are kept until the weights change."""
         self._versions: list[tuple[int, int]] = []
         """Address and version counter of each parameter when the buffers were fitted."""
+        self._handed_over: dict[Tensor, Tensor] = {}
+        """The average of each parameter in the last state dict, until the model is used: the user may edit it."""
         self.holds_average = False
 
     def forget(self) -> None:
@@ -66,6 +68,7 @@ class WeightSwap:
     @torch.no_grad()
     def load_average(self) -> None:
         """Give the model the average."""
+        self._take_edits()
         model, leads = self._average.model, self._average.leads()
         parameters, buffers = dict(model.named_parameters()), fitted_buffers(self._average)
         # The user may have moved, cast or edited the weights since the last evaluation.
@@ -91,11 +94,34 @@ class WeightSwap:
         torch.clear_autocast_cache()  # it holds casts of the other weights
 
     @torch.inference_mode(mode=False)
-    @torch.no_grad()
+    def hand_over(self, state: dict[str, Any]) -> None:
+        """Leave the average to a state dict that was just filled, and give the model its training weights back."""
+        averages = {parameter: parameter.data for parameter in self._parameters}  # with version counters of their own
+        by_address = {(average.data_ptr(), average.shape): average for average in averages.values()}
+        for key, value in state.items():
+            if type(value) is Tensor and value.layout == torch.strided:
+                state[key] = by_address.get((value.data_ptr(), value.shape), value)
+        self.restore(keeps_edits=False)
+        self._handed_over = averages
+
+    def _take_edits(self) -> None:
+        """Apply edits of the last state dict's tensors, which in plain PyTorch are those of the model."""
+        while self._handed_over:
+            parameter, average = self._handed_over.popitem()
+            lead = self._average.optimizer.lead(parameter)
+            if average._version and lead is not None:  # noqa: SLF001
+                parameter.data.copy_(training_weight(average, lead, parameter.data))
+                self.forget()
+
     def restore(self, *, keeps_edits: bool = True) -> None:
         """Give the model its training weights back. With `keeps_edits`, they follow edits and casts of the average."""
-        if not self.holds_average:
-            return
+        self._take_edits()
+        if self.holds_average:
+            self._swap_back(keeps_edits=keeps_edits)
+
+    @torch.inference_mode(mode=False)
+    @torch.no_grad()
+    def _swap_back(self, *, keeps_edits: bool) -> None:
         for parameter, earlier in self._parameters.items():
             if not keeps_edits:
                 parameter.data = earlier
@@ -103,9 +129,9 @@ class WeightSwap:
                 lead = self._average.optimizer.lead(parameter)
                 assert lead is not None
                 _assign(parameter, training_weight(parameter.data, lead, earlier), earlier)
-        for name, earlier in self._buffers.items():
-            buffer = self._average.model.get_buffer(name)
-            buffer.data = earlier.to(buffer)
+        for name, buffer in self._average.model.named_buffers():  # the user may have fused BatchNorms away
+            if name in self._buffers:
+                buffer.data = self._buffers[name].to(buffer)
         self._parameters, self._buffers, self.holds_average = {}, {}, False
         torch.clear_autocast_cache()
 

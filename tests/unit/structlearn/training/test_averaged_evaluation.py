@@ -168,7 +168,7 @@ def test_copies_and_pickles_of_an_evaluated_model_keep_the_average_and_leave_it_
         assert not run.model[1].training
         assert evaluate(SimpleNamespace(model=other)).equal(averaged)
     assert evaluate(run).equal(averaged)
-    assert b"structlearn" not in pickle.dumps(run.export_model())
+    assert b"structlearn" not in pickle.dumps([run.export_model(), run.model])
     assert not any(each._forward_pre_hooks or each._forward_hooks for each in run.export_model().modules())
 
 
@@ -292,9 +292,17 @@ def with_one_part_switched_for_its_call(model, inputs):
     return model.decode(features)
 
 
+def with_an_evaluation_before_the_backward_pass(model, inputs):
+    outputs = model.train()(inputs)
+    with torch.no_grad():
+        model.eval()(inputs)
+    return outputs
+
+
 @pytest.mark.parametrize(
     "compute",
     [
+        with_an_evaluation_before_the_backward_pass,
         in_evaluation_mode,
         in_evaluation_mode_until_the_step,
         through_parts_in_evaluation_mode,
@@ -341,6 +349,18 @@ def test_edits_in_evaluation_mode_reach_the_training_weights():
     before = run.state_dict()["model"]["3.bias"].clone()
     run.model.eval()[3].bias.data += 1
     torch.testing.assert_close(run.model.train()[3].bias, before + 1)
+
+
+def test_edits_of_the_state_dict_reach_the_model():
+    run = train(prepared())
+    before = run.export_model()[3].bias
+    run.model.state_dict()["3.bias"].add_(1)
+    torch.testing.assert_close(run.export_model()[3].bias, before + 1)
+
+
+def test_a_copy_of_the_training_is_exported():
+    run = train(prepared())
+    assert_same(copy.deepcopy(run).export_model(), run.export_model())
 
 
 def test_an_adapter_that_eval_merges_is_merged_with_its_average():

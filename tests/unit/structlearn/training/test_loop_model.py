@@ -87,6 +87,16 @@ def test_late_parameters_learn_and_resume(method, change, is_repeated):
     assert_same(train(run, range(12, 24)).export_model(), train(whole, range(12, 24)).export_model())
 
 
+def test_a_script_that_adds_its_group_again_before_the_load_resumes_exactly():
+    whole, run = (started(m.auto(), model=network(frozen=True)) for _ in range(2))
+    unfreeze_and_add(train(whole, range(6)))
+    weights, state = copy.deepcopy([train(whole).model.state_dict(), whole.active_optimizer.state_dict()])
+    unfreeze_and_add(run)
+    run.model.load_state_dict(weights)
+    run.active_optimizer.load_state_dict(state)
+    assert_same(train(run).export_model(), train(whole).export_model())
+
+
 def test_auto_chooses_its_rate_again_for_an_unfrozen_trunk_and_keeps_the_initial_loss():
     run = train(started(m.auto(), model=network(frozen=True, width=1024)), range(20))
     probe = copy.copy(run.acting[0].probe)
@@ -221,6 +231,18 @@ def test_an_ordinary_mean_loss_of_the_user_gets_the_default_and_no_message(scale
     assert not any(parameter._post_accumulate_grad_hooks for parameter in run.model.parameters())
 
 
+def test_gradients_that_are_part_of_the_loss_do_not_count_for_its_scale():
+    run = started(m.auto())
+    for step in range(12):
+        inputs = INPUTS[step].clone().requires_grad_()
+        (slopes,) = torch.autograd.grad(run.model(inputs).sum(), inputs, create_graph=True)
+        penalty = slopes.square().mean() + torch.func.vmap(torch.func.jacrev(run.model))(INPUTS[step]).square().mean()
+        (cross_entropy(run.model(INPUTS[step]), CLASSES[step]) + 0.01 * penalty).backward()
+        run.active_optimizer.step()
+        run.active_optimizer.zero_grad()
+    assert run.acting[0].probe.loss == 2
+
+
 def test_a_loss_that_the_model_returns_counts_with_its_value():
     class Summed(nn.Sequential):
         def forward(self, inputs):
@@ -303,6 +325,22 @@ def test_loading_one_layer_keeps_the_average_of_the_others():
     for model in run.model, expected:
         load(model[4], network(seed=1)[4])
     assert_same(run.export_model(), expected)
+
+
+@pytest.mark.parametrize("is_frozen", [True, False])
+@pytest.mark.parametrize("method", [m.auto(), m.ema()], ids=lambda method: method.name)
+def test_updating_a_target_network_inside_the_model_leaves_the_training_alone(method, is_frozen):
+    class Agent(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.online, self.target = network(), network().requires_grad_(not is_frozen)
+
+        def forward(self, inputs):
+            return self.online(inputs)
+
+    run = started(method, model=Agent())
+    train(run, between=lambda _: load(run.model.target, run.model.online))
+    assert_same(run.export_model().online, train(started(method, model=Agent())).export_model().online)
 
 
 def test_dense_weights_that_are_loaded_in_mid_training_are_masked():

@@ -143,10 +143,47 @@ def test_the_optimizers_state_does_not_overwrite_weights_that_were_edited_in_the
 def test_a_stage_with_more_methods_keeps_the_rate_and_the_average():
     first = train(started([m.auto()]), range(STOP))
     weights, state = saved(first)
-    run = started([m.auto(), m.clip()])
+    run = started([m.auto(), m.clip(norm=1e9)], seed=1)
     run.model.load_state_dict(weights)
     run.active_optimizer.load_state_dict(state)
-    assert_same(run, first)
+    assert_same(train(run, range(STOP, STEPS)), train(first, range(STOP, STEPS)))
+
+
+@pytest.mark.parametrize("name", ["ticket", "auto budget"])
+def test_the_initial_state_resets_the_optimizer_and_leaves_the_pruning(name):
+    run = started(METHODS[name])
+    initial = copy.deepcopy(run.active_optimizer.state_dict())
+    before = train(run, range(STOP)).state_dict()
+    run.active_optimizer.load_state_dict(initial)
+    assert not run.active_optimizer.state
+    assert run.state_dict()["plan"] == before["plan"]
+    torch.testing.assert_close(
+        run.state_dict().get("sparsity", {}).get("masks"), before.get("sparsity", {}).get("masks")
+    )
+
+
+def test_other_weights_that_follow_a_resume_are_the_result():
+    first = train(started([m.ema()]), range(4))
+    best = copy.deepcopy(first.model.state_dict())
+    weights, state = saved(train(first, range(4, STOP)))
+    run = started([m.ema()], seed=1)
+    run.model.load_state_dict(weights)
+    run.active_optimizer.load_state_dict(state)
+    run.model.load_state_dict(best)
+    torch.testing.assert_close(run.export_model().state_dict(), best, rtol=0, atol=0)
+
+
+def test_saving_does_not_compile_the_model_again():
+    graphs = []
+    run = prepared([m.auto()], nn.Sequential(nn.Linear(6, 3)))
+    optimizer = run.optimizer()
+    model = torch.compile(run.model, backend=lambda graph, _: graphs.append(graph) or graph, fullgraph=True)
+    for step in range(4):
+        run.loss(model.train()(INPUTS[step]), CLASSES[step]).backward()
+        optimizer.step()
+        run.model.eval()(INPUTS[step])
+        through_a_file([*saved(run), run.state_dict()])
+    assert len(graphs) == 1
 
 
 def test_a_state_without_that_of_the_methods_causes_one_warning(caplog):
@@ -180,6 +217,14 @@ def test_pruned_weights_without_their_cuts_are_refused_when_the_model_is_used():
     run.model.load_state_dict(weights)
     with pytest.raises(RuntimeError, match=r"0\.weight has the shape .* also load the state_dict of its optimizer"):
         run.model[3](torch.zeros(1, 24))
+
+
+def test_a_model_whose_pruned_weights_are_waiting_cannot_be_copied():
+    run = started([BUDGET])
+    run.model.load_state_dict(train(started([BUDGET]), range(STEPS)).model.state_dict())
+    with pytest.raises(RuntimeError, match="cannot copy or pickle this model yet"):
+        copy.deepcopy(run.model)
+    assert run.model.eval()(INPUTS[0]).equal(copy.deepcopy(run.model)(INPUTS[0]))
 
 
 def test_weights_of_a_larger_model_get_torchs_error():
