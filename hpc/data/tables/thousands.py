@@ -89,6 +89,7 @@ def _mark_as_trained(numbers: list[str], column: Column) -> DecimalMark | None:
         decades = math.log10(typical / fraction)  # near 0 for fractions, near 3 for thousands
         if abs(decades) < 1:
             return written
-        if abs(decades - 3) < 1:
+        # Among values with fractions it may just be a small one. The median of whole numbers may end in .5.
+        if abs(decades - 3) < 1 and (2 * typical).is_integer():
             return _other_mark(doubtful[0])
     return "," if column.form == "," else None

@@ -109,6 +109,15 @@ def test_an_ambiguous_file_for_a_model_gets_the_size_of_the_training_values(trai
     assert read_prediction_inputs(fractions, config, metadata).samples.inputs.tolist() == [[900, 3, 2.125], [471, 4, 5]]
 
 
+@pytest.mark.parametrize("name", FILES)
+def test_a_small_value_of_a_column_with_fractions_stays_a_fraction(name):
+    masses = np.random.default_rng(0).lognormal(7, 2.5, N).round(3)
+    config = section(save(PLAIN[["people", "price"]].assign(mass=masses), "plain.csv"))
+    metadata = load_dataset(config, 0).metadata()
+    new = save(pd.DataFrame({"people": ["471"], "mass": ["2.125"]}), name)
+    assert read_prediction_inputs(new, config, metadata).samples.inputs.tolist() == [[471, 2.125]]
+
+
 def test_a_begun_run_keeps_its_misreading_and_says_so():
     misread = load_dataset(section(save(typed(PLAIN), "t.xlsx"), legacy_reader=True), 0)
     assert misread.train.targets.max() < 9
