@@ -91,9 +91,13 @@ def declared_options(module: ast.Module) -> list[ScriptOption]:
 def literal_defaults(module: ast.Module) -> dict[str, Any]:
     """Return a module's constants, and the defaults of its functions' parameters, by name."""
     functions = [node for node in ast.walk(module) if isinstance(node, ast.FunctionDef)]
-    defaults = {
-        parameter.arg: _literal(default, {}) for function in functions for parameter, default in _parameters(function)
-    }
+    found: dict[str, list[Any]] = {}
+    for function in functions:
+        for parameter, default in _parameters(function):
+            if (value := _literal(default, {})) is not None:
+                found.setdefault(parameter.arg, []).append(value)
+    # Where functions disagree on a type, it is not known which of them gets the option.
+    defaults = {name: values[-1] for name, values in found.items() if len(set(map(type, values))) == 1}
     return defaults | dict(_module_constants(module))
 
 
@@ -258,7 +262,11 @@ class _OptionFinder(ast.NodeVisitor):
             or any(self._keyword(call, key) for key in ("is_flag", "flag_value", "count"))
         ):
             kind = "flag"
-        elif action or self._keyword(call, "multiple") or self._keyword(call, "nargs") not in (None, "?", 1):
+        elif (
+            action not in {"", "store"}
+            or self._keyword(call, "multiple")
+            or self._keyword(call, "nargs") not in (None, "?", 1)
+        ):
             kind = "list"
         option = ScriptOption(
             str(name).lstrip("-").replace("-", "_"), spelled if flags else "", default, kind,

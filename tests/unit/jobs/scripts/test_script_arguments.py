@@ -78,6 +78,7 @@ def with_transformers(field):
         with_argparse("'--x', action=argparse.BooleanOptionalAction, default=True"),
         with_argparse("'--x', action=argparse.BooleanOptionalAction"),
         with_argparse("'--x', type=bool, default=True"),
+        with_argparse("'--x', action='store', type=bool, default=True"),
         with_argparse("'--x', type=lambda text: text == 'True', default=True"),
         with_argparse("'--x', type=lambda text: text.lower() == 'true', default=True"),
         with_argparse("'--x', type=eval"),
@@ -204,3 +205,8 @@ def test_a_run_that_began_with_other_words_keeps_its_id_and_is_named():
     after, (warning,) = expand(script, "{--x}", False)
     assert after.id == before.id
     assert f"{before.id} began as python train.py, and would now be python train.py --no-x" in warning
+
+
+def test_another_functions_default_does_not_turn_a_number_into_text():
+    script = "import fire\ndef main(x=3): pass\ndef build(x='small'): pass\nfire.Fire(main)"
+    assert expand(script, "--x {x}", 4)[0].launch.words[2:] == ["--x", "4"]
