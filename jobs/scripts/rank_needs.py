@@ -1,12 +1,13 @@
 """Decide from its source whether a script of one rank gets the variables of a launcher, such as RANK.
 
 By hand it has none, and many scripts take their presence as the sign to start NCCL. But a script that is written only
-for torchrun cannot start without them. So they are set if the script uses them, and never checks whether they are set.
+for torchrun cannot start without them. So they are set if the script always uses them, or if it uses them and
+never checks whether they are set.
 """
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from structlearn.jobs.scripts.script_source import ScriptSource, last_name
@@ -17,6 +18,7 @@ _VARIABLES: Final = (
     *_ONE_RANK, "NODE_RANK", "MASTER_ADDR", "MASTER_PORT", "SLURM_PROCID", "SLURM_LOCALID", "SLURM_NTASKS",
 )  # fmt: skip
 _GROUP_STARTERS: Final = frozenset({"init_process_group", "init_device_mesh", "init_distributed", "init_rpc"})
+_CONDITIONS: Final = (ast.If, ast.IfExp, ast.BoolOp, ast.Try, ast.With, ast.Match, ast.While, ast.Lambda)
 _SHELL_USE: Final = re.compile(rf"\$\{{?({'|'.join(_VARIABLES)})\b")
 _SHELL_CHECK: Final = re.compile(rf"""\$\{{({"|".join(_ONE_RANK)}):?[-+=]|-[nzv] +"?\$?\{{?({"|".join(_ONE_RANK)})\b""")
 
@@ -24,10 +26,34 @@ _SHELL_CHECK: Final = re.compile(rf"""\$\{{({"|".join(_ONE_RANK)}):?[-+=]|-[nzv]
 def needs_rank_variables(source: ScriptSource) -> bool:
     """Return whether a script of one rank must get the variables."""
     nodes = [node for module in source.modules for node in ast.walk(module)]
+    functions = {node.name: node for node in reversed(nodes) if isinstance(node, ast.FunctionDef)}
+    if source.modules and not source.shell_text and _always_uses(source.modules[0].body, functions, set()):
+        return True
     demanded = {check for node in nodes for check in _demands(node)}
     if _SHELL_CHECK.search(source.shell_text) or any(_is_check(node) and node not in demanded for node in nodes):
         return False
     return bool(demanded or _SHELL_USE.search(source.shell_text)) or any(map(_is_use, nodes))
+
+
+def _always_uses(body: list[ast.stmt], functions: Mapping[str, ast.FunctionDef], seen: set[str]) -> bool:
+    """Return whether statements use the variables outside any condition. Calls of the functions are followed."""
+    for statement in body:
+        if isinstance(statement, ast.If) and ast.unparse(statement.test) == "__name__ == '__main__'":
+            return _always_uses(statement.body, functions, seen)
+        if isinstance(statement, ast.FunctionDef | ast.ClassDef):
+            continue
+        nodes = list(ast.walk(statement))
+        if not any(isinstance(node, _CONDITIONS) for node in nodes):
+            # A local function with the name of one of torch's may check the variables first.
+            if any(_is_use(node) and last_name(node) not in functions for node in nodes):
+                return True
+            called = {last_name(node) for node in nodes if isinstance(node, ast.Call)} & functions.keys() - seen
+            seen.update(called)
+            if any(_always_uses(functions[name].body, functions, seen) for name in sorted(called)):
+                return True
+        if any(isinstance(node, ast.Return) for node in nodes):
+            return False
+    return False
 
 
 def _is_use(node: ast.AST) -> bool:

@@ -91,8 +91,8 @@ class ScriptOptions:
     **Launchers.** Each rank gets `RANK`, `WORLD_SIZE`, `LOCAL_RANK`, `LOCAL_WORLD_SIZE`, `MASTER_ADDR` and
     `MASTER_PORT`. Each run reserves its own port, from 20000 to 28999. With `launcher: auto`, a single rank starts as
     by hand, without these and without SLURM's and MPI's variables for a task. It does get them if its source needs
-    them: it calls `init_process_group` or reads one, and never checks whether they are set. To be sure of them, name a
-    launcher.
+    them: it calls `init_process_group` or reads one, either outside any condition or without ever checking whether
+    they are set. To be sure of them, name a launcher.
 
     | `launcher` | on SLURM | with `--cluster local` or `debug` |
     |---|---|---|
