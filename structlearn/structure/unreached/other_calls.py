@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from contextlib import contextmanager
 from itertools import chain, product
 from operator import attrgetter
@@ -40,6 +41,8 @@ MAX_SHAPES: Final = 4
 _HARMLESS_NAMES: Final = frozenset(
     {"torch", "nn", "F", "functional", "forward", "cat", "stack", "len", "range", "enumerate", "zip", "append"}
 )
+_SIDE_EFFECT: Final = re.compile(r"save|dump|write|show|plot|breakpoint|set_trace|^(open|wandb|tofile|to_csv)$")
+"""Names in code that writes files, opens a window or waits for the user."""
 
 
 class _Call(NamedTuple):
@@ -201,9 +204,10 @@ def _other_calls(model: nn.Module, layout: Layout, arguments: tuple[Any, ...]) -
         given = call_with_arguments(signature.bind, arguments).arguments
     except TypeError:  # the wrapper around it takes other arguments
         return
+    may_search = bool(layout.traced.unreached) and not _has_side_effects(module, "forward", set())
     for name, parameter in signature.parameters.items():
         value = given.get(name, parameter.default)
-        others = _other_settings(module, name, value, has_unreached=bool(layout.traced.unreached))[:MAX_VALUES]
+        others = _other_settings(module, name, value, has_unreached=may_search)[:MAX_VALUES]
         if value is None:
             others += _optional_inputs(model, layout, call, first)
         for other in others:
@@ -238,6 +242,16 @@ def _only_computes(module: nn.Module, name: str, seen: set[str]) -> bool:
         key == name for key, _ in chain(module.named_children(), module.named_parameters(), module.named_buffers())
     )
     return is_attribute or hasattr(Tensor, name) or hasattr(functional, name)
+
+
+def _has_side_effects(module: nn.Module, name: str, seen: set[str]) -> bool:
+    """Return whether a method, or another one of the module that it calls, names something like `torch.save`."""
+    seen.add(name)
+    method = getattr(type(module), name, None)
+    if not inspect.isfunction(method) or method is getattr(nn.Module, name, None):
+        return False
+    names = _code_names(method)
+    return any(_SIDE_EFFECT.search(used) or _has_side_effects(module, used, seen) for used in names - seen)
 
 
 def _first_with_signature(model: nn.Module, layout: Layout) -> ModuleCall | None:

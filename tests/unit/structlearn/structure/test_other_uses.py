@@ -207,6 +207,20 @@ def test_a_flag_that_may_save_is_left_alone_if_nothing_is_unreached(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+def test_a_flag_that_saves_is_left_alone_beside_an_unreached_head(tmp_path):
+    class Saving(Trunk):
+        def forward(self, x, *, keep=False, second=False):
+            if keep:
+                self.store(x)
+            return (self.other if second else self.head)(self.trunk(x))
+
+        def store(self, x):
+            torch.save(x, tmp_path / "inputs")
+
+    assert Structure(Saving(other=nn.Linear(WIDTH, 4)), X[:2]).protected == {"trunk.4"}
+    assert not list(tmp_path.iterdir())
+
+
 def test_an_autoencoders_latent_stays_whole():
     class Autoencoder(nn.Module):
         def __init__(self):
