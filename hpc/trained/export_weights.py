@@ -21,6 +21,7 @@ from structlearn.hpc.trained.transformers_folder import (
     STOCK_FILE,
     check_loaded,
     has_foreign_config,
+    holds_other_kind,
     load_like,
     presents_as_transformer,
     unwrap_transformer,
@@ -124,7 +125,7 @@ def _write_stock(network: ExportableModel, staged: Path, folder: Path) -> Writte
         _write_folder(network._replace(is_reconfigured=not is_same), stock, staged.parent), model, network.reference
     )
     notes = [f"{type(stock).__name__}.from_pretrained loads the folder {folder}"]
-    if (folder / GENERATION_FILE).exists() and not (folder / CONFIG_FILE).exists():  # not of an earlier model
+    if (folder / GENERATION_FILE).exists() and not holds_other_kind(folder, stock):  # the user may have edited it
         staged.with_name(GENERATION_FILE).unlink(missing_ok=True)
         notes.append(f"{folder} keeps its own {GENERATION_FILE}")
     return WrittenWeights(stock, notes, is_folder=True)

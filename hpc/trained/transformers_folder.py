@@ -1,6 +1,7 @@
 """What a folder for ``from_pretrained`` needs besides the weights, and the check that it gives the trained model."""
 
 import copy
+import json
 from pathlib import Path
 from typing import Any, Final
 
@@ -69,6 +70,15 @@ def has_foreign_config(folder: Path) -> bool:
     """Return whether a folder has a config.json that is not of transformers, and must not be replaced."""
     path = folder / CONFIG_FILE
     return path.exists() and b'"transformers_version"' not in path.read_bytes()
+
+
+def holds_other_kind(folder: Path, model: Any) -> bool:
+    """Return whether a folder has the configuration of a model with another architecture or vocabulary."""
+    try:
+        earlier = json.loads((folder / CONFIG_FILE).read_bytes())
+    except (OSError, ValueError):
+        return False
+    return any(earlier.get(key) != getattr(model.config, key, None) for key in ("model_type", "vocab_size"))
 
 
 def write_configs(model: Any, folder: Path) -> None:

@@ -68,7 +68,8 @@ class PrunedWeights(ModelHooks):
             self._guards = [module.register_forward_pre_hook(guard, prepend=True) for module in self._model.modules()]
 
     def _before_call(self, *_: Any) -> None:
-        if torch.jit.is_tracing() or torch.compiler.is_compiling():
+        is_traced = torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]  # documented, but not typed
+        if is_traced or torch.compiler.is_compiling():
             raise RuntimeError(_NOT_YET_CUT.format("trace"))
         if self.is_active:
             self.load_now()

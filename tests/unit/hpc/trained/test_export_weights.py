@@ -112,6 +112,16 @@ def test_adapters_are_merged_into_a_model_of_transformers(name, tmp_path):
     assert_has_tokenizer(tmp_path)
 
 
+def test_an_edited_generation_config_is_kept_unless_it_is_that_of_another_kind_of_model(tmp_path):
+    export("lora", tmp_path / "model.safetensors")
+    transformers.GenerationConfig(max_new_tokens=3).save_pretrained(tmp_path)
+    assert "keeps its own generation_config.json" in export("lora", tmp_path / "model.safetensors")
+    assert transformers.GenerationConfig.from_pretrained(tmp_path).max_new_tokens == 3
+    transformers.T5Config().save_pretrained(tmp_path)
+    export("lora", tmp_path / "model.safetensors")
+    assert transformers.GenerationConfig.from_pretrained(tmp_path).max_new_tokens == 7
+
+
 @pytest.mark.parametrize(
     ("name", "file"), [("lora", "adapter_model"), ("prompt", "model"), ("prefix", "adapter_model")]
 )
