@@ -132,10 +132,10 @@ def _make_gradients_dense(optimizer: Optimizer, *_: Any) -> None:
 
 
 def _make_gradients_sparse(optimizer: Optimizer, *_: Any) -> None:
-    """Convert gradients back that an all-reduce or a penalty has made dense."""
+    """Convert the gradients of embeddings back, if an all-reduce or a penalty has made them dense."""
     for group in optimizer.param_groups:
         for parameter in group["params"]:
-            if parameter.grad is not None and not parameter.grad.is_sparse:
+            if parameter.grad is not None and parameter.dim() == 2 and not parameter.grad.is_sparse:
                 parameter.grad = parameter.grad.to_sparse(1)
 
 

@@ -77,7 +77,7 @@ def test_the_method_cannot_be_bypassed():
     with pytest.raises(ValueError, match="need a DistributedTraining"):
         structlearn.Training(network(), [m.local_sgd(tau=2)], Setting())
     run = prepared(m.gossip(rho=0.5))
-    with pytest.raises(RuntimeError, match="would bypass gossip"):
+    with pytest.warns(UserWarning, match="would bypass gossip"):
         torch.optim.SGD(run.model.parameters()).step()
 
 

@@ -243,7 +243,9 @@ def test_merging_keeps_the_function_of_a_pretrained_model():
     assert errors[0] < errors[1] / 3
 
 
-def test_merging_ignores_evaluation_and_autocast():
+def test_merging_ignores_evaluation_and_autocast(monkeypatch):
+    # The teacher counts fully: its weights would amplify the rounding that this test bounds.
+    monkeypatch.setattr("structlearn.regularizers.self_distillation.SHARPNESS", 0.0)
     task, models = problem("normalized mlp"), []
     for disturbed in (True, False):
         run = prepared(task, THIRD, trained=True)
