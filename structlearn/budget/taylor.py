@@ -78,7 +78,7 @@ class TaylorImportance:
         return found
 
     def load(self, gathered: Tensor) -> None:
-        """Take saved values. If an earlier release has traced fewer experts, they are for other units: start anew."""
+        """Take saved values. If an earlier release has traced fewer experts, they are for other units: start again."""
         if gathered.shape == self.gathered.shape:
             self.gathered.copy_(gathered)
         else:

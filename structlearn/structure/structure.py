@@ -281,7 +281,7 @@ class Structure:
         return cut
 
     def _end_protection(self, cut: Collection[str]) -> None:
-        """Stop protecting for what a plan breaks anyway, so that a training which never protected it goes on alike."""
+        """Stop protecting for what a plan breaks anyway, so that a training which never protected it continues."""
         if broken := self.protected.intersection(cut):
             intact = [protection for protection in self.protections if broken.isdisjoint(protection.names)]
             self.protected &= {name for protection in intact for name in protection.names}

@@ -203,7 +203,7 @@ def _wrapped_weights(
 ) -> dict[str, Tensor]:
     """Return the weights of a model of transformers by their names in a wrapper, whose export has only that model.
 
-    Layers that peft has wrapped get the merged weights, and their adapters start anew. There are no weights for
+    Layers that peft has wrapped get the merged weights, and their adapters start again. There are no weights for
     adapters that were initialized from the weights that these would replace, such as DoRA and PiSSA.
     """
     if any("lora_magnitude" in key or (".lora_B." in key and tensor.any()) for key, tensor in current.items()):
