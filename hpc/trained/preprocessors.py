@@ -35,7 +35,7 @@ class PreprocessorSource(NamedTuple):
     """What a run knows about its preprocessing, besides the model's own `name_or_path`."""
 
     options: Mapping[str, Any] = {}
-    """Those of `HUB_OPTIONS` that the model was loaded with."""
+    """The `HUB_OPTIONS` that the model was loaded with."""
     module: str = ""
     """The module of the user's function that builds the model. A tokenizer in it may have further tokens."""
     images: ImageInputs | None = None

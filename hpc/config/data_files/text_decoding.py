@@ -31,11 +31,11 @@ _BINARY_FORMATS: Final = {
 _CONTROL: Final = re.compile(r"[\x00-\x06\x0e-\x19\x1c-\x1f]")
 """Control characters, without those of ordinary texts and terminal logs."""
 _MAX_CONTROL_SHARE: Final = 0.1
-"""Of a UTF-8 text, which may have some as separators. Small numbers of 16 bits have 50 %, bytes below 65 have 35 %."""
+"""The limit for UTF-8 text, where some are separators. Small 16-bit numbers have 50 %, bytes below 65 have 35 %."""
 _STRAY_SHARE: Final = 0.001
 """Characters that are rarer than this say nothing about a file."""
 _MAX_ACCENTED_SHARE: Final = 0.2
-"""Of a text in Windows-1252. The code pages of other scripts have far more bytes above 127."""
+"""The limit for text in Windows-1252. The code pages of other scripts have far more bytes above 127."""
 
 
 def read_text_file(path: Path) -> tuple[str, str]:

@@ -40,7 +40,7 @@ class _Sizes:
     inputs: set[int] = field(default_factory=set)
     outputs: set[int] = field(default_factory=set)
     others: set[int] = field(default_factory=set)
-    """Those of normalizations and bare tensors."""
+    """The lengths in normalizations and bare tensors."""
 
     def add_layer(self, inputs: int | None, outputs: int) -> None:
         """Add the next linear layer. It may read an earlier one, and then needs nothing from outside."""
