@@ -24,13 +24,15 @@ import psutil
 import pytest
 import pytest_timeout
 import torch
+from devices import ON_CUDA
 
 from structlearn.hpc.stop_signals import STOP_SIGNALS
 
 ROOT = Path(__file__).parent.parent
 TRANSPORTS: dict[str, dict[str, str]] = runpy.run_path(str(ROOT / "tests" / "support" / "transports.py"))["TRANSPORTS"]
 Started = subprocess.CompletedProcess[str]
-WARM = ROOT / "tests" / "support" / "warm"
+SUPPORT = ROOT / "tests" / "support"
+WARM = SUPPORT / "warm"
 signal.signal(signal.SIGINT, signal.default_int_handler)  # ignored, where a shell has started this in the background
 signal.signal(signal.SIGTERM, signal.default_int_handler)  # whatever ends the tests, they put away what they started
 hypothesis.settings.register_profile(  # no test asserts a time
@@ -156,7 +158,8 @@ def cold(request: pytest.FixtureRequest) -> dict[str, str]:
     """The environment of a process that must not think it is inside this one's launcher."""
     hidden = ("SLURM_", "PMI_", "PMIX_", "OMPI_", "STRUCTLEARN_")
     env = {key: value for key, value in os.environ.items() if not key.startswith(hidden)} | {"STRUCTLEARN_SITE": ""}
-    return env | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)} | TRANSPORTS[request.config.getoption("--transport")]
+    path = os.pathsep.join(map(str, [SUPPORT / "cuda", ROOT] if ON_CUDA else [ROOT]))
+    return env | {"OMP_NUM_THREADS": "1", "PYTHONPATH": path} | TRANSPORTS[request.config.getoption("--transport")]
 
 
 @pytest.fixture(scope="session")
@@ -167,7 +170,7 @@ def environment(cold: dict[str, str]) -> dict[str, str]:
     except (AttributeError, OSError):
         return cold
     runpy.run_path(str(WARM / "start.py"))["start"](cold)
-    return cold | {"PYTHONPATH": f"{WARM}{os.pathsep}{ROOT}"}
+    return cold | {"PYTHONPATH": f"{WARM}{os.pathsep}{cold['PYTHONPATH']}"}
 
 
 @pytest.fixture(scope="session")

@@ -269,8 +269,8 @@ def warm_up():
     for section in sys.modules["structlearn.methods.options"].SECTIONS.values():
         with contextlib.suppress(ValueError):
             section(no_such_option=0)
-    if not sys.modules["torch"].backends.cuda.is_built():  # CUDA does not survive a fork
-        _train_first_runs()
+    if not sys.modules["torch"].backends.cuda.is_built() and "PYTEST_DEVICE" not in os.environ:
+        _train_first_runs()  # CUDA does not survive a fork
     for number, handler in handlers.items():
         if handler is not None:
             signal.signal(number, handler)

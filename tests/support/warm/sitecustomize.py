@@ -57,9 +57,10 @@ def _hand_over(folder):
     text = marshal.dumps(request)
     parent = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
     rights = b"".join(each.to_bytes(4, sys.byteorder) for each in descriptors)
+    name = f"{os.path.basename(sys.prefix)}-{os.environ.get('PYTEST_DEVICE', 'cpu')}"
     try:
         # One of two: in each, sets and dicts have another order, and what depends on it still shows.
-        parent.connect(address(f"{folder}/{os.path.basename(sys.prefix)}-{os.getpid() % 2}"))
+        parent.connect(address(f"{folder}/{name}-{os.getpid() % 2}"))
         parent.sendmsg([len(text).to_bytes(8, "big")], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, rights)])
         parent.sendall(text)
         taken = parent.recv(1) == TAKEN
@@ -89,3 +90,7 @@ def _hand_over(folder):
 
 if "PYTEST_WARM" in os.environ and _plain():
     _hand_over(os.environ["PYTEST_WARM"])
+if "PYTEST_DEVICE" in os.environ:  # this file hides the sitecustomize of ../cuda
+    import device_startup
+
+    device_startup.prepare_process()

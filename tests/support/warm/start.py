@@ -15,7 +15,8 @@ def start(environ):
     program = Path(__file__).with_name("parent.py")
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        for path in (folder / f"{Path(sys.prefix).name}-{number}" for number in (0, 1)):
+        name = f"{Path(sys.prefix).name}-{environ.get('PYTEST_DEVICE', 'cpu')}"
+        for path in (folder / f"{name}-{number}" for number in (0, 1)):
             if path.exists():
                 continue
             line = [sys.executable, str(program), str(path), folder.name.split("-")[1], "." * _ROOM]

@@ -1,0 +1,49 @@
+"""Eight CUDA devices for a CPU build of torch. Only this package may use torch's internals.
+
+Their tensors carry the CUDA dispatch key and are computed by the CPU's kernels, so torch and the libraries on top of it
+take their CUDA paths. Tests use them through ``torch.cuda``, as they would a GPU. docs/guides/gpu.md lists what is
+simulated, and tests/devices/test_simulation.py shows that each check can fail.
+
+- ``build``: compiles ``csrc/``, which has the memory, streams, generators and kernels.
+- ``operators``: says which kernel each operator gets.
+- ``runtime``: the functions behind ``torch.cuda``.
+- ``collectives``: NCCL, and gloo for device tensors.
+
+This module imports nothing slow, because every subprocess of the tests imports it.
+"""
+
+import os
+
+LIBRARY_VARIABLE = "SIMULATED_CUDA_LIBRARY"
+"""Holds the path of the built library, in the processes that simulate."""
+USE_LOG_VARIABLE = "SIMULATED_CUDA_USE_LOG"
+"""Holds the path of a file, to which each process adds a line when it initializes CUDA."""
+DEVICES = 8
+
+
+def visible_devices(environ=os.environ):
+    """Return the numbers of the devices that CUDA_VISIBLE_DEVICES selects."""
+    if "CUDA_VISIBLE_DEVICES" not in environ:
+        return list(range(DEVICES))
+    numbers = []
+    for entry in environ["CUDA_VISIBLE_DEVICES"].split(","):
+        if not entry.strip().isdigit() or int(entry) >= DEVICES:
+            break
+        numbers.append(int(entry))
+    return numbers
+
+
+def load_library():
+    """Load the library. The first call must precede torch's import, which looks for CUDA once."""
+    import ctypes
+
+    return ctypes.PyDLL(os.environ[LIBRARY_VARIABLE])
+
+
+def install():
+    """Complete torch after its import."""
+    from simulated_cuda import collectives, operators, runtime
+
+    operators.register()
+    runtime.install()
+    collectives.install()

@@ -1,0 +1,5 @@
+"""Python imports this file when it starts, in the subprocesses of ``pytest --device cuda``."""
+
+import device_startup
+
+device_startup.prepare_process()
