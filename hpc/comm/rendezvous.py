@@ -8,6 +8,7 @@ import itertools
 import os
 import socket
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -17,7 +18,7 @@ from typing import Any, Final, Literal, TypeVar
 import torch
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.deadlines import call_with_deadline
+from structlearn.hpc.comm.deadlines import call_with_deadline, rank_timeout
 
 Library = Literal["nccl", "gloo"]
 T = TypeVar("T")
@@ -27,6 +28,8 @@ distributed: Any = torch.distributed  # its stubs lack the stores, and some buil
 _LOOPBACK: Final = "127.0.0.1"
 _MAX_TIMEOUT_S: Final = 20 * 86400.0  # libraries count milliseconds in 32 bits
 _LAUNCHER_CONNECTIONS: Final = itertools.count()
+_JOIN_LABEL: Final = "meet at MASTER_ADDR"
+_JOIN_POLL_S: Final = 0.01
 
 
 @dataclass
@@ -68,7 +71,8 @@ class Rendezvous:
                 return first_use(distributed.ProcessGroupNCCL(store, self.rank, self.size, options))
 
         # torch's watchdog would kill the process after an error, even in a trial. `DeviceWatchdog` takes its place.
-        variables = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
+        # It must still run, to set the collectives' results; with blocking waits torch would not start it.
+        variables = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_BLOCKING_WAIT": "0"}
         if self.one_machine and sys.platform == "linux":
             interface = f"{library.upper()}_SOCKET_IFNAME"
             variables[interface] = os.environ.get(interface, "lo")
@@ -88,9 +92,37 @@ def join_launcher_store(rank: int, size: int, deadline_s: float) -> Rendezvous:
         return next(distributed.rendezvous("env://", rank, size, timeout=library_timeout(deadline_s)))[0]
 
     # The store may outlive this process (--max-restarts), and the user's code may use it too.
-    prefix = f"structlearn/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{next(_LAUNCHER_CONNECTIONS)}"
+    prefix = f"structlearn/{next(_LAUNCHER_CONNECTIONS)}"
     store = distributed.PrefixStore(prefix, call_with_deadline(connect, "reach MASTER_ADDR", deadline_s))
-    return Rendezvous(store, rank, size, os.environ.get("LOCAL_WORLD_SIZE") == str(size), deadline_s)
+    attempt = call_with_deadline(lambda: _agree_on_attempt(store, rank, size, deadline_s), _JOIN_LABEL, deadline_s)
+    one_machine = os.environ.get("LOCAL_WORLD_SIZE") == str(size)
+    return Rendezvous(distributed.PrefixStore(f"attempt{attempt}", store), rank, size, one_machine, deadline_s)
+
+
+def _agree_on_attempt(store: Any, rank: int, size: int, deadline_s: float) -> int:
+    """Return a number that these ranks share, and that no earlier ranks had, wherever those were killed. Collective.
+
+    1. Rank 0 draws the number. Every other rank draws a ticket, so it cannot read an answer to an earlier process.
+    2. Rank 0 answers all tickets with the number, also those of dead processes.
+    3. The others confirm it. Rank 0 keeps answering until all have.
+
+    TORCHELASTIC_RESTART_COUNT would not do: each node's agent counts only the failures of its own workers.
+    """
+    if rank > 0:
+        ticket = store.add("tickets", 1)
+        attempt = int(store.get(f"answer{ticket}"))
+        store.add(f"confirmed{attempt}", 1)
+        return attempt
+    attempt, answered, start = int(store.add("attempts", 1)), 0, time.monotonic()
+    while store.add(f"confirmed{attempt}", 0) < size - 1:
+        if time.monotonic() - start > deadline_s:
+            raise rank_timeout(deadline_s, _JOIN_LABEL, deadline_s)
+        tickets = store.add("tickets", 0)
+        for ticket in range(answered + 1, tickets + 1):
+            store.set(f"answer{ticket}", str(attempt))
+        answered = tickets
+        time.sleep(_JOIN_POLL_S)
+    return attempt
 
 
 def start_store(comm: Communicator, deadline_s: float, limit_s: float) -> Rendezvous:

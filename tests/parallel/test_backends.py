@@ -80,6 +80,16 @@ def test_gloo_alone_does_what_every_communicator_does(as_torchrun):
     assert as_torchrun(BODIES) == [(0, "passed\n")] * 2
 
 
+def test_ranks_connect_although_their_agents_have_counted_different_restarts(as_torchrun, tmp_path):
+    (tmp_path / "restarted.py").write_text(
+        "import os\n"
+        "from structlearn.hpc.comm.connect import connect_ranks\n"
+        "os.environ['TORCHELASTIC_RESTART_COUNT'] = os.environ['RANK']\n"
+        "print(connect_ranks(60).all_gather(os.environ['RANK'], 'test'))\n"
+    )
+    assert as_torchrun("restarted.py") == [(0, "['0', '1']\n")] * 2
+
+
 @pytest.mark.slow
 def test_a_run_is_stopped_fails_and_resumes_under_torchrun_to_the_bits_of_mpi(as_torchrun, train, env, tmp_path):
     stopped = as_torchrun(*TRAIN, "--run_dir", "r", TROUBLE="term 1 2")
