@@ -4,11 +4,11 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
-
-import torch
+from typing import Final, Literal
 
 from structlearn.hpc.comm.deadlines import ConnectionLostError, rank_timeout
+
+WorkState = Literal["running", "complete", "failed"]
 
 _POLL_S: Final = 0.1
 
@@ -18,7 +18,7 @@ class DeviceWatchdog:
 
     If a rank is missing, the training thread sooner or later blocks inside CUDA, where no exception reaches it.
     Aborting the group would release it, but with unfinished sums, which it might write to a checkpoint. So it stays
-    blocked, and this thread reports the error.
+    blocked, and this thread reports the error. It makes no CUDA call, which could block it too.
 
     Args:
         on_error: reports an error and ends all ranks. Called from the thread, at most once.
@@ -26,23 +26,21 @@ class DeviceWatchdog:
 
     def __init__(self, on_error: Callable[[Exception], object]) -> None:
         self._on_error = on_error
-        self._watched: deque[tuple[Any, str, float, float]] = deque()
+        self._watched: deque[tuple[Callable[[], WorkState], str, float, float]] = deque()
         self._closed = threading.Event()
-        device = torch.cuda.current_device() if torch.cuda.is_initialized() else -1
-        self._thread = threading.Thread(target=self._run, args=(device,), name="NCCL watchdog", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="NCCL watchdog", daemon=True)
         self._thread.start()
 
-    def watch(self, work: Any, label: str, deadline_s: float) -> None:
-        """Expect a ``Work`` of torch.distributed to complete within ``deadline_s`` from now."""
-        self._watched.append((work, label, time.monotonic(), deadline_s))
+    def watch(self, get_state: Callable[[], WorkState], label: str, deadline_s: float) -> None:
+        """Expect a collective to complete within ``deadline_s`` from now."""
+        self._watched.append((get_state, label, time.monotonic(), deadline_s))
 
     def close(self) -> None:
         """Stop the thread."""
         self._closed.set()
         self._thread.join(10 * _POLL_S)
 
-    def _run(self, device: int) -> None:
-        torch.cuda.set_device(device)  # or each rank's thread would take memory on GPU 0; -1 does nothing
+    def _run(self) -> None:
         while not self._closed.wait(_POLL_S):
             if error := self._find_error():
                 self._on_error(error)
@@ -50,13 +48,12 @@ class DeviceWatchdog:
 
     def _find_error(self) -> Exception | None:
         while self._watched:
-            work, label, start, deadline_s = self._watched[0]
-            try:
-                if not work.is_completed():  # queries an event; also true after an error
-                    waited = time.monotonic() - start
-                    return rank_timeout(waited, label, deadline_s) if waited > deadline_s else None
-                work.wait()  # raises that error
-            except RuntimeError as error:
-                return ConnectionLostError(f"in: {label}: {error}")
+            get_state, label, start, deadline_s = self._watched[0]
+            state = get_state()
+            if state == "failed":
+                return ConnectionLostError(f"in: {label}: NCCL has failed; torch has logged the cause")
+            if state == "running":
+                waited = time.monotonic() - start
+                return rank_timeout(waited, label, deadline_s) if waited > deadline_s else None
             self._watched.popleft()
         return None

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final
 
 import torch
@@ -14,14 +15,15 @@ from torch import Tensor, distributed
 
 from structlearn.hpc.comm.communicator import AllToAll, PendingMean
 from structlearn.hpc.comm.deadlines import SIGNAL_CHECK_S, ConnectionLostError, rank_timeout
-from structlearn.hpc.comm.device_watchdog import DeviceWatchdog
+from structlearn.hpc.comm.device_watchdog import DeviceWatchdog, WorkState
 
 _CONNECTION_ERROR: Final = re.compile(r"by peer|by remote|broken pipe|read error|socket|connect", re.IGNORECASE)
 _WAIT_SLICE: Final = timedelta(seconds=SIGNAL_CHECK_S)
+_SUCCESS: Final = 0  # of torch's enum WorkResult
 
 
 class PendingWork:
-    """A collective in flight. On a CUDA device, wait for it on the stream on which it was started."""
+    """A collective in flight. On a CUDA device, its tensors must live until their own stream has waited for it."""
 
     def __init__(self, group: "TorchGroup", work: Any, label: str, finish: Callable[[], object] | None = None) -> None:
         self._group, self._work, self._label, self._finish = group, work, label, finish
@@ -39,6 +41,27 @@ class PendingWork:
             if self._finish is not None:
                 self._finish()
             self._work = self._finish = None
+
+    def state_reader(self) -> Callable[[], WorkState]:
+        """Return a function by which another thread follows the collective. It keeps no tensor after :meth:`wait`.
+
+        It reads the result that torch's own watchdog sets. NCCL's ``Work`` would not do: it owns its tensors, and shows
+        an error only in ``wait``, which first aborts the communicator. That may hang, or release unfinished sums.
+        """
+        try:
+            return partial(_result_state, self._work.get_future_result())
+        except (AttributeError, RuntimeError):  # other backends have no result; their `wait` blocks, and raises errors
+            return self._work_state
+
+    def _work_state(self) -> WorkState:
+        work = self._work
+        return "complete" if work is None or work.is_completed() else "running"
+
+
+def _result_state(result: "torch.futures.Future[int]") -> WorkState:
+    if not result.done():
+        return "running"
+    return "complete" if result.value() == _SUCCESS else "failed"
 
 
 class TorchGroup:
@@ -107,9 +130,10 @@ class TorchGroup:
         return self._started(work, label)
 
     def _started(self, work: Any, label: str, finish: Callable[[], object] | None = None) -> PendingWork:
+        pending = PendingWork(self, work, label, finish)
         if self._watchdog is not None and work is not None:
-            self._watchdog.watch(work, label, self._deadline_s())
-        return PendingWork(self, work, label, finish)
+            self._watchdog.watch(pending.state_reader(), label, self._deadline_s())
+        return pending
 
     def wait(self, work: Any, label: str) -> None:
         """Wait for a collective: in the current stream, or on the host in slices, between which signals are handled."""
