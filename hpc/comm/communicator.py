@@ -177,7 +177,7 @@ class Communicator(Protocol):
         ...
 
     def open_all_to_all(self) -> AllToAll:
-        """Open a group for all-to-all collectives."""
+        """Open a group for all-to-all collectives. It may be that of an earlier call, whose user must be done."""
         ...
 
     def limit_deadline(self, seconds: float) -> AbstractContextManager[None]:
@@ -203,3 +203,16 @@ class Communicator(Protocol):
     def abort(self, code: int) -> None:
         """Terminate all ranks with an exit code. Does not return if there are other ranks."""
         ...
+
+
+def uses_nccl(comm: Communicator, device: torch.device) -> bool:
+    """Return whether collectives on this device are kernels, which the host only queues."""
+    return device.type == "cuda" and comm.is_stream_ordered(device)
+
+
+def sum_over_ranks_(comm: Communicator, values: torch.Tensor, label: str) -> None:
+    """Sum a small contiguous tensor on any device, in place. With NCCL the host does not wait for the device."""
+    sent = values if uses_nccl(comm, values.device) else values.cpu()
+    comm.all_reduce_(sent, label)
+    if sent is not values:
+        values.copy_(sent)

@@ -5,7 +5,7 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.communicator import Communicator, sum_over_ranks_
 from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.task.loss_buffer import NO_LOSS
 from structlearn.hpc.task.model_call import ForwardFn
@@ -58,9 +58,8 @@ class GradientAccumulator:
         last = self._weights[-1]
         means = torch.stack([torch.stack(self._weights).sum(), last])
         if self._comm.size > 1:
-            sums = means.cpu()
-            self._comm.all_reduce_(sums, _OPERATION)
-            means = sums.to(last.device) / self._comm.size
+            sum_over_ranks_(self._comm, means, _OPERATION)
+            means = means / self._comm.size
         self._total, mean_last = means
         empty = self._total == 0
         total = torch.where(empty, 1.0, self._total)

@@ -72,8 +72,8 @@ class SummedMetric(Accumulator):
         return {"total": self._total}
 
     def merge(self, states: Sequence[State]) -> None:
-        """Add the sums of all ranks."""
-        self._total = [torch.stack([state["total"][0] for state in states]).sum(0)]
+        """Add the sums of all ranks, on the CPU, where those of the others arrive."""
+        self._total = [torch.stack([state["total"][0].cpu() for state in states]).sum(0)]
 
     def compute(self) -> Tensor:
         """Return the function of the sums."""
