@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 _ENCODE_JSON: Final = json.JSONEncoder(default=str).encode
+_BUCKET_KEY: Final = "exchange.bucket_mb"
+_EARLIER_BUCKET_MB: Final = 2.0
+"""The default before null. Runs with either are one setting, as they have one identity."""
 
 
 def config_columns(configs: Sequence[dict[str, Any]], added_keys: Iterable[str] = ()) -> pd.DataFrame:
@@ -30,6 +33,10 @@ def config_columns(configs: Sequence[dict[str, Any]], added_keys: Iterable[str] 
         configs = [{key: _as_before(value) for key, value in config.items()} for config in configs]
     flat = [flatten_config(config) for config in configs]
     _fill_added_keys(flat, added_keys)
+    if any(config.get(_BUCKET_KEY) == _EARLIER_BUCKET_MB for config in flat):
+        for config in flat:
+            if _BUCKET_KEY in config and config[_BUCKET_KEY] is None:
+                config[_BUCKET_KEY] = _EARLIER_BUCKET_MB
     absent = {key: NEWER.get(key, np.nan) for keys in dict.fromkeys(map(tuple, flat)) for key in keys}
     rows = [list((absent | config).values()) for config in flat]
     # Objects, so that an integer stays an integer, and a null differs from a missing key.

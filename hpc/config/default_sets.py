@@ -108,7 +108,10 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Changed("sparsity.attention", before=False),
         Changed("compute.backend", before="mpi"),
     ),
-    7: (Changed("data.legacy_reader", before=True, names=("text", "tabular", "custom")),),
+    7: (
+        Changed("data.legacy_reader", before=True, names=("text", "tabular", "custom")),
+        Changed("exchange.bucket_mb", before=2.0, names=("sync",)),
+    ),
 }
 """What each set changed from the one before."""
 

@@ -19,6 +19,7 @@ from structlearn.hpc.config.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import Tabular, TextFiles
 from structlearn.hpc.config.sections.data_images import CustomImages
+from structlearn.hpc.config.sections.exchange import HOST_BUCKET_MB, Sync
 from structlearn.hpc.config.sections.model import BuiltinModel, default_norm
 
 NON_IDENTITY_KEYS: Final = frozenset(
@@ -71,6 +72,8 @@ def run_identity(config: Config) -> dict[str, Any]:
     values = flatten_keys(_section_identity(FoundSection(config)))
     if isinstance(config.model, BuiltinModel) and config.model.norm == default_norm(config.model):
         del values["model.norm"]
+    if isinstance(config.exchange, Sync) and config.exchange.bucket_mb is None:
+        values["exchange.bucket_mb"] = HOST_BUCKET_MB  # it follows the backend, which is no part of the identity
     # The data's folder does not matter: the run's fingerprint shows whether the data are the same. But the name of the
     # user's own file is all that tells one experiment from another.
     if isinstance(config.data, TextFiles | Tabular):

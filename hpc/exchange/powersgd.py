@@ -11,6 +11,7 @@ So a step waits for two round trips, whatever the number of layers. ``messages/l
 
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, ClassVar, Final
@@ -18,7 +19,7 @@ from typing import Any, ClassVar, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.communicator import Communicator, uses_nccl
 from structlearn.hpc.comm.flat_buffer import copy_all
 from structlearn.hpc.config.sections.exchange import Sync as SyncConfig
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
@@ -79,7 +80,8 @@ class PowerSgdStrategy(Exchange):
     ) -> None:
         super().__init__(comm, model, pause_schedule)
         self._config, self._extra_sums, self._seed = config, extra_sums, seed
-        self._means = OrderedMeans(comm, config.bucket_bytes)
+        self._uses_nccl = any(uses_nccl(comm, parameter.device) for parameter in model.parameters())
+        self._means = OrderedMeans(comm, config.nccl_bucket_bytes if self._uses_nccl else config.bucket_bytes)
         self._hooks: list[Any] = []
         self._is_last_pass = True
         self._residual_scale = 1.0
@@ -208,7 +210,7 @@ class PowerSgdStrategy(Exchange):
         for parameter, gradient in self._gradients:
             parameter.grad = gradient
         for values in self._extra_sums():
-            with self._through_host([values]) as flat:
+            with nullcontext(values) if self._uses_nccl else self._through_host([values]) as flat:
                 self.comm.all_reduce_(flat, "sum the likelihoods of Alrao's heads")
         self.counters.count_all_reduce(sum(each.p.sent.nbytes + each.q.sent.nbytes for each in self._buckets))
 

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import torch
 from torch import nn
 
-from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.communicator import Communicator, sum_over_ranks_, uses_nccl
 from structlearn.hpc.config.sections.exchange import Sync as SyncConfig
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.gradient_buckets import GradientObserver, GradientReducer
@@ -62,6 +62,8 @@ class SyncStrategy(Exchange):
         """Register a hook on each parameter that reports when its gradient is ready."""
         parameters = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
         limit, payload = self._config.bucket_bytes, getattr(torch, self._config.sent_format)
+        if parameters and uses_nccl(self.comm, parameters[0].device):
+            limit = self._config.nccl_bucket_bytes
         self._buckets = GradientReducer(self.comm, parameters, limit, payload)
         for index, parameter in enumerate(parameters):
             self._hooks.append(
@@ -91,10 +93,7 @@ class SyncStrategy(Exchange):
         rounds = self._buckets.finish()
         self._buckets.observer, self.single_round = None, rounds == 1
         for values in self._extra_sums():
-            total = values.cpu()
-            self.comm.all_reduce_(total, "sum the likelihoods of Alrao's heads")
-            if total is not values:
-                values.copy_(total)
+            sum_over_ranks_(self.comm, values, "sum the likelihoods of Alrao's heads")
         self.counters.seconds_blocked += time.perf_counter() - start
         self.counters.count_all_reduce(rounds * self._buckets.nbytes)
 

@@ -16,7 +16,7 @@ class Compute:
       `srun --gpus-per-task=1` also `--gpu-bind=none`, as sweeps do.
     - Under MPI, NCCL and gloo need no `MASTER_ADDR`: rank 0 listens on a free port, on loopback if there is one node.
       `NCCL_SOCKET_IFNAME` and `GLOO_SOCKET_IFNAME` choose the network between nodes.
-    - With NCCL, the CUDA stream waits for gradients and the host does not, except for the likelihoods of Alrao's heads.
+    - With NCCL, the CUDA stream waits for gradients and the host does not.
     - With glibc, a rank keeps freed blocks of up to 32 MiB for its next step. Set `MALLOC_TRIM_THRESHOLD_=131072` to
       give them back.
     """

@@ -1,12 +1,15 @@
 """The section ``exchange``: the distributed strategy by which ranks share gradients or weights."""
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 from pydantic import Field, Strict, Tag
 
 from structlearn.hpc.config.sections.named_unions import name_discriminator
 from structlearn.methods.exchange import gossip, local_sgd
 from structlearn.methods.options import Count, Positive, section
+
+HOST_BUCKET_MB: Final = 2.0
+NCCL_BUCKET_MB: Final = 25.0
 
 
 @section
@@ -35,9 +38,9 @@ class Sync:
     """
 
     name: Literal["sync"] = "sync"
-    bucket_mb: Positive = 2.0
-    """Largest message, in MiB. Smaller gradients are packed together up to this size. Larger ones are split for MPI;
-    NCCL and gloo get them whole.
+    bucket_mb: Positive | None = None
+    """Largest message, in MiB; null: 25 with NCCL, as in DDP, and otherwise 2. Gradients are packed together up to this
+    size; without NCCL, only those under 256 KiB. Larger ones are split for MPI; NCCL and gloo get them whole.
     """
     payload: Literal["float32", "bfloat16", "float16"] = "float32"
     """Number format in which gradients are sent. The 16-bit formats send half the bytes: each rank rounds its gradients
@@ -60,8 +63,13 @@ class Sync:
 
     @property
     def bucket_bytes(self) -> int:
-        """The bytes of the largest message."""
-        return int(self.bucket_mb * 2**20)
+        """The bytes of the largest message of MPI or gloo."""
+        return int((self.bucket_mb or HOST_BUCKET_MB) * 2**20)
+
+    @property
+    def nccl_bucket_bytes(self) -> int:
+        """The bytes of the largest message of NCCL."""
+        return int((self.bucket_mb or NCCL_BUCKET_MB) * 2**20)
 
 
 PerSyn = local_sgd

@@ -9,12 +9,13 @@ from typing import Any, Final
 
 import torch
 
-from structlearn.hpc.comm.communicator import Communicator, PendingMean
+from structlearn.hpc.comm.communicator import Communicator, PendingMean, uses_nccl
 from structlearn.hpc.comm.flat_buffer import copy_all
 from structlearn.torch_utils.averaging_rules import real_view
 
 # A gradient of at least this size gets its own bucket, and is sent without a copy. Copying 256 KiB takes 11 us,
-# as long as the smallest message (12 us; MPICH 5.0 on shared memory).
+# as long as the smallest message (12 us; MPICH 5.0 on shared memory). With NCCL all gradients that fit are packed,
+# as in DDP: a GPU copies far faster, and each collective is a kernel in which all ranks meet.
 MIN_UNPACKED_BYTES: Final = 2**18
 
 # Means in flight at a time: one is summed while the next arrives. Eight were no faster (VGG19, 2 ranks).
@@ -141,7 +142,7 @@ class GradientReducer:
         self.nbytes = sum(sizes)
         """Bytes of all gradients, as they are sent."""
         self._chunk_numel = max(1, limit // payload.itemsize)
-        self._buckets = assign_buckets(sizes, limit, MIN_UNPACKED_BYTES)
+        self._buckets = assign_buckets(sizes, limit, limit if uses_nccl(comm, self._device) else MIN_UNPACKED_BYTES)
         self._bucket_of: dict[int, Bucket] = {}
         for number, bucket in enumerate(self._buckets, 1):
             bucket.label = f"average gradients (bucket {number} of {len(self._buckets)})"
@@ -164,7 +165,7 @@ class GradientReducer:
         bucket.work = torch.zeros(count, dtype=self._payload, device=self._device)
         bucket.sent = bucket.work
         if not self._direct:
-            bucket.sent = torch.zeros(count, dtype=self._payload, pin_memory=self._stream is not None)
+            bucket.sent = torch.zeros(count, dtype=self._payload, device="cpu", pin_memory=self._stream is not None)
         start = 0
         for each in like:
             bucket.views.append(bucket.work.as_strided(each.shape, each.stride(), start))

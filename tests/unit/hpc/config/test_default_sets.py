@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from pydantic import TypeAdapter
 
+from structlearn.analysis.records.config_columns import config_columns
 from structlearn.hpc.config import default_sets, loading
 from structlearn.hpc.config.default_sets import DEFAULT_SETS, Changed, active_rules, latest_defaults_version
 from structlearn.hpc.config.derived_defaults import RULES
@@ -161,3 +162,12 @@ def test_a_begun_run_of_a_sweep_keeps_defaults_that_its_id_does_not_show(tmp_pat
     assert (begun.data.legacy_reader, begun.answer, today.data.legacy_reader) == (True, "last", False)
     assert keep_begun_defaults(today, values, tmp_path) == begun
     assert keep_begun_defaults(today, values | {"answer": "best"}, tmp_path) == replace(begun, answer="best")
+
+
+def test_the_default_bucket_follows_the_backend_and_changes_no_identity():
+    released, new = resolve_config({}, 6), resolve_config({})
+    assert (released.exchange.bucket_bytes, released.exchange.nccl_bucket_bytes) == (2**21, 2**21)
+    assert (new.exchange.bucket_bytes, new.exchange.nccl_bucket_bytes) == (2**21, 25 * 2**20)
+    assert compute_run_id(new) == compute_run_id(released)
+    columns = config_columns([config_to_dict(released), config_to_dict(new)])
+    assert columns["config.exchange.bucket_mb"].tolist() == [2.0, 2.0]

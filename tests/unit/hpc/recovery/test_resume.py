@@ -267,7 +267,7 @@ def test_changes_are_told_by_what_is_new(tmp_path):
         assert describe_changes(config_changes(config(tmp_path, **before), config(tmp_path, **after))) == text
     both = config_changes(config(tmp_path), config(tmp_path, exchange=gossip))
     assert ConfigChange("exchange.rho", "", "0.5") in both
-    assert ConfigChange("exchange.bucket_mb", "2.0", "") in both
+    assert ConfigChange("exchange.bucket_mb", "null", "") in both
 
 
 def test_the_earlier_configuration_is_kept_by_its_name(tmp_path):

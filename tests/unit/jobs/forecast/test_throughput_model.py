@@ -29,7 +29,7 @@ def test_the_constants_are_those_of_the_exchanges() -> None:
         allreduce_bruck.MIN_RANKS,
         allreduce_bruck.MAX_FORWARDED_BYTES,
     )
-    assert Workload().bucket_mb == Sync().bucket_mb
+    assert Workload().bucket_mb * 2**20 == Sync().bucket_bytes
 
 
 @pytest.mark.parametrize("sizes", [[400, 40], [40_000_000, 40], [2**19, 400] * 30])
