@@ -43,6 +43,20 @@ class CompressedMean:
         self._phases = self._swap() if size == 2 else self._reduce_and_gather()
         self._pending: PendingMean | None = next(self._phases)
 
+    def queue_all(self, stream: torch.cuda.Stream) -> None:
+        """With NCCL, queue steps 2 and 3 right after the start. They wait on a side stream, so training goes on.
+
+        A kernel of NCCL runs until all ranks have started theirs. If a poll started step 3, one rank could then block
+        in ``torch.cuda.synchronize()``, while the others, which have not started it, wait for that rank on the host.
+        """
+        if self._size == 2:
+            return
+        assert self._pending is not None
+        stream.wait_stream(torch.cuda.current_stream(self._residual.device))
+        with torch.cuda.stream(stream):
+            self._pending.wait()
+            self._pending = next(self._phases)
+
     def done(self) -> bool:
         """Make progress, and return whether the mean is ready."""
         while self._pending is not None and self._pending.done():

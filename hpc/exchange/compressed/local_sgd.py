@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.communicator import Communicator, uses_nccl
 from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.exchange.compressed.compressed_mean import CompressedMean, decode_mean
 from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy
@@ -73,6 +73,8 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         """This rank's change in the latest round. It is rounded to bfloat16; the rest stays in the weights."""
         self._round: _Round | None = None
         self._hooks: list[RemovableHandle] = []
+        device = next(model.parameters()).device
+        self._nccl_stream = torch.cuda.Stream(device) if uses_nccl(comm, device) else None
 
     def resume(self, epoch: int, step: int) -> None:
         """Start training, or resume after a pause. Collective."""
@@ -115,6 +117,8 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
             change = self._weights.difference(bucket, self._outer.anchor)
             self._residual[bucket.rows].add_(change.copy_(self._change[bucket.rows].copy_(change)))
         transfer = CompressedMean(self._group, self.comm.rank, self.comm.size, self._codec, self._residual)
+        if self._nccl_stream is not None:
+            transfer.queue_all(self._nccl_stream)
         self._round = _Round(step, transfer.summands, transfer)
         self.counters.count_all_reduce(transfer.nbytes)
 
