@@ -33,7 +33,7 @@ class FlatBuffer:
         self.flat = self._staging
         """The buffer that MPI reads and writes."""
         if not (device.type == "cpu" if direct is None else direct):
-            self.flat = torch.empty(total, dtype=self._staging.dtype, pin_memory=device.type == "cuda")
+            self.flat = torch.empty(total, dtype=self._staging.dtype, device="cpu", pin_memory=device.type == "cuda")
         parts = split_like(self._staging, like)
         self._views = [part.view(tensor.shape) for part, tensor in zip(parts, like, strict=True)]
 

@@ -36,6 +36,7 @@ class GlooCommunicator:
         self.rendezvous, self.launcher = rendezvous, launcher
         self.rank, self.size, self._deadline_s = rendezvous.rank, rendezvous.size, rendezvous.deadline_s
         self._group = self._open_group()
+        self._all_to_all: AllToAll | None = None
         hosts = self.all_gather(socket.gethostname(), "find the ranks of this machine")
         self.local_rank = int(os.environ.get("LOCAL_RANK", hosts[: self.rank].count(hosts[self.rank])))
         self.local_size = int(os.environ.get("LOCAL_WORLD_SIZE", hosts.count(hosts[self.rank])))
@@ -96,8 +97,10 @@ class GlooCommunicator:
         raise ConfigError(needs_mpi_message("an asynchronous exchange", self.launcher, self.size, "Use sync or persyn"))
 
     def open_all_to_all(self) -> AllToAll:
-        """Open an all-to-all on a group of its own."""
-        return GroupAllToAll(self._open_group())
+        """Return the all-to-all, whose group the first call opens. Each group has threads and sockets."""
+        if self._all_to_all is None:
+            self._all_to_all = GroupAllToAll(self._open_group())
+        return self._all_to_all
 
     @contextmanager
     def limit_deadline(self, seconds: float) -> Iterator[None]:

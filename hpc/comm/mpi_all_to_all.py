@@ -42,7 +42,7 @@ class _RowTransfer(Transfer):
         out, into = self._out, self._into
         if out.is_cuda:
             out = out.to("cpu", non_blocking=True)
-            into = torch.empty(into.shape, dtype=into.dtype, pin_memory=True)
+            into = torch.empty(into.shape, dtype=into.dtype, device="cpu", pin_memory=True)
             yield torch.cuda.current_stream(self._out.device).record_event().query
         into[self._rank] = out[self._rank]
         yield self._start_all_to_all(0, into.unbind(), out.unbind())

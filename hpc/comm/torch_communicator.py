@@ -41,13 +41,14 @@ class TorchCommunicator:
         device: torch.device,
         on_error: Callable[[Exception], object],
     ) -> None:
-        self._host, self._rendezvous, self._device, self._on_error = host, rendezvous, device, on_error
+        self.host, self._rendezvous, self._device, self._on_error = host, rendezvous, device, on_error
         self._library: Library = library
         self.rank, self.size, self.local_rank, self.local_size = host.rank, host.size, host.local_rank, host.local_size
         self.vendor, self.has_channels = host.vendor, host.has_channels
         self.transport: str = library
         self._deadline_s = rendezvous.deadline_s
         self._groups: list[TorchGroup] = []
+        self._all_to_all: AllToAll | None = None
 
     def start(self, limit_s: float) -> None:
         """Create the group for sums and means, and check its results. Collective; raises if that fails on this rank."""
@@ -58,6 +59,22 @@ class TorchCommunicator:
         for group in self._groups:
             with suppress(RuntimeError, RankTimeoutError):
                 call_with_deadline(group.abandon, f"abort {self._library}", _ABANDON_TIMEOUT_S)
+
+    def close(self) -> None:
+        """Release the groups, with NCCL's buffers on the device. The host's communicator stays usable. Collective."""
+
+        def close_groups() -> None:
+            if self._device.type == "cuda":
+                torch.cuda.set_device(self._device)  # of this new thread
+            while self._groups:
+                self._groups.pop().close()
+
+        label = f"close {self._library}"
+        if self._device.type == "cuda":
+            torch.cuda.synchronize(self._device)
+        self.barrier(label)  # no rank has a kernel left that a shutdown could cut short
+        call_with_deadline(close_groups, label, self._deadline_s)
+        self.barrier(label)  # the store on rank 0 must outlive all groups
 
     def _open_group(self, limit_s: float) -> TorchGroup:
         def try_out(created: Any) -> TorchGroup:
@@ -84,7 +101,7 @@ class TorchCommunicator:
 
     def cuda_aware(self) -> bool:
         """Return whether the MPI library reports support for device memory."""
-        return self._host.cuda_aware()
+        return self.host.cuda_aware()
 
     def supports_device(self, device: torch.device) -> bool:
         """Return whether the device is that of the groups, or the CPU."""
@@ -99,69 +116,71 @@ class TorchCommunicator:
         if self.is_stream_ordered(values.device):
             self._groups[0].start_sum(values, label).wait()
         else:
-            self._host.all_reduce_(values, label)
+            self.host.all_reduce_(values, label)
 
     def start_mean(self, values: torch.Tensor, label: str) -> PendingMean:
         """Start a mean, in place."""
         if self.is_stream_ordered(values.device):
             return self._groups[0].start_sum(values, label, self.size)
-        return self._host.start_mean(values, label)
+        return self.host.start_mean(values, label)
 
     def open_all_to_all(self) -> AllToAll:
-        """Open an all-to-all on a group of its own."""
-        host = self._host.open_all_to_all() if self._library == "nccl" else None
-        return GroupAllToAll(self._open_group(self._deadline_s), host)
+        """Return the all-to-all, whose group the first call opens. Each group of NCCL takes memory on the device."""
+        if self._all_to_all is None:
+            host = self.host.open_all_to_all() if self._library == "nccl" else None
+            self._all_to_all = GroupAllToAll(self._open_group(self._deadline_s), host)
+        return self._all_to_all
 
     def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
         """Broadcast on the host."""
-        self._host.broadcast_(values, label, root)
+        self.host.broadcast_(values, label, root)
 
     def start_max(self, value: int, label: str) -> PendingMax:
         """Start computing the maximum on the host."""
-        return self._host.start_max(value, label)
+        return self.host.start_max(value, label)
 
     def all_gather(self, value: Any, label: str) -> list[Any]:
         """Exchange values on the host."""
-        return self._host.all_gather(value, label)
+        return self.host.all_gather(value, label)
 
     def barrier(self, label: str) -> None:
         """Wait for the hosts of all ranks."""
-        self._host.barrier(label)
+        self.host.barrier(label)
 
     def subgroup(self, members: list[int]) -> Communicator:
         """Return the host's communicator of these ranks, for which the caller selects a backend again."""
-        return self._host.subgroup(members)
+        return self.host.subgroup(members)
 
     def open_channel(self, *, threaded: bool = True) -> Channel:
         """Open a channel of MPI."""
-        return self._host.open_channel(threaded=threaded)
+        return self.host.open_channel(threaded=threaded)
 
     @contextmanager
     def limit_deadline(self, seconds: float) -> Iterator[None]:
         """Shorten the deadline."""
         before, self._deadline_s = self._deadline_s, min(seconds, self._deadline_s)
         try:
-            with self._host.limit_deadline(seconds):
+            with self.host.limit_deadline(seconds):
                 yield
         finally:
             self._deadline_s = before
 
     def is_rank_failure(self, error: BaseException) -> bool:
         """Return whether an error means that another rank has failed."""
-        return self._host.is_rank_failure(error)
+        return self.host.is_rank_failure(error)
 
     def agree(self, label: str, *, fine: bool) -> bool:
         """Return whether all ranks are fine."""
-        return self._host.agree(label, fine=fine)
+        return self.host.agree(label, fine=fine)
 
     def set_exit_deadline(self) -> None:
         """Set a deadline for the exit, which includes the shutdown of the groups."""
-        self._host.set_exit_deadline()
+        self.host.set_exit_deadline()
 
     def claim_error_report(self) -> bool:
         """Return whether this rank is the one to report its error."""
-        return self._host.claim_error_report()
+        return self.host.claim_error_report()
 
     def abort(self, code: int) -> None:
         """Terminate all ranks."""
-        self._host.abort(code)
+        self.host.abort(code)

@@ -141,6 +141,7 @@ class DistributedTraining(Training):
             return super().begin(optimizer)  # which refuses
         check_optimizer(optimizer, self.model, self.methods)
         self._refuse_data_parallel()
+        self._guard.device = next(self.model.parameters()).device
         self._take_first_model()
         allocate_sent_state(self._config, self.model, optimizer, self.world_size)
         with self._without_default_group():
@@ -394,6 +395,7 @@ class DistributedTraining(Training):
         with self._guard.communicating():
             if group.is_member:
                 self._keep_consensus(group)
+                self._replica.close_backend()
             self._share_result(group)
         self._is_finished = True
         self._guard.disarm()

@@ -3,7 +3,9 @@
 import atexit
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+
+import torch
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.console import print_line
@@ -18,11 +20,13 @@ class ExitGuard:
 
     Attributes:
         finish: finishes the training; None while it has not begun.
+        device: the model's, once the training has begun.
     """
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self.finish: Callable[[], None] | None = None
+        self.device = torch.device("cpu")
         self._error: BaseException | None = None
         self._earlier_error = _uncaught_error()
 
@@ -38,9 +42,14 @@ class ExitGuard:
 
     @contextmanager
     def communicating(self) -> Iterator[None]:
-        """Return a context after whose errors the ranks are out of step for good, even if the script catches them."""
+        """Return a context after whose errors the ranks are out of step for good, even if the script catches them.
+
+        In it the model's GPU is the current one. If the script has not called ``set_device``, the streams, events and
+        threads of every rank's exchange would otherwise use GPU 0.
+        """
         try:
-            yield
+            with torch.cuda.device(self.device) if self.device.type == "cuda" else nullcontext():
+                yield
         except RankTimeoutError as error:
             self._error = RankTimeoutError(str(error).replace("compute.deadline_s", "deadline_s of prepare"))
             raise self._error from None

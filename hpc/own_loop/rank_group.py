@@ -53,6 +53,10 @@ class Participant(Protocol):
         """Return a new exchange among these ranks, which hold the same weights. Collective."""
         ...
 
+    def close_backend(self) -> None:
+        """Release what the exchanges among the current ranks have shared, after the last of them. Collective."""
+        ...
+
     def next_pause(self) -> int | None:
         """Return the step after which all ranks must pause, if any; the same on all ranks."""
         ...
@@ -306,6 +310,7 @@ class RankGroup:
     def _continue_with(self, members: list[int]) -> None:
         self._participant.merge(self.exchange)
         self.close()
+        self._participant.close_backend()
         self.members = members
         if self.is_member:
             self.comm = self._world.subgroup(members)

@@ -12,6 +12,7 @@ from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange import Exchange, PauseSchedule, build_exchange
 from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_state
@@ -92,6 +93,12 @@ class Replica:
             auto.replicas = RankProcesses(SingleProcess(), "")
             auto.recovers_alone = self._world.size == 1 and not exchange.has_other_weights
         return exchange
+
+    def close_backend(self) -> None:
+        """Release NCCL's groups, if the exchanges have used any. Collective."""
+        if self._selected is not None and isinstance(self._selected[1], TorchCommunicator):
+            self._selected[1].close()
+        self._selected = None
 
     def before_step(self) -> None:
         """Note the modes of the BatchNorms."""

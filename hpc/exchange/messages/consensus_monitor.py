@@ -39,9 +39,10 @@ class CountSketch:
         generator = torch.Generator().manual_seed(seed)
         device = values[0].device
         rows = [-(-value.numel() // SKETCH_WIDTH) for value in values]
-        self._host = torch.zeros(SKETCH_WIDTH, pin_memory=device.type == "cuda")
+        self._host = torch.zeros(SKETCH_WIDTH, device="cpu", pin_memory=device.type == "cuda")
         self._event = torch.cuda.Event() if device.type == "cuda" else None
-        self._signs = [(torch.randint(0, 2, (row,), generator=generator) * 2.0 - 1).to(device) for row in rows]
+        bits = [torch.randint(0, 2, (row,), generator=generator, device="cpu") for row in rows]
+        self._signs = [(drawn * 2.0 - 1).to(device) for drawn in bits]
 
     def compute(self) -> None:
         """Sketch the current values. On CUDA this only queues the work; see :meth:`ready`."""

@@ -76,6 +76,8 @@ class MatrixBatch:
         """Return this rank's Q, given the mean P.
 
         Householder's method gives orthonormal columns even if P has a lower rank, as that of an unused layer has.
+        Cholesky QR would not. On CUDA, torch loops over the matrices, at about 27 us each (pytorch/pytorch#143281). But
+        a batch has few, and Gram-Schmidt launches kernels for each column: DDP's hook also takes QR above rank 2.
         """
         self._p = torch.linalg.qr(mean_p.to(self._q.dtype).mT).Q.mT
         return torch.bmm(self._p, self._tall)

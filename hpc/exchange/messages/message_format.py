@@ -120,7 +120,7 @@ def _host_memory(size: int, *, pinned: bool) -> torch.Tensor:
     against 6.6 ms with small pages (MPICH 5.0).
     """
     if pinned:
-        return torch.empty(size, dtype=torch.uint8, pin_memory=True)
+        return torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
     memory = np.empty(size + _CACHE_LINE_BYTES, np.uint8)
     return torch.from_numpy(memory[-memory.ctypes.data % _CACHE_LINE_BYTES :][:size])
 

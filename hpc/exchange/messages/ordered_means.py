@@ -24,7 +24,7 @@ class MeanBuffer:
         sizes = [shape.numel() for shape in shapes]
         self.work = self.sent = like.new_zeros(sum(sizes))
         if not comm.supports_device(like.device):
-            self.sent = torch.zeros(sum(sizes), dtype=like.dtype, pin_memory=like.is_cuda)
+            self.sent = torch.zeros(sum(sizes), dtype=like.dtype, device="cpu", pin_memory=like.is_cuda)
         self.views = [part.view(shape) for part, shape in zip(self.work.split(sizes), shapes, strict=True)]
         self.label = label
         self.ready: Any = None
