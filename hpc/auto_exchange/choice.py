@@ -13,7 +13,7 @@ from time import perf_counter
 from typing import Any
 
 from structlearn.hpc.auto_exchange.device_timing import low_rank_size, measure_codecs
-from structlearn.hpc.auto_exchange.link_timing import measure_link
+from structlearn.hpc.auto_exchange.link_timing import measure_detours, measure_link
 from structlearn.hpc.auto_exchange.step_timing import measure_workload
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -85,6 +85,7 @@ def measure(
     alone = recommend_exchange(work, link, comm.size, [first], built.pruning.final_fraction)
     if first.compress == "none" and alone.first_fit is not None:
         return work, link
+    link = replace(link, detours=measure_detours(comm))
     trained = [each for each in built.model.parameters() if each.requires_grad]
     everyone = comm.all_gather(
         measure_codecs(config, trained, candidates, comm), "measure the codecs (exchange.name: auto)"

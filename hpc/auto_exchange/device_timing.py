@@ -11,7 +11,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.communicator import Communicator, uses_nccl
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.exchange_choice.candidates import Candidate
 from structlearn.hpc.config.exchange_choice.throughput_model import POWERSGD_RANK, codec_key
@@ -76,6 +76,9 @@ class _Echo(SingleProcess):
 
     def supports_device(self, device: torch.device) -> bool:
         return self._like.supports_device(device)
+
+    def is_stream_ordered(self, device: torch.device) -> bool:
+        return uses_nccl(self._like, device)
 
     def all_gather(self, value: Any, label: str) -> list[Any]:
         return [value] * self.size

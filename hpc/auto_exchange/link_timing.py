@@ -8,6 +8,7 @@ import torch
 
 from structlearn.hpc.auto_exchange.device_timing import wait_for_device
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.exchange_choice.throughput_model import Link, allreduce_bytes
 
 LABEL: Final = "measure the link (exchange.name: auto)"
@@ -58,3 +59,16 @@ def measure_link(comm: Communicator, device: torch.device) -> Link:
             size *= 1.5 if size < _GENTLE_BYTES and empty_s < _LONG_S / 5 else 4
         size = min(size, largest)
     return Link(empty_s / 2, median(rates), allreduce_s=empty_s)
+
+
+def measure_detours(comm: Communicator) -> dict[str, Link]:
+    """Return the link between the hosts, for the strategies that take it although all-reduces do not. Collective.
+
+    Gossip always goes through MPI and the host. So does compressed local SGD, unless NCCL or gloo carries it.
+    """
+    cpu = torch.device("cpu")
+    if isinstance(comm, TorchCommunicator) and comm.has_channels:
+        return {"gossip": measure_link(comm.host, cpu)}
+    if comm.device_pointers:
+        return dict.fromkeys(("gossip", "persyn"), measure_link(comm, cpu))
+    return {}

@@ -12,9 +12,10 @@ from torch import nn
 
 from structlearn.hpc.accelerator.narrow_convolutions import NarrowConvolutionGuard
 from structlearn.hpc.auto_exchange.device_timing import measure_optimizer, time_once
-from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.communicator import Communicator, uses_nccl
 from structlearn.hpc.config.exchange_choice.throughput_model import OWN_MESSAGE_BYTES, Workload
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.exchange import NCCL_BUCKET_MB
 from structlearn.hpc.data.batch_tree import Batch, map_tensors
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
 from structlearn.hpc.task.task import Task
@@ -41,6 +42,8 @@ def measure_workload(config: Config, model: nn.Module, task: Task, batch: Batch,
         gpu=task.device.type == "cuda",
         accumulate=config.accumulate,
     )
+    if uses_nccl(comm, task.device):
+        work = replace(work, layers=1, bucket_mb=NCCL_BUCKET_MB)  # it packs the large gradients too
     steps: list[float] = []
     for _ in range(2):
         steps += time_steps(config, model, task, batch, comm)

@@ -77,7 +77,8 @@ class Candidate:
 
     def step_time(self, work: Workload, link: Link, ranks: int) -> float:
         """Return the expected time of a step with it."""
-        return STEP_TIMES[self.name](replace(work, tau=self.tau, compress=self.compress), link, ranks)
+        work = replace(work, tau=self.tau, compress=self.compress)
+        return STEP_TIMES[self.name](work, link.for_strategy(self.name), ranks)
 
 
 CANDIDATES: Final = (
@@ -185,11 +186,12 @@ def _with_each_tau(candidates: Sequence[Candidate], work: Workload, link: Link, 
     if more than half of its pushes would be skipped, unless it is the last candidate's lowest.
     """
     for candidate in candidates:
+        own_link = link.for_strategy(candidate.name)
         for tau in candidate.taus:
             is_last = candidate is candidates[-1] and tau == candidate.taus[-1]
-            sent = tau * push_rate(replace(work, tau=tau, compress=candidate.compress), link)
+            sent = tau * push_rate(replace(work, tau=tau, compress=candidate.compress), own_link)
             if candidate.name != "gossip" or sent >= 0.5 or is_last:
-                yield _with_shortest_delay(replace(candidate, tau=tau), work, link, ranks)
+                yield _with_shortest_delay(replace(candidate, tau=tau), work, own_link, ranks)
 
 
 def _with_shortest_delay(candidate: Candidate, work: Workload, link: Link, ranks: int) -> Candidate:

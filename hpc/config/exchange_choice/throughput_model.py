@@ -64,11 +64,17 @@ class Link:
         bandwidth: bytes per second in each direction.
         allreduce_s: the time of an empty all-reduce, if the link was measured by all-reduces among all ranks. It and
             the bandwidth then include the ranks' own work, which the model otherwise adds.
+        detours: the links of the strategies whose messages take another path than all-reduces, by their name.
     """
 
     latency_s: float
     bandwidth: float
     allreduce_s: float | None = None
+    detours: Mapping[str, "Link"] = field(default_factory=dict)
+
+    def for_strategy(self, name: str) -> "Link":
+        """Return the link that a strategy's messages take."""
+        return self.detours.get(name, self)
 
     def seconds(self, size: float) -> float:
         """Return the transfer time of a message of `size` bytes."""

@@ -1,11 +1,15 @@
 """The measurement of the link, on simulated links with a clock of their own."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
 
-from structlearn.hpc.auto_exchange import link_timing
+from structlearn.hpc.auto_exchange import choice, link_timing
+from structlearn.hpc.comm.torch_communicator import TorchCommunicator
+from structlearn.hpc.config.exchange_choice.candidates import CANDIDATES, recommend_exchange
+from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload
 
 
 class ShapedLink:
@@ -43,3 +47,24 @@ def test_the_sustained_bandwidth_is_found_quickly(bandwidth, latency_s, burst, h
     link = link_timing.measure_link(comm, torch.device("cpu"))
     assert (link.bandwidth, link.latency_s) == pytest.approx((bandwidth, latency_s), rel=0.02)
     assert comm.now < 0.8  # on the simulated clock
+
+
+def test_beside_nccl_gossip_is_judged_by_the_link_between_the_hosts(monkeypatch):
+    host, nccl = ShapedLink(1e6, 1e-4, 0, 0), Link(5e-6, 2e11, 1e-5)
+    comm = Mock(TorchCommunicator, host=host, size=2, has_channels=True, all_gather=lambda value, _: [value] * 2)
+    monkeypatch.setattr(link_timing, "perf_counter", lambda: host.now)
+    monkeypatch.setattr(choice, "measure_link", lambda *_: nccl)
+    monkeypatch.setattr(choice, "measure_workload", lambda *_: Workload(slowest=3, gpu=True))
+    monkeypatch.setattr(choice, "measure_codecs", lambda *_: {})
+    built = Mock(model=torch.nn.Linear(2, 2), pruning=Mock(final_fraction=1.0))
+    work, link = choice.measure(Mock(), built, Mock(), comm, list(CANDIDATES))
+    assert link.for_strategy("gossip").bandwidth == pytest.approx(1e6, rel=0.02)
+    assert link.for_strategy("persyn").bandwidth == nccl.bandwidth
+    assert recommend_exchange(work, nccl, 2).first_fit.candidate.tau == 1
+    assert recommend_exchange(work, link, 2).first_fit.candidate.tau > 10
+
+
+def test_cuda_aware_mpi_carries_compressed_messages_through_the_host(monkeypatch):
+    monkeypatch.setattr(link_timing, "measure_link", lambda _, device: device.type)
+    assert link_timing.measure_detours(Mock(device_pointers=True)) == {"gossip": "cpu", "persyn": "cpu"}
+    assert link_timing.measure_detours(Mock(device_pointers=False)) == {}
