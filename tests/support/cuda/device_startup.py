@@ -45,11 +45,12 @@ def prepare_process():
 
 def _compile_without_triton(dynamo):
     """torch.compile still traces the forward and backward pass, and runs them with torch's own kernels."""
+    torch = sys.modules["torch"]
 
     def run_graph(_self, graph, inputs, **_):
-        return dynamo.lookup_backend("aot_eager")(graph, inputs)
+        return dynamo.lookup_backend("aot_eager" if torch.is_grad_enabled() else "eager")(graph, inputs)
 
-    sys.modules["torch"]._TorchCompileInductorWrapper.__call__ = run_graph
+    torch._TorchCompileInductorWrapper.__call__ = run_graph
 
 
 def _count_simulated_devices(gpus):

@@ -48,7 +48,7 @@ def host_waits():
     A wait for an event, which leaves later kernels running, counts as "FUNCTION (event)". The CPU has no waits.
     """
     waits = Counter()
-    if not ON_CUDA:
+    if not torch.cuda.is_available():
         yield waits
         return
     show, synchronize = warnings.showwarning, torch.cuda.Event.synchronize

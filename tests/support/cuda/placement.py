@@ -6,7 +6,8 @@ most common fault. Here the caller decides:
 - A tensor that test code creates without naming a device is on the device. So is a model that it constructs.
 - Whatever the product creates stays where the product puts it. So does what a run gets from a test's data or model
   function, because moving that is the run's job.
-- Test code may compare tensors of different devices, and read them with NumPy. The product may not.
+- Test code may compare tensors of different devices, read them with NumPy, and fill them from a CPU generator. The
+  product may not.
 """
 
 import functools
@@ -16,7 +17,7 @@ from pathlib import Path
 import torch
 import torch._dynamo
 from torch import nn
-from torch.utils._device import _device_constructors
+from torch.utils import _device
 
 ROOT = Path(__file__).parents[3]
 _TESTS, _HERE = f"{ROOT}/tests/", f"{Path(__file__).parent}/"
@@ -26,6 +27,7 @@ _FACTORIES = (
     *("empty", "zeros", "ones", "full", "eye", "arange", "linspace", "logspace", "tensor", "as_tensor"),
     *("rand", "randn", "randint", "randperm"),
 )
+_DRAWS_IN_PLACE = ("normal_", "uniform_", "bernoulli_")
 _READERS = ((torch, "equal"), (torch, "allclose"), (torch.Tensor, "numpy"), (torch.Tensor, "__array__"))
 
 enabled = False
@@ -35,9 +37,11 @@ enabled = False
 def install():
     """Wrap torch's functions."""
     # `with torch.device(...)` and torch.compile recognize the originals by tables, which must be filled by now.
-    _device_constructors()
+    _device._device_constructors()
     for name in _FACTORIES:
         setattr(torch, name, _placing(getattr(torch, name)))
+    for name in _DRAWS_IN_PLACE:
+        setattr(torch.Tensor, name, _drawing_on_host(getattr(torch.Tensor, name)))
     for owner, name in _READERS:
         setattr(owner, name, _reading_on_host(getattr(owner, name)))
     torch.testing.assert_close = functools.partial(torch.testing.assert_close, check_device=False)
@@ -56,6 +60,17 @@ def _placing(factory):
         return drawn.detach().cuda().requires_grad_(drawn.requires_grad)
 
     return create
+
+
+def _drawing_on_host(method):
+    @functools.wraps(method)
+    def draw(tensor, *arguments, **options):
+        generator = options.get("generator")
+        if generator and tensor.is_cuda and generator.device.type == "cpu" and _is_called_by_test(sys._getframe(1)):
+            return tensor.copy_(method(tensor.cpu(), *arguments, **options))
+        return method(tensor, *arguments, **options)
+
+    return draw
 
 
 def _reading_on_host(function):
@@ -96,14 +111,16 @@ def _is_for_test(caller):
         return False
     if frame.f_code.co_name != "forward" and any(_is_in(outer, _RUNS) for outer in stack):
         return False
-    return torch.get_default_device().type == "cpu"
+    return _device.CURRENT_DEVICE is None  # no default device is set
 
 
 def _constructs_model(called):
     """Return whether these frames, innermost first, build a model from sizes alone."""
     product = [frame for frame in called if _is_in(frame, _PRODUCT)]
-    if not product or _is_in(product[-1], _MODELS):
+    if not product:
         return any(map(_is_module_init, called))
+    if _is_in(product[-1], _MODELS):
+        return product[-1].f_code.co_name != "forward"
     # A module of the product that is given a model or tensor must follow that one's device by itself.
     entry = product[-1]
     if not _is_module_init(entry):

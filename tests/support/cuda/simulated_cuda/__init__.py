@@ -1,8 +1,8 @@
-"""Eight CUDA devices for a CPU build of torch. Only this package may use torch's internals.
+"""Eight CUDA devices for a CPU build of torch. It depends on torch's internals.
 
 Their tensors carry the CUDA dispatch key and are computed by the CPU's kernels, so torch and the libraries on top of it
 take their CUDA paths. Tests use them through ``torch.cuda``, as they would a GPU. docs/guides/gpu.md lists what is
-simulated, and tests/devices/test_simulation.py shows that each check can fail.
+simulated, and tests/cuda/test_simulation.py shows that each check can fail.
 
 - ``build``: compiles ``csrc/``, which has the memory, streams, generators and kernels.
 - ``operators``: says which kernel each operator gets.

@@ -3,6 +3,7 @@
 import ctypes
 import os
 import time
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -86,7 +87,7 @@ def install():
 
 def _function(name):
     """Return a function of the library. torch.compile hashes torch's functions, which those of ctypes do not allow."""
-    return lambda *arguments: getattr(_LIBRARY, name)(*arguments)
+    return partial(getattr(_LIBRARY, name))
 
 
 def _initialize():
