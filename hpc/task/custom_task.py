@@ -50,6 +50,7 @@ class CustomTask(Task):
                 f"its state; give it both"
             )
         self.metric_names = tuple(key for key in self.metric_keys if key != "accuracy")
+        move_attributes(self.user, self.device)
 
     @property
     def batch_reduction(self) -> BatchReduction:
@@ -142,6 +143,7 @@ class CustomTask(Task):
         """Restore what :meth:`state_dict` returned."""
         if state and hasattr(self.user, "load_state_dict"):
             self.user.load_state_dict(state)
+            move_attributes(self.user, self.device)  # a checkpoint's tensors are on the CPU
 
     def _call_user(self, method: str, model: ForwardFn, batch: Batch) -> Any:
         try:
@@ -175,3 +177,28 @@ class CustomTask(Task):
         if isinstance(number, Tensor):
             return number.reshape(()).to(self.device)
         return torch.full((), float(number), dtype=torch.float64, device=self.device)  # a copy would synchronize
+
+
+def move_attributes(user: object, device: torch.device) -> None:
+    """Move the modules and tensors of a plain object from the CPU to a device, also in its lists, tuples and dicts.
+
+    What is on another device stays there. A module is left to its own ``to``, which moves only what it has registered.
+    """
+    if device.type != "cpu" and not isinstance(user, torch.nn.Module):
+        _move_from_cpu(getattr(user, "__dict__", None), device)
+
+
+def _move_from_cpu(value: Any, device: torch.device) -> Any:
+    if isinstance(value, Tensor):
+        return value.to(device) if value.is_cpu else value
+    if isinstance(value, torch.nn.Module):
+        if all(tensor.is_cpu for tensor in (*value.parameters(), *value.buffers())):
+            value.to(device)
+    elif isinstance(value, dict):
+        for key, entry in value.items():
+            value[key] = _move_from_cpu(entry, device)
+    elif isinstance(value, list):
+        value[:] = [_move_from_cpu(entry, device) for entry in value]
+    elif type(value) is tuple:
+        return tuple(_move_from_cpu(entry, device) for entry in value)
+    return value
