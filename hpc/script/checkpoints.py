@@ -47,7 +47,8 @@ def load_checkpoint(run_dir: Path, ranks: ScriptRanks) -> dict[str, Any] | None:
     Raises:
         RunError: all checkpoints are damaged, or another number of ranks has written them.
     """
-    loaded = _manager(run_dir, ranks).load()
+    with torch.device("cpu"):  # the script may have set another default
+        loaded = _manager(run_dir, ranks).load()
     if loaded is None:
         return None
     if loaded.rank_state is None:

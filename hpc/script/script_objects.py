@@ -177,7 +177,7 @@ class _Restorer:
                 return state
             item[...] = state
         else:
-            state = torch.as_tensor(state)
+            state = torch.as_tensor(state, device="cpu")
             dtype = item.dtype if torch.can_cast(state.dtype, item.dtype) else state.dtype
             if (state.shape, dtype) == (item.shape, item.dtype):
                 item.detach().copy_(state)

@@ -183,3 +183,23 @@ def test_what_could_not_be_restored_is_refused(tmp_path):
     for item in (SimpleNamespace(a=1), (torch.ones(1), 2)):
         with pytest.raises(TypeError, match="cannot be restored in place"):
             attempt(tmp_path / "c", lambda item=item: list(structlearn.job().epochs(1, item=item)))
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("default_device", ["cpu", "cuda"])
+def test_tensors_in_containers_stay_on_the_gpu_and_train_on(tmp_path, default_device):
+    def script():
+        extra = [torch.ones(2, device="cuda", requires_grad=True)]
+        averages = {"in place": torch.zeros(2, device="cuda")}
+        optimizer = torch.optim.SGD(extra, 0.1, momentum=0.9)
+        for _ in structlearn.job().epochs(4, optimizer=optimizer, extra=extra, averages=averages):
+            optimizer.zero_grad()
+            extra[0].square().sum().backward()
+            optimizer.step()
+            averages["in place"].lerp_(extra[0].detach(), 0.5)
+            averages["added later"] = averages.get("added later", 0) + extra[0].detach()
+        return torch.cat([*extra, *averages.values()]).tolist()
+
+    with torch.device(default_device):
+        resumed, whole = resumed_and_whole(tmp_path, script)
+    assert resumed == whole
