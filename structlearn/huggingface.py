@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import warnings
 from contextlib import ExitStack, contextmanager
@@ -20,7 +21,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from structlearn.alrao import Alrao
 from structlearn.budget import StepPruner
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
-from structlearn.huggingface_job import JobCallback
+from structlearn.huggingface_job import OLD_TRANSFORMERS, JobCallback
 from structlearn.methods.ema import MovingAverage
 from structlearn.methods.method import unwrap_alrao
 from structlearn.methods.schedule_free import ScheduleFreeMethod
@@ -82,6 +83,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     These are refused:
 
     - `compute_loss_func` (give `prepare` a `criterion`), `label_smoothing_factor`, DeepSpeed, FSDP and DataParallel.
+      Trainer chooses DataParallel if one process sees several GPUs: set ``CUDA_VISIBLE_DEVICES=0``.
     - A rate, schedule or optimizer in `args` beside `auto` or `schedule_free`.
     - Activation checkpointing with `shade`, `variational` or a regularizer of weights.
     - Several processes with `alrao`, `ticket` or structured pruning; `local_sgd` and `gossip`.
@@ -104,6 +106,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 "Trainer connects its processes with DistributedDataParallel, and saves on one of them; leave "
                 "local_sgd and gossip out, or write the loop yourself"
             )
+        if not hasattr(transformers.Trainer, "get_batch_samples"):
+            raise ImportError(OLD_TRANSFORMERS)
         self.run = run
         super().__init__(unwrap_alrao(run.model), *arguments, **options)
         _check_arguments(self)
@@ -176,6 +180,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def train(self, resume_from_checkpoint: str | bool | None = None, *arguments: Any, **options: Any) -> Any:
         """Train as Trainer does; a lottery ticket once for each level. A checkpoint also restores the methods."""
+        if "device" not in inspect.signature(transformers.Trainer.get_batch_samples).parameters:
+            raise ImportError(OLD_TRANSFORMERS)  # only here, because such a version can evaluate and save
         checkpoint = resume_from_checkpoint
         if checkpoint is True:
             checkpoint = get_last_checkpoint(self.args.output_dir) or True  # without one, Trainer raises the error
@@ -285,7 +291,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             with preserve_modes(self.run.model):
                 self.run.model.train()
                 for name, lead in self._average.leads().items():
-                    lead.copy_(state["leads"].get(name, torch.zeros(())))
+                    lead.copy_(state["leads"].get(name, torch.zeros((), device="cpu")))
 
 
 def _check_arguments(trainer: Trainer) -> None:
@@ -295,25 +301,42 @@ def _check_arguments(trainer: Trainer) -> None:
         raise ValueError("compute_loss_func would replace the methods' loss; give it as prepare(..., criterion=...)")
     if args.label_smoothing_factor:
         raise ValueError("label_smoothing_factor has no effect on the methods' loss; give methods.label_smoothing()")
-    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled or args.n_gpu > 1:
-        raise ValueError(
-            "DeepSpeed, FSDP and DataParallel work on copies of the weights, which bypasses the methods; start one "
-            "process for each GPU with torchrun"
-        )
+    _check_devices(trainer)
     _check_optimizer_arguments(trainer)
     pruning = next((each for each in run.methods if isinstance(each, UnitRemoval)), None)
-    has_levels = run.sparsifier is not None and run.sparsifier.planned > 1
-    if args.world_size > 1 and (pruning is not None or has_levels or isinstance(run.model, Alrao)):
-        raise ValueError(
-            "Trainer cannot wrap the model again for several processes, as alrao, ticket and the methods that remove "
-            "units need; use one process, or a loop of your own with run.wrap(DistributedDataParallel)"
-        )
     feature = "activation_checkpointing" if hasattr(args, "activation_checkpointing") else "gradient_checkpointing"
     hooked = [type(each).__name__ for each in run.regularizers.each if isinstance(each, Shadowed | Variational | Shade)]
     if hooked and (getattr(args, feature) or getattr(trainer.model, f"is_{feature}", False)):
         raise ValueError(f"{feature} computes layers again without {', '.join(hooked)}; leave one of them out")
     if pruning is not None:
         _check_pruning_arguments(trainer, pruning)
+
+
+def _check_devices(trainer: Trainer) -> None:
+    """Raise ValueError for a way of using several GPUs that the methods do not allow, and name one that they do."""
+    run, args = trainer.run, trainer.args
+    has_levels = run.sparsifier is not None and run.sparsifier.planned > 1
+    removes_units = any(isinstance(method, UnitRemoval) for method in run.methods)
+    needs_one_process = removes_units or has_levels or isinstance(run.model, Alrao)
+    remedy = "use one process and one GPU (CUDA_VISIBLE_DEVICES=0 python ...), or "
+    if needs_one_process:
+        remedy += "a loop of your own with run.wrap(DistributedDataParallel)"
+    else:
+        remedy += "start one process for each GPU with torchrun"
+    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
+        raise ValueError(
+            f"DeepSpeed and FSDP work on copies of the weights, which bypasses the methods; without them, {remedy}"
+        )
+    if args.n_gpu > 1:
+        raise ValueError(
+            f"Trainer sees {args.n_gpu} GPUs and would use DataParallel, which works on copies of the weights and "
+            f"bypasses the methods; {remedy}"
+        )
+    if args.world_size > 1 and needs_one_process:
+        raise ValueError(
+            f"Trainer cannot wrap the model again for several processes, as alrao, ticket and the methods that remove "
+            f"units need; {remedy}"
+        )
 
 
 def _check_pruning_arguments(trainer: Trainer, method: UnitRemoval) -> None:

@@ -9,12 +9,21 @@ from typing import Any, Final
 
 import transformers
 from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_callback import ExportableState
 
 from structlearn.hpc.run_folder import RESUME_DIR
 from structlearn.hpc.script.job import job
 from structlearn.hpc.script.row_writer import is_scalar
 from structlearn.hpc.script.script_state import get_rng_states, set_rng_states
+
+OLD_TRANSFORMERS: Final = (
+    f"structlearn.huggingface needs transformers 4.51 or newer, and {transformers.__version__} is installed; run "
+    f"pip install --upgrade transformers"
+)
+
+try:
+    from transformers.trainer_callback import ExportableState
+except ImportError as error:
+    raise ImportError(OLD_TRANSFORMERS) from error
 
 _TIMINGS: Final = ("_runtime", "_per_second", "_preparation_time")
 

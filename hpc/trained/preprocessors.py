@@ -84,9 +84,11 @@ def _load_as_trained(model: Any, source: PreprocessorSource) -> tuple[Any, dict[
     preprocessor = _as_trained(_load(model.name_or_path, source.options), model, source)
     with TemporaryDirectory() as staging:
         preprocessor.save_pretrained(staging)
+        files = [path for path in Path(staging).rglob("*") if path.is_file()]
+        if _tokenizer_of(preprocessor) is None:  # AutoProcessor of transformers 4 needs the model's configuration
+            model.config.to_json_file(Path(staging, "config.json"))
         if not _holds(Path(staging), preprocessor, source.options):
             raise ValueError("it is another one when it is saved and loaded")
-        files = [path for path in Path(staging).rglob("*") if path.is_file()]
         return preprocessor, {path.relative_to(staging).as_posix(): path.read_bytes() for path in files}
 
 

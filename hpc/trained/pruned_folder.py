@@ -54,7 +54,7 @@ from structlearn.methods.method import unwrap_alrao
 from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.pruned_shape import PrunedShape, all_tensors, describe_shape, restore_pruned, tied_names
 from structlearn.rebuild.stock_model import reference_outputs, stock_model
-from structlearn.rebuild.transformers_models import building_quietly, is_transformers_model, uncut_config
+from structlearn.rebuild.transformers_models import building_quietly, dtype_key, is_transformers_model, uncut_config
 from structlearn.scala import Scaled
 from structlearn.shrinknets import Switch
 from structlearn.structure import Example
@@ -269,6 +269,7 @@ def load_pruned(folder: str | os.PathLike[str], model: ModelSource | None = None
             f"build the model as it was before pruning"
         ) from None
     if is_transformers_model(built) and isinstance(generation := about.get("generation_config"), dict):
+        generation.pop("_from_model_config", None)  # transformers 4 would look for a hash that from_dict does not set
         built.generation_config = import_module("transformers").GenerationConfig.from_dict(generation)
     return built.eval()
 
@@ -376,7 +377,7 @@ def _load_stock(folder: Path, model: ModelSource | None) -> nn.Module:
     kind: Any = type(given) if isinstance(given, nn.Module) else given or _transformers_class(folder, name)
     if getattr(getattr(kind, "config_class", None), "model_type", None) != values.get("model_type"):
         raise ValueError(f"{folder} holds a model of the type {values.get('model_type')}, not a {kind.__name__}")
-    options = {"use_safetensors": True, "local_files_only": True, "trust_remote_code": False}
+    options = {"use_safetensors": True, "local_files_only": True, "trust_remote_code": False, dtype_key(): "auto"}
     try:
         with building_quietly():
             _check_size(_build_empty(kind, copy.deepcopy(values)), folder)

@@ -9,7 +9,7 @@ from torch import nn
 
 from structlearn.hpc.trained.peft_models import has_adapters, without_adapters
 from structlearn.output_equivalence import ReferenceOutputs
-from structlearn.rebuild.transformers_models import building_quietly, inner_transformers
+from structlearn.rebuild.transformers_models import building_quietly, dtype_key, inner_transformers
 
 STOCK_FILE: Final = "model.safetensors"
 CONFIG_FILE: Final = "config.json"
@@ -84,7 +84,8 @@ def holds_other_kind(folder: Path, model: Any) -> bool:
 def write_configs(model: Any, folder: Path) -> None:
     """Write the configuration of a model of transformers, and that of its generation if it has one."""
     config = copy.deepcopy(model.config)
-    config.architectures, config.dtype = [type(model).__name__], model.dtype  # it may have been cast since it was built
+    config.architectures = [type(model).__name__]
+    setattr(config, dtype_key(), model.dtype)  # it may have been cast since it was built
     (folder / CONFIG_FILE).write_text(config.to_json_string(), encoding="utf-8")
     if (generation := getattr(model, "generation_config", None)) is not None:
         (folder / GENERATION_FILE).write_text(generation.to_json_string(), encoding="utf-8")
@@ -95,7 +96,7 @@ def load_like(model: Any, folder: Path) -> nn.Module:
     loaded: nn.Module
     try:
         with building_quietly():
-            loaded, report = type(model).from_pretrained(folder, output_loading_info=True)
+            loaded, report = type(model).from_pretrained(folder, output_loading_info=True, **{dtype_key(): "auto"})
     except Exception as error:
         reason = str(error).strip().partition("\n")[0]
         raise ValueError(f"its configuration does not describe it ({reason})") from error

@@ -15,7 +15,7 @@ from structlearn.rebuild.block_deletion import without_removed_blocks
 from structlearn.rebuild.config_search import matching_configs
 from structlearn.rebuild.constant_folding import TOLERANCE, fold_constants
 from structlearn.rebuild.pruned_shape import all_tensors, tied_names
-from structlearn.rebuild.transformers_models import MASK_EMBEDDING, building_quietly, random_inputs
+from structlearn.rebuild.transformers_models import MASK_EMBEDDING, building_quietly, dtype_key, random_inputs
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.example_inputs import arguments_to_device, call_with_arguments, example_arguments
@@ -79,11 +79,13 @@ def _load(model: Any, config: Any) -> nn.Module:
     if masks := list(filter(MASK_EMBEDDING.search, weights)):
         with torch.device("meta"):
             new = type(model)(config).state_dict()
-        weights |= {name: torch.zeros(new[name].shape) for name in masks if new[name].shape != weights[name].shape}
+        weights |= {
+            name: torch.zeros(new[name].shape, device="cpu") for name in masks if new[name].shape != weights[name].shape
+        }
     attention = getattr(model.config, "_attn_implementation", None)
     try:
         stock = type(model).from_pretrained(
-            None, config=config, state_dict=weights, dtype=model.dtype, attn_implementation=attention
+            None, config=config, state_dict=weights, attn_implementation=attention, **{dtype_key(): model.dtype}
         )
     except Exception as error:
         raise ValueError(f"from_pretrained fails with the new sizes ({error})") from error

@@ -29,6 +29,12 @@ def is_transformers_model(model: object) -> bool:
     return module is not None and isinstance(model, module.PreTrainedModel)
 
 
+def dtype_key() -> str:
+    """Return the name of the dtype in ``from_pretrained`` and in configurations, which transformers 4.56 changed."""
+    major, minor = sys.modules["transformers"].__version__.split(".")[:2]
+    return "dtype" if (int(major), int(minor)) >= (4, 56) else "torch_dtype"
+
+
 def inner_transformers(model: nn.Module) -> list[Any]:
     """Return the outermost models of transformers among a model and its parts."""
     if is_transformers_model(model):
@@ -64,7 +70,9 @@ def building_quietly() -> Iterator[None]:
 def random_inputs(model: Any) -> dict[str, Tensor]:
     """Return random keyword arguments for a model of text, images or sound; none if its inputs are not known."""
     config, generator, name = model.config, torch.Generator().manual_seed(0), model.main_input_name
-    tokens = torch.randint(min(100, getattr(config, "vocab_size", None) or 100), (2, 8), generator=generator)
+    tokens = torch.randint(
+        min(100, getattr(config, "vocab_size", None) or 100), (2, 8), generator=generator, device="cpu"
+    )
     try:
         if name == "pixel_values":
             side = getattr(config, "image_size", 224)
@@ -75,5 +83,5 @@ def random_inputs(model: Any) -> dict[str, Tensor]:
             shape = {"input_ids": (), "input_values": (4000,)}[name]
     except (AttributeError, KeyError):
         return {}
-    inputs = {name: torch.randn(1, *shape, generator=generator).to(model.dtype) if shape else tokens[:1]}
+    inputs = {name: torch.randn(1, *shape, generator=generator, device="cpu").to(model.dtype) if shape else tokens[:1]}
     return inputs | ({"decoder_input_ids": tokens[1:]} if config.is_encoder_decoder else {})

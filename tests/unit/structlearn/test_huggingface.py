@@ -113,8 +113,13 @@ def trainer_of(run, kind, folder, **options):
     if is_schedule_free(run):
         del arguments["optim"], arguments["learning_rate"]
     rows = [{key: each[i] for key, each in samples(kind).items()} for i in range(8)]
-    args = transformers.TrainingArguments(folder, **arguments | options)
-    return Trainer(run, args, train_dataset=rows, eval_dataset=rows)
+    arguments |= options
+    has_strategies = hasattr(transformers.TrainingArguments, "train_sampling_strategy")  # not in transformers 4
+    needs_sampler = not has_strategies and arguments.pop("train_sampling_strategy") == "sequential"
+    trainer = Trainer(run, transformers.TrainingArguments(folder, **arguments), train_dataset=rows, eval_dataset=rows)
+    if needs_sampler:
+        trainer._get_train_sampler = lambda *_: torch.utils.data.SequentialSampler(rows)
+    return trainer
 
 
 class SeedEachStep(transformers.TrainerCallback):
@@ -193,6 +198,8 @@ def test_accumulated_batches_with_different_numbers_of_tokens_equal_one_large_ba
     for each in model.modules():
         if isinstance(each, torch.nn.Dropout):
             each.p = 0.0
+        elif hasattr(each, "dropout_prob"):  # BERT's attention in transformers 4
+            each.dropout_prob = 0.0
     run = prepared(kind, m.label_smoothing(rate=0.2), model=model)
     trainer_of(run, kind, tmp_path, gradient_accumulation_steps=4, num_train_epochs=1).train()
     logits, labels = model(**samples(kind)).logits, samples(kind)["labels"]
@@ -389,3 +396,34 @@ def test_swa_recomputes_batch_norm_statistics_on_dicts():
     optimizer.step()
     stem = run.export_model().resnet.embedder.embedder
     torch.testing.assert_close(stem.normalization.running_mean, stem.convolution(batch["pixel_values"]).mean((0, 2, 3)))
+
+
+@pytest.mark.parametrize(("name", "count"), [("ema", "n_gpu"), ("budget", "n_gpu"), ("budget", "world_size")])
+def test_the_advice_for_several_gpus_leads_to_no_other_refusal(name, count, tmp_path, monkeypatch):
+    monkeypatch.setattr(transformers.TrainingArguments, count, 2)
+    with pytest.raises(ValueError, match="CUDA_VISIBLE_DEVICES=0") as refusal:
+        trainer_of(prepared("bert", METHODS[name]), "bert", tmp_path)
+    assert ("torchrun" in str(refusal.value)) == (name == "ema")
+
+
+def test_an_old_transformers_is_named_before_training(tmp_path, monkeypatch):
+    monkeypatch.setattr(transformers.Trainer, "get_batch_samples", lambda _self, _iterator, _count: None)  # 4.46
+    trainer = trainer_of(prepared("bert"), "bert", tmp_path)
+    with pytest.raises(ImportError, match=r"needs transformers 4\.51"):
+        trainer.train()
+    monkeypatch.delattr(transformers.Trainer, "get_batch_samples")
+    with pytest.raises(ImportError, match=r"needs transformers 4\.51"):
+        trainer_of(prepared("bert"), "bert", tmp_path)
+
+
+def test_a_uniform_model_is_rebuilt_where_the_dtype_has_its_earlier_name(tmp_path, monkeypatch):
+    run = prepared("bert", m.budget(parameters=0.9, until_step=1, uniform=True))
+    trainer_of(run, "bert", tmp_path, eval_strategy="no").train()
+    load = type(run.model).from_pretrained
+
+    def from_pretrained(path, *, torch_dtype, **options):
+        return load(path, **options).to(torch_dtype)
+
+    monkeypatch.setattr(type(run.model), "from_pretrained", from_pretrained)
+    monkeypatch.setattr("transformers.__version__", "4.51.3")
+    assert run.export_model().config.intermediate_size < 16

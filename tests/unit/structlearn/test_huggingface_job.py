@@ -32,7 +32,7 @@ def train(folder, planned, *, methods=(), frozen=False, **options):
     model.vit.embeddings.requires_grad_(not frozen)
     arguments = transformers.TrainingArguments(
         folder, num_train_epochs=4, per_device_train_batch_size=4, gradient_accumulation_steps=2, learning_rate=0.01,
-        logging_steps=1, save_strategy="no", dataloader_pin_memory=False, disable_tqdm=True, **options,
+        logging_steps=1, save_strategy="no", dataloader_pin_memory=False, disable_tqdm=True, report_to=[], **options,
     )  # fmt: skip
     example = {"pixel_values": data[0]["pixel_values"][None]}
     trainer = (Trainer if methods else transformers.Trainer)(

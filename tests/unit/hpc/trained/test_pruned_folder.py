@@ -84,7 +84,7 @@ def generated(model, *, cache):
 
 def assert_same_outputs(loaded, model, example, **tolerance):
     torch.testing.assert_close(logits(loaded, example), logits(model, example), **tolerance)
-    if hasattr(model, "generate") and "input_ids" in example:
+    if isinstance(model, transformers.PreTrainedModel) and model.can_generate() and "input_ids" in example:
         torch.testing.assert_close(generated(loaded, cache=True).logits, generated(model, cache=False).logits)
 
 
@@ -112,6 +112,8 @@ def test_other_shapes_load_by_our_function_only(name, tmp_path, caplog):
     for source in (None, type(model), build(name)[0]):
         loaded = load_pruned(tmp_path, source)
         assert count(loaded) == count(model)  # so tied weights are tied
+        # With this flag, transformers 4 fails to generate.
+        assert not loaded.can_generate() or not loaded.generation_config.to_dict().get("_from_model_config")
         assert_same_outputs(loaded, model, example, rtol=0, atol=0)
 
 
