@@ -71,13 +71,13 @@ def _reference_counts(tensors: Sequence[Tensor | None], index: int) -> tuple[int
 
 @functools.cache
 def _counts_in_list() -> tuple[int, ...] | None:
-    return _reference_counts([torch.empty(1)], 0)
+    return _reference_counts([torch.empty(1, device="cpu")], 0)
 
 
 @functools.cache
 def _counts_in_autograd() -> tuple[int, ...] | None:
     with torch.enable_grad():
-        y = torch.ones(1, requires_grad=True)
+        y = torch.ones(1, requires_grad=True, device="cpu")
         (2 * _CountReferences.apply(y)).backward()  # type: ignore[no-untyped-call]
     return _CountReferences.held
 

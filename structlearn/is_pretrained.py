@@ -43,7 +43,7 @@ def _spectral_norm(matrix: "Tensor") -> float:
     import torch
 
     generator = torch.Generator().manual_seed(0)
-    vector = torch.randn(matrix.shape[1], generator=generator).to(matrix)
+    vector = torch.randn(matrix.shape[1], generator=generator, device="cpu").to(matrix)
     for _ in range(POWER_ITERATIONS):
         vector = matrix.T @ (matrix @ (vector / vector.norm()))
     return math.sqrt(float(vector.norm()))

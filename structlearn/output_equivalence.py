@@ -56,7 +56,9 @@ class ReferenceOutputs:
         types = {each.dtype for each in (*model.parameters(), *outputs)} & {torch.float16, torch.bfloat16}
         self.tolerance = max([TOLERANCE, *(16 * torch.finfo(each).eps for each in types)])
         if isinstance(self.inputs, Tensor) and self.inputs.is_floating_point():
-            noise = torch.randn(self.inputs.shape, generator=torch.Generator().manual_seed(1)).to(self.inputs)
+            noise = torch.randn(self.inputs.shape, generator=torch.Generator().manual_seed(1), device="cpu").to(
+                self.inputs
+            )
             amplified = self.error(self._compute_outputs(model, self.inputs * (1 + _PERTURBATION * noise)))
             if math.isfinite(amplified):
                 self.tolerance = max(self.tolerance, 4 * amplified)
@@ -126,11 +128,11 @@ def _random_batches(model: nn.Module, example: Tensor) -> Iterator[Tensor]:
     tokens = min((each.num_embeddings for each in model.modules() if isinstance(each, nn.Embedding)), default=128)
     for shape in ((NUM_TEST_SAMPLES, *example.shape[1:]), example.shape):
         if example.is_floating_point() or example.is_complex():
-            yield torch.randn(shape, generator=generator).to(example)
-            yield torch.rand(shape, generator=generator).to(example)
+            yield torch.randn(shape, generator=generator, device="cpu").to(example)
+            yield torch.rand(shape, generator=generator, device="cpu").to(example)
         else:
-            yield torch.randint(tokens, shape, generator=generator).to(example)
-            yield torch.randint(2, shape, generator=generator).to(example)
+            yield torch.randint(tokens, shape, generator=generator, device="cpu").to(example)
+            yield torch.randint(2, shape, generator=generator, device="cpu").to(example)
 
 
 def _iter_tensors(outputs: Any) -> Iterator[Tensor]:

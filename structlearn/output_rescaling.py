@@ -36,7 +36,7 @@ def rescale_outputs(model: nn.Module, scale: Tensor, shift: Tensor) -> None:
 
 def rescale_by_hook(model: nn.Module, scale: Tensor, shift: Tensor) -> None:
     """Apply :func:`rescale_outputs` without changing a layer: by a hook and two buffers, in float32 at least."""
-    like = next(model.parameters(), torch.zeros(()))
+    like = next(model.parameters(), torch.zeros((), device="cpu"))
     dtype = torch.promote_types(like.dtype.to_real(), torch.float32)
     model.register_buffer("answer_scale", scale.to(like.device, dtype))
     model.register_buffer("answer_shift", shift.to(like.device, dtype))

@@ -60,7 +60,7 @@ class UnitTable:
         """Append `count` units for a layer, and return their indices."""
         start = len(self)
         self.layers[layer] = range(start, start + count)
-        return torch.arange(start, start + count)
+        return torch.arange(start, start + count, device="cpu")
 
 
 def build_unit_table(model: nn.Module) -> UnitTable:
@@ -81,7 +81,7 @@ def build_unit_table(model: nn.Module) -> UnitTable:
             if first[parameter] == _join_name(name, key)
         }
         for key in [key for key, each in parameters.items() if each.dim() and not any(each.shape)]:  # a removed block's
-            table.index[_join_name(name, key)] = torch.zeros(parameters.pop(key).shape, dtype=torch.int64)
+            table.index[_join_name(name, key)] = torch.zeros(parameters.pop(key).shape, dtype=torch.int64, device="cpu")
         if not parameters:
             continue
         if isinstance(module, NORM_LAYERS) or getattr(module, "follows", False):
@@ -173,7 +173,9 @@ def _output_units(table: UnitTable, name: str, module: nn.Module) -> Tensor | No
         layers = [table.layers.get(name)]
     if not all(layers):
         return None
-    return torch.cat([torch.tensor(numbers, dtype=torch.int64) for numbers in layers if numbers is not None])
+    return torch.cat(
+        [torch.tensor(numbers, dtype=torch.int64, device="cpu") for numbers in layers if numbers is not None]
+    )
 
 
 def _parent_layer_units(table: UnitTable, name: str, model: nn.Module) -> Tensor | None:
@@ -198,7 +200,7 @@ def _assign_norm_units(table: UnitTable, name: str, module: nn.Module, candidate
         if found is None:
             known = table.layers.get(name)
             count = parameter.numel()
-            found = torch.tensor(known) if known and len(known) == count else table.add(name, count)
+            found = torch.tensor(known, device="cpu") if known and len(known) == count else table.add(name, count)
         table.index[_join_name(name, key)] = found.view(parameter.shape)
 
 

@@ -83,6 +83,6 @@ class Adam(PerUnit):
 
     def _count_steps(self, parameters: list[Tensor]) -> list[float]:
         """Return the number of steps of each parameter, this one included; counted on the host, as in torch."""
-        counts = [self.state[parameter].setdefault("step", torch.zeros(())) for parameter in parameters]
+        counts = [self.state[parameter].setdefault("step", torch.zeros((), device="cpu")) for parameter in parameters]
         torch._foreach_add_(counts, 1.0)
         return [float(to_backend_array(count)) for count in counts]

@@ -27,7 +27,7 @@ def draw_rates(count: int, low: float, high: float, *, frozen: float = 0.0, seed
     """
     low, high = _check_rate_interval(low, high)
     generator = torch.Generator().manual_seed(seed)
-    exponents, uniforms = torch.rand(2, count, dtype=torch.float64, generator=generator)
+    exponents, uniforms = torch.rand(2, count, dtype=torch.float64, generator=generator, device="cpu")
     rates: Tensor = low * (high / low) ** exponents
     is_frozen = uniforms < check_share("frozen", frozen, zero=True)
     return rates.masked_fill(is_frozen, 0.0).float()
@@ -40,8 +40,8 @@ def rate_grid(count: int, low: float, high: float) -> Tensor:
     """
     low, high = _check_rate_interval(low, high)
     if check_count("heads", count) == 1:
-        return torch.tensor([(low * high) ** 0.5])
-    rates: Tensor = low * (high / low) ** torch.linspace(0, 1, count, dtype=torch.float64)
+        return torch.tensor([(low * high) ** 0.5], device="cpu")
+    rates: Tensor = low * (high / low) ** torch.linspace(0, 1, count, dtype=torch.float64, device="cpu")
     return rates.float()
 
 

@@ -90,7 +90,7 @@ class PerUnit(Optimizer):
         rates = draw_rates(len(table), lr_min, lr_max, frozen=frozen, seed=seed)
         for name, module in network.named_modules():
             if isinstance(module, Heads):
-                rates[torch.tensor(table.layers[name])] = rate_grid(module.count, lr_min, lr_max)
+                rates[torch.tensor(table.layers[name], device="cpu")] = rate_grid(module.count, lr_min, lr_max)
         self._model, self._decay = network, decay
         self._no_decay = set(no_decay_parameters(network, decay))
         self._alrao = network if isinstance(network, Alrao) else None
@@ -200,7 +200,7 @@ class PerUnit(Optimizer):
         for group in self.param_groups:
             group.setdefault("clip_units", clip)  # earlier versions had no such option
             for key in ("rates", "lost", "start"):
-                group[key] = torch.as_tensor(group[key]).to(device, copy=True)
+                group[key] = torch.as_tensor(group[key], device=device).clone()
         self._broadcast_rates()
         self._save_statistics()
 
@@ -268,7 +268,7 @@ class PerUnit(Optimizer):
         """
         (group,) = self.param_groups
         table = build_unit_table(self._model)
-        before = torch.zeros(len(table), dtype=torch.int64)
+        before = torch.zeros(len(table), dtype=torch.int64, device="cpu")
         for name, index, parameter in zip(self._names, self._index, group["params"], strict=True):
             now = table.index[name]
             before[now] = cut.select(cut.name_of[parameter], index.cpu()).expand(now.shape)
@@ -432,7 +432,7 @@ class DelayedFlags:
         """Start copying these flags to the host, and return those of LAG steps ago if one of them is true."""
         if flags.device.type != "cuda":
             return []
-        there = torch.empty(flags.shape, dtype=flags.dtype, pin_memory=True)
+        there = torch.empty(flags.shape, dtype=flags.dtype, pin_memory=True, device="cpu")
         there.copy_(flags, non_blocking=True)
         self._pending.append((torch.cuda.current_stream(flags.device).record_event(), there))
         if len(self._pending) <= self.LAG:

@@ -199,7 +199,7 @@ def _fill_values(
             )
         start = start.detach()
         if filling == "noise":
-            noise = torch.randn(start.shape, generator=generator, dtype=torch.float64).to(start.device)
+            noise = torch.randn(start.shape, generator=generator, dtype=torch.float64, device="cpu").to(start.device)
             start = start.double().mean() + start.double().std(correction=0) * noise
         fillings[name] = start.to(parameter)
     return fillings

@@ -74,8 +74,10 @@ class StepClipper:
         follows = [at.get(self._largest[position], number) for number, position in enumerate(indices)]
         leaders, follow = torch.tensor(follows, device="cpu").unique(return_inverse=True)
         self._indices, self._leaders = indices, leaders.tolist()
-        units = torch.tensor([self._units[indices[number]] for number in self._leaders], dtype=torch.float32)
-        entries = torch.tensor([self._entries[indices[number]] for number in self._leaders])
+        units = torch.tensor(
+            [self._units[indices[number]] for number in self._leaders], dtype=torch.float32, device="cpu"
+        )
+        entries = torch.tensor([self._entries[indices[number]] for number in self._leaders], device="cpu")
         constants = follow, units.sqrt(), (entries / units).sqrt()
         self._leader_of, self._min_norm, self._sqrt_fan_in = (
             to_backend_array(each.to(self._device)) for each in constants

@@ -110,10 +110,10 @@ class Switch(nn.Module):
             examples: Number of examples, a scalar.
             spoilt: Whether to ignore the step's likelihoods in any case.
         """
+        if not isinstance(spoilt, Tensor):
+            spoilt = torch.tensor(spoilt, device="cpu")
         with np.errstate(all="ignore"):
-            self._update_from_arrays(
-                *map(to_backend_array, (mean.to(self.logw), examples.to(self.logw), torch.as_tensor(spoilt)))
-            )
+            self._update_from_arrays(*map(to_backend_array, (mean.to(self.logw), examples.to(self.logw), spoilt)))
 
     def take(self, evidence: Tensor) -> None:
         """Make an :meth:`update` from the sums of :attr:`structlearn.alrao.Alrao.evidence`, and set them to 0."""

@@ -22,9 +22,9 @@ def correlation_gaps(activation: Activation, edge: Edge, layers: int) -> list[fl
     taken in polar coordinates, split where u or v is 0, which is exact for a kink at 0.
     """
     function = MeanField(activation).activation
-    radii, along = gauss_legendre(torch.tensor([0.0, 0.25, 1.0, 3.0, 8.0], dtype=torch.float64), 12)
+    radii, along = gauss_legendre(torch.tensor([0.0, 0.25, 1.0, 3.0, 8.0], dtype=torch.float64, device="cpu"), 12)
     along = along * radii * (-radii.square() / 2).exp() / (2 * pi)
-    nodes, weights = gauss_legendre(torch.linspace(0, 1, 4, dtype=torch.float64), 8)
+    nodes, weights = gauss_legendre(torch.linspace(0, 1, 4, dtype=torch.float64, device="cpu"), 8)
     found = [1.0]
     for _ in range(layers):
         angle = 2 * asin(sqrt(found[-1] / 2))

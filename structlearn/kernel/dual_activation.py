@@ -103,9 +103,11 @@ class DualActivation:
 
     def _integrate_pairs(self, q: Tensor, other_q: Tensor, c: Tensor) -> Tensor:
         """Return both means for single pairs, (2, pairs), in polar coordinates that are split where u or v is 0."""
-        radii, along = gauss_legendre(torch.tensor([0.0, 0.25, 1.0, 2.0, 3.5, 8.0], dtype=torch.float64), 8)
+        radii, along = gauss_legendre(
+            torch.tensor([0.0, 0.25, 1.0, 2.0, 3.5, 8.0], dtype=torch.float64, device="cpu"), 8
+        )
         along = along * radii * (-radii.square() / 2).exp() / (2 * pi)
-        nodes, weights = gauss_legendre(torch.tensor([0.0, 0.1, 0.5, 0.9, 1.0], dtype=torch.float64), 8)
+        nodes, weights = gauss_legendre(torch.tensor([0.0, 0.1, 0.5, 0.9, 1.0], dtype=torch.float64, device="cpu"), 8)
         apart = c.acos().unsqueeze(1)
         half = torch.cat([apart * nodes, apart + (pi - apart) * nodes], 1)
         angles = torch.cat([half, half + pi], 1)

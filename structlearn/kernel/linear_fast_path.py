@@ -128,7 +128,7 @@ def _keep_rowwise_layers(prediction: Tensor, made: dict[nn.Linear, Tensor]) -> l
     direction = (
         torch.arange(1, prediction.numel() + 1, device=prediction.device).sin().view(prediction.shape).to(prediction)
     )
-    factors = torch.linspace(1, 2, len(prediction)).to(prediction).unsqueeze(1)
+    factors = torch.linspace(1, 2, len(prediction), device="cpu").to(prediction).unsqueeze(1)
     plain, scaled = (
         torch.autograd.grad(prediction, list(made.values()), each, retain_graph=True, allow_unused=True)
         for each in (direction, factors * direction)

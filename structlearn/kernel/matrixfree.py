@@ -31,7 +31,7 @@ def largest_eigenvalue(product: Callable[[Tensor], Tensor], start: Tensor, toler
         ArithmeticError: the residual stays above the bound.
     """
     vector, before, length = start / start.norm(), torch.zeros_like(start), 0.0
-    matrix = torch.zeros(_MAX_STEPS + 1, _MAX_STEPS + 1, dtype=torch.float64)
+    matrix = torch.zeros(_MAX_STEPS + 1, _MAX_STEPS + 1, dtype=torch.float64, device="cpu")
     for step in range(_MAX_STEPS):
         following = product(vector).sub_(before, alpha=length)
         matrix[step, step] = along = float(following.flatten() @ vector.flatten())

@@ -73,7 +73,10 @@ class Bend:
         self._free = {name: start[name] != end[name] for name in self._parameters}
         self._adam = torch.optim.Adam(self._middle.values(), lr)
         for values in self._middle.values():
-            self._adam.state[values] = {"step": torch.zeros(()), **{key: torch.zeros_like(values) for key in _MOMENTS}}
+            self._adam.state[values] = {
+                "step": torch.zeros((), device="cpu"),
+                **{key: torch.zeros_like(values) for key in _MOMENTS},
+            }
 
     def step(self, inputs: Tensor, targets: Tensor) -> float:
         """Make the next step, and return the batch's loss before it.
@@ -106,7 +109,9 @@ class Bend:
 
     def state_dict(self) -> Weights:
         """Return references to the tensors needed to resume. After the last step, Adam's state is left out."""
-        state = {"made": torch.tensor(self.made)} | {f"middle.{name}": each for name, each in self._middle.items()}
+        state = {"made": torch.tensor(self.made, device="cpu")} | {
+            f"middle.{name}": each for name, each in self._middle.items()
+        }
         if self.made < self.steps:
             for name, values in self._middle.items():
                 state |= {f"{key}.{name}": each for key, each in self._adam.state[values].items()}

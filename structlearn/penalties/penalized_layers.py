@@ -121,14 +121,14 @@ def group_by_layer(layers: Sequence[PenalizedLayer], side: Side) -> Groups:
     entries = [layer.entries[side] for layer in layers]
     counts = [_count_groups(layer, side) for layer in layers]
     sizes = [layer.tensor.numel() // max(1, count) for layer, count in zip(layers, counts, strict=True)]
-    index = torch.arange(sum(counts)).split(counts)
+    index = torch.arange(sum(counts), device="cpu").split(counts)
     return Groups(entries, index, sum(counts), per_group(layers, side, sizes))
 
 
 def per_group(layers: Sequence[PenalizedLayer], side: Side, values: Sequence[float]) -> torch.Tensor:
     """Return, for each group of :func:`group_by_layer`, the value of its layer: [groups], float64."""
-    counts = torch.tensor([_count_groups(layer, side) for layer in layers])
-    return torch.tensor(values, dtype=torch.float64).repeat_interleave(counts).to(layers[0].tensor.device)
+    counts = torch.tensor([_count_groups(layer, side) for layer in layers], device="cpu")
+    return torch.tensor(values, dtype=torch.float64, device="cpu").repeat_interleave(counts).to(layers[0].tensor.device)
 
 
 def _count_groups(layer: PenalizedLayer, side: Side) -> int:

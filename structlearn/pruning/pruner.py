@@ -221,7 +221,9 @@ class Pruner(BasePruner):
             if name in self.structure.protected:  # not even sorted
                 continue
             score, stays = verdict.score, ~verdict.goes
-            order = score.argsort(descending=True, stable=True) if self.sorts else torch.arange(len(score))
+            order = (
+                score.argsort(descending=True, stable=True) if self.sorts else torch.arange(len(score), device="cpu")
+            )
             units = tuple(order[stays[order]].tolist()) or (int(score.argmax()),)
             if units != tuple(range(len(score))):
                 keep[name] = units

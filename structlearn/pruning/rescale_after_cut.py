@@ -54,7 +54,10 @@ def _can_rescale(layer: Scaled) -> bool:
 
 def _input_ranks(structure: Structure, names: set[str]) -> dict[str, Tensor]:
     """Return, for each of these layers, the index of each input within its set; int64, on the CPU."""
-    found = {name: torch.full((len(structure.model.get_buffer(f"{name}.scale")),), -1) for name in sorted(names)}
+    found = {
+        name: torch.full((len(structure.model.get_buffer(f"{name}.scale")),), -1, device="cpu")
+        for name in sorted(names)
+    }
     for coupled in structure.sets.values():
         for place in coupled.places:
             layer, _, leaf = place.tensor.rpartition(".")
@@ -63,5 +66,5 @@ def _input_ranks(structure: Structure, names: set[str]) -> dict[str, Tensor]:
                 found[layer] = torch.where(units >= 0, units, found[layer])
     for ranks in found.values():
         never = ranks < 0
-        ranks[never] = torch.arange(int(never.sum()))
+        ranks[never] = torch.arange(int(never.sum()), device="cpu")
     return found

@@ -67,7 +67,7 @@ def group_by_unit(structure: Structure, weights: Sequence[Weight], side: Side) -
     layers that a concatenation feeds, all gates of a cell, all positions of a flattened channel. Inputs and outputs
     that are never cut (above all those of the model) are a group each, separately in each layer.
     """
-    index = [torch.full((weight.tensor.shape[weight.axes[side]],), -1) for weight in weights]
+    index = [torch.full((weight.tensor.shape[weight.axes[side]],), -1, device="cpu") for weight in weights]
     numbers = {weight.name: number for number, weight in enumerate(weights)}
     count = 0
     for coupled in structure.sets_on(torch.device("cpu")).values():
@@ -78,14 +78,14 @@ def group_by_unit(structure: Structure, weights: Sequence[Weight], side: Side) -
         count += coupled.size
     for each in index:
         free = each < 0
-        each[free] = torch.arange(count, count + int(free.sum()))
+        each[free] = torch.arange(count, count + int(free.sum()), device="cpu")
         count += int(free.sum())
     each_size = [
         weight.tensor.numel() // len(entry_groups) for weight, entry_groups in zip(weights, index, strict=True)
     ]
-    lengths = torch.tensor([len(entry_groups) for entry_groups in index])
-    sizes = torch.zeros(count, dtype=torch.float64).index_add(
-        0, torch.cat(index), torch.tensor(each_size, dtype=torch.float64).repeat_interleave(lengths)
+    lengths = torch.tensor([len(entry_groups) for entry_groups in index], device="cpu")
+    sizes = torch.zeros(count, dtype=torch.float64, device="cpu").index_add(
+        0, torch.cat(index), torch.tensor(each_size, dtype=torch.float64, device="cpu").repeat_interleave(lengths)
     )
     entries = [Entries((weight.axes[side],)) for weight in weights]
     return Groups(entries, index, count, sizes.to(weights[0].tensor.device))
@@ -100,12 +100,12 @@ def inputs_by_group(groups: Groups, weights: Sequence[Weight], side: Side) -> Te
     the second moment that its weights have together by their own P.
     """
     index = groups.on_host
-    lengths = torch.tensor([len(each) for each in index])
-    inputs = torch.tensor([weight.inputs for weight in weights], dtype=torch.float64)
+    lengths = torch.tensor([len(each) for each in index], device="cpu")
+    inputs = torch.tensor([weight.inputs for weight in weights], dtype=torch.float64, device="cpu")
     if side == "in":
-        sizes = torch.tensor([weight.tensor.numel() for weight in weights], dtype=torch.float64) / lengths
+        sizes = torch.tensor([weight.tensor.numel() for weight in weights], dtype=torch.float64, device="cpu") / lengths
         inputs = sizes / inputs
-    found = torch.zeros(groups.count, dtype=torch.float64)
+    found = torch.zeros(groups.count, dtype=torch.float64, device="cpu")
     found.index_add_(0, torch.cat(index), inputs.repeat_interleave(lengths))
     found = found.to(groups.sizes.device)
     return found if side == "out" else torch.where(found > 0, groups.sizes / found, 0.0)

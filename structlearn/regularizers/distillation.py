@@ -19,10 +19,10 @@ from structlearn.regularizers.distillation_loss import TASKS, DistillationLoss
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.torch_utils.example_inputs import (
     LABEL_KEYS,
-    arguments_to_device,
     call_on_copy,
     call_with_arguments,
     example_arguments,
+    place_arguments,
 )
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.model_outputs import find_logits
@@ -135,7 +135,7 @@ class Distillation(Regularizer):
         if self._teacher is None:
             return
         like = self._first_weight(logits)
-        args, kwargs = call_with_arguments(lambda *a, **k: (a, k), arguments_to_device(arguments, like.device))
+        args, kwargs = call_with_arguments(lambda *a, **k: (a, k), place_arguments(self.model, arguments, like.device))
         try:
             with preserve_rng_state(like.device):
                 taught = self._teacher.logits(_Call(*_cloned((args, kwargs)), None), like)

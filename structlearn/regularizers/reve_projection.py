@@ -92,8 +92,8 @@ class Projection(nn.Module):
         """Return [2 + D r], float64: the age, the number r of columns, and the basis."""
         basis = self.basis
         if basis is None:
-            return torch.zeros(2, dtype=torch.float64)
-        head = torch.tensor([self.age, basis.shape[1]], dtype=torch.float64).to(basis.device)
+            return torch.zeros(2, dtype=torch.float64, device="cpu")
+        head = torch.tensor([self.age, basis.shape[1]], dtype=torch.float64, device="cpu").to(basis.device)
         return torch.cat([head, basis.double().flatten()])
 
     def set_extra_state(self, state: Tensor) -> None:

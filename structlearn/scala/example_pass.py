@@ -14,7 +14,7 @@ from structlearn.models.activations import gain_of
 from structlearn.scala.target_variance import ACTIVATION_NAMES, module_activation
 from structlearn.torch_utils.attention import use_prunable_attention
 from structlearn.torch_utils.custom_activations import custom_rectifier
-from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments, place_arguments
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
 
@@ -51,7 +51,7 @@ def observe_example(model: nn.Module, example: Example) -> ExamplePass:
         elif list(module.parameters(recurse=False)) and not any(module.children()):
             module.register_forward_hook(partial(observer.layer, name))
     device = next((each.device for each in trial.parameters()), torch.device("cpu"))
-    arguments = arguments_to_device(example_arguments(model, example), device)
+    arguments = place_arguments(model, example_arguments(model, example), device)
     try:
         with preserve_rng_state(device), torch.no_grad(), observer:
             call_with_arguments(trial, arguments)

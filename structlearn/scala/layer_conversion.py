@@ -228,10 +228,10 @@ def _convertible_layers(model: nn.Module) -> dict[str, nn.Module]:
 def _output_ranks(module: nn.Module) -> Tensor | None:
     """Return the unit index of each output channel, or None if the module does not produce units."""
     if isinstance(module, nn.RNNBase):
-        return torch.arange(module.proj_size or module.hidden_size).repeat(1 + module.bidirectional)
+        return torch.arange(module.proj_size or module.hidden_size, device="cpu").repeat(1 + module.bidirectional)
     names = ("out_features", "out_channels", "embedding_dim", "embed_dim")
     count = next((getattr(module, name) for name in names if hasattr(module, name)), None)
-    return None if count is None else torch.arange(count)
+    return None if count is None else torch.arange(count, device="cpu")
 
 
 @torch.no_grad()

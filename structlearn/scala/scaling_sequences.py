@@ -54,7 +54,7 @@ def scaling(
     if check_positive("s2", s2) <= check_positive("tau_b2", tau_b2, zero=True):
         raise ValueError(f"tau_b2 is a part of s2 and must be below it, got s2={s2}, tau_b2={tau_b2}")
     if not isinstance(ranks, Tensor):
-        ranks = torch.arange(check_count("the number of inputs", ranks))
+        ranks = torch.arange(check_count("the number of inputs", ranks), device="cpu")
     if ranks.dim() != 1 or not len(ranks) or len(ranks) % groups:
         raise ValueError(
             f"ranks must be one index for each input, as many for each of the {groups} group(s), got the shape "

@@ -126,7 +126,7 @@ def _norm_before(name: str, modules: dict[str, nn.Module], seen: ExamplePass) ->
     norm = copy_model(modules[source])
     if any(each.shape != (layer.in_features,) for each in norm.parameters()):
         return None
-    x = torch.linspace(-1, 1, layer.in_features).to(layer.weight).view(1, 1, -1)
+    x = torch.linspace(-1, 1, layer.in_features, device="cpu").to(layer.weight).view(1, 1, -1)
     before = norm(x)
     for parameter in norm.parameters():
         parameter.mul_(2)

@@ -321,7 +321,7 @@ class AutoRate(ScheduleFreeAverage):
             "probe": asdict(self.probe),
             "health": asdict(self.health),
             "losses": self._losses.clone(),
-            "pending": None if self._pending is None else torch.tensor(self._pending.read()),
+            "pending": None if self._pending is None else torch.tensor(self._pending.read(), device="cpu"),
             "rates": [self.optimizer.scale, next(iter(self.optimizer.factors.values()), 1.0)],
         }
 

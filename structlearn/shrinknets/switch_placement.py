@@ -114,7 +114,7 @@ def _layers_after_heads(structure: Structure) -> dict[str, int]:
         readers = {place.tensor.rpartition(".")[0]: place.units for place in coupled.places if place.role == "in"}
         if all(
             isinstance(structure.model.get_submodule(name), nn.Linear | TransposedLinear)
-            and units.equal(torch.arange(coupled.size).repeat_interleave(len(units) // coupled.size))
+            and units.equal(torch.arange(coupled.size, device="cpu").repeat_interleave(len(units) // coupled.size))
             for name, units in readers.items()
         ):
             found |= dict.fromkeys(readers, coupled.size)

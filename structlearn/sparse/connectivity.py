@@ -43,9 +43,12 @@ class Connectivity:
         is_protected = [name in structure.protected for name in self._widths]
         self._always_live = torch.from_numpy(np.repeat([*is_protected, True], [*self._widths.values(), 1]))
         self._mask_axes = {
-            name: [_MaskAxis(torch.full((n,), -1)) for n in layer.shape[:2]] for name, layer in layers.items()
+            name: [_MaskAxis(torch.full((n,), -1, device="cpu")) for n in layer.shape[:2]]
+            for name, layer in layers.items()
         }
-        self._densely_connected = {role: torch.zeros(count + 1, dtype=torch.bool) for role in ("out", "in")}
+        self._densely_connected = {
+            role: torch.zeros(count + 1, dtype=torch.bool, device="cpu") for role in ("out", "in")
+        }
         """Units that a layer without a mask computes, and those that one uses. The last entry stands for -1."""
         names, tensors = {layer.path: name for name, layer in layers.items()}, structure.tensors()
         for each in structure.axes:
@@ -100,7 +103,7 @@ class Connectivity:
         takes the center, which never falls on padding alone.
         """
         centers = {name: _filter_centers(each) for name, each in scores.items()}
-        worth = torch.zeros(len(self._densely_connected["in"]), dtype=torch.float64)
+        worth = torch.zeros(len(self._densely_connected["in"]), dtype=torch.float64, device="cpu")
         for name, ends in self._mask_axes.items():
             for axis, end in enumerate(ends):
                 best = centers[name].amax(1 - axis).double().clamp(min=1e-30).log()
@@ -110,7 +113,7 @@ class Connectivity:
         for width in self._widths.values():
             chosen.append(start + int(worth[start : start + width].argmax()))
             start += width
-        found = {name: torch.zeros(each.shape, dtype=torch.bool) for name, each in scores.items()}
+        found = {name: torch.zeros(each.shape, dtype=torch.bool, device="cpu") for name, each in scores.items()}
         for name, ends in self._mask_axes.items():
             for rows, columns in product(*(_entries_of_units(end.units, chosen) for end in ends)):
                 row, column = divmod(int(centers[name][rows][:, columns].argmax()), len(columns))

@@ -84,7 +84,7 @@ def _top_masks(scores: ByLayer, keep: int | Mapping[str, int]) -> ByLayer:
 def _top_k_mask(scores: Tensor, count: int) -> Tensor:
     """Return a mask of the `count` highest of flat scores, in linear time."""
     if not count:
-        return torch.zeros(len(scores), dtype=torch.bool)
+        return torch.zeros(len(scores), dtype=torch.bool, device="cpu")
     values = scores.numpy()
     threshold = np.partition(values, -count)[-count]
     kept = values > threshold

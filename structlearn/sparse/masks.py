@@ -35,7 +35,9 @@ class Masks:
         self.layers = dict(layers)
         self._shapes = {name: layer.shape for name, layer in layers.items()}
         self.sizes = {name: prod(shape) for name, shape in self._shapes.items()}
-        self.kept: ByLayer = {name: torch.ones(shape, dtype=torch.bool) for name, shape in self._shapes.items()}
+        self.kept: ByLayer = {
+            name: torch.ones(shape, dtype=torch.bool, device="cpu") for name, shape in self._shapes.items()
+        }
         self.whole = dict(self.kept)
         self._original_indices = {
             name: [_axis_indices(shape, axis) for axis in (0, 1)] for name, shape in self._shapes.items()
@@ -46,7 +48,7 @@ class Masks:
 
     def put(self, kept: Mapping[str, Tensor]) -> None:
         """Set the masks, given in the layers' current shapes. The weights are not changed."""
-        whole = {name: torch.zeros(shape, dtype=torch.bool) for name, shape in self._shapes.items()}
+        whole = {name: torch.zeros(shape, dtype=torch.bool, device="cpu") for name, shape in self._shapes.items()}
         for name in self.layers:
             whole[name][self._remaining_index(name)] = kept[name]
         self.load(whole)
@@ -111,4 +113,4 @@ class Masks:
 
 def _axis_indices(shape: tuple[int, ...], axis: int) -> Tensor:
     """Return the indices along an axis, shaped to broadcast to `shape`."""
-    return torch.arange(shape[axis]).view([-1 if each == axis else 1 for each in range(len(shape))])
+    return torch.arange(shape[axis], device="cpu").view([-1 if each == axis else 1 for each in range(len(shape))])

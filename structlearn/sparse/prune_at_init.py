@@ -46,7 +46,7 @@ class PruneAtInit(Sparsifier):
     ) -> None:
         super().__init__(structure, **options)
         check_choice("control", control, get_args(Control))
-        self._control, self._seed = control, int(torch.randint(2**62, ())) if seed is None else seed
+        self._control, self._seed = control, int(torch.randint(2**62, (), device="cpu")) if seed is None else seed
 
     @abstractmethod
     def _select_masks(self, batches: Batches, criterion: Criterion, processes: Collectives) -> MaskChoice:

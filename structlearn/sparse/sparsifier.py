@@ -21,7 +21,7 @@ from structlearn.sparse.masks import Masks
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, prunable_layers
 from structlearn.step_hook import StepHook
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
-from structlearn.torch_utils.example_inputs import arguments_to_device, example_arguments
+from structlearn.torch_utils.example_inputs import example_arguments, place_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -174,8 +174,8 @@ class Sparsifier(StepHook, ABC):
             layer.weight.mul_(factors[name])
         decision, note, wiring = Decision(), "", self._connectivity()
         if self._remove_units:
-            arguments = arguments_to_device(
-                example_arguments(self.model, example), next(self.model.parameters()).device
+            arguments = place_arguments(
+                self.model, example_arguments(self.model, example), next(self.model.parameters()).device
             )
             decision, note = decide_unit_removal(self.structure, wiring, choice.masks, arguments)
         shared, note = processes.agree([decision.as_dict(), note])

@@ -16,7 +16,13 @@ from torch.nn.modules.batchnorm import _NormBase
 from structlearn.alrao import Alrao
 from structlearn.seeding import make_generator
 from structlearn.torch_utils.backend_precision import allow_rnn_gradients
-from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import (
+    Example,
+    arguments_to_device,
+    call_with_arguments,
+    example_arguments,
+    place_arguments,
+)
 from structlearn.torch_utils.model_outputs import find_logits, output_field, with_logits
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
@@ -190,12 +196,12 @@ def _sum_over_batches(
             (targets,) = arguments_to_device((given,), weights[0].device)
             count = len(targets) if isinstance(targets, Tensor) and targets.dim() else 1
             outputs = call_with_arguments(
-                model, arguments_to_device(example_arguments(model, inputs), weights[0].device)
+                model, place_arguments(model, example_arguments(model, inputs), weights[0].device)
             )
             for total, mean in zip(sums, of_batch(outputs, targets, weights), strict=True):
                 total.add_(mean, alpha=count)
             samples += count
-    if not (samples := int(processes.total(torch.tensor([samples])))):
+    if not (samples := int(processes.total(torch.tensor([samples], device="cpu")))):
         raise ValueError(
             f"{score} scores weights by the loss of samples, and got none; give batches=[(inputs, targets)]"
         )

@@ -109,7 +109,11 @@ class _SampleReader:
             raise TypeError(f"samples must be a matrix or blocks of its rows, got {type(data).__name__}")
         self._data: Iterable[Any] = [data] if whole else data
         self.max_bytes, self.count, self.dtype = room, 0, torch.float32
-        self.mean, self.live, first = torch.zeros(0), torch.zeros(0, dtype=torch.bool), torch.zeros(0)
+        self.mean, self.live, first = (
+            torch.zeros(0, device="cpu"),
+            torch.zeros(0, dtype=torch.bool, device="cpu"),
+            torch.zeros(0, device="cpu"),
+        )
         held, kept, sums = 0, [], []
         for block in self._blocks():
             if not self.count:
@@ -138,7 +142,7 @@ class _SampleReader:
                     f"give more memory, or a collection such as a DataLoader"
                 )
         self.mean /= max(1, self.count)
-        self._data, self._sums = kept or self._data, torch.cat(sums) if sums else torch.zeros(0)
+        self._data, self._sums = kept or self._data, torch.cat(sums) if sums else torch.zeros(0, device="cpu")
         self.in_memory = held <= room
 
     def _blocks(self) -> Iterator[Tensor]:
@@ -183,7 +187,7 @@ def _to_tensor(given: Any) -> Tensor:
 def _scatter_matrix(rows: _SampleReader) -> tuple[Tensor, Tensor]:
     """Return the lower triangle of X'X for the live features, and the squared length of each sample."""
     columns = rows.live.nonzero()[:, 0]
-    matrix, squares = torch.zeros(len(columns), len(columns), dtype=torch.float64), []
+    matrix, squares = torch.zeros(len(columns), len(columns), dtype=torch.float64, device="cpu"), []
     for block in rows.read_columns(columns):
         centred = block - rows.mean[columns]
         _add_products(matrix, centred.T)
@@ -196,8 +200,8 @@ def _gram_matrix(rows: _SampleReader) -> tuple[Tensor, Tensor]:
     piece = max(1, _CHUNK_NUMEL // rows.count)
     width = piece if rows.in_memory else max(1, int(rows.max_bytes / rows.dtype.itemsize / rows.count))
     columns = rows.live.nonzero()[:, 0]
-    matrix = torch.zeros(rows.count, rows.count, dtype=torch.float64)
-    room = torch.empty(rows.count, min(width, len(columns)), dtype=rows.dtype)
+    matrix = torch.zeros(rows.count, rows.count, dtype=torch.float64, device="cpu")
+    room = torch.empty(rows.count, min(width, len(columns)), dtype=rows.dtype, device="cpu")
     for some in columns.split(width):
         held, done = room[:, : len(some)], 0
         for block in rows.read_columns(some):

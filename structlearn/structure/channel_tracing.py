@@ -2,7 +2,7 @@
 
 A `TorchDispatchMode` propagates channel labels through about a hundred ATen operators, and unites labels that meet.
 Unlike a rule for each kind of layer, this works for any module with an example input, including bare parameters, tied
-weights, and recurrent layers, which torch decomposes itself. Whatever is not understood is not pruned. No values are
+weights, and recurrent layers, whose fused kernels are off. Whatever is not understood is not pruned. No values are
 computed, so ResNet-50 takes about 0.1 s.
 
 Rejected alternatives: torch.fx fails on control flow and bare parameters, and needs a rule for every kind of layer.
@@ -32,14 +32,21 @@ from structlearn.structure.operator_rules.norm_ops import follow_summaries
 from structlearn.structure.operator_rules.pointwise_ops import pointwise_rule, same_axes_rule
 from structlearn.structure.operator_rules.rule_lookup import rule_of
 from structlearn.structure.operator_rules.rule_registry import INDIRECT_OPERATORS
-from structlearn.torch_utils.attention import plain_attention_kernels, use_prunable_attention
-from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.attention import use_prunable_attention
+from structlearn.torch_utils.example_inputs import (
+    Example,
+    arguments_to_device,
+    call_with_arguments,
+    example_arguments,
+    place_arguments,
+)
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.unfused_kernels import UNFUSED_CELLS, unfused_kernels
 
 OUTPUT_REASON: Final = "they are the model's output"
 """The reason that `Structure.fixed` gives for output layers."""
-_INNER_OUTPUTS: Final = ("encoder_last_hidden_state", "_model_output")
+_INNER_OUTPUTS: Final = ("encoder_last_hidden_state", "_model_output", "past_key_values")
 _SINGLETON_OPERATORS: Final = frozenset({"aten.unsqueeze", "aten.expand"})
 
 
@@ -99,6 +106,9 @@ class LabelingMode(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        if str(func.overloadpacket) in UNFUSED_CELLS:
+            with self:
+                return UNFUSED_CELLS[str(func.overloadpacket)](*args, **kwargs)
         output = self._results.of(func, args, kwargs)
         tracker, name, results = self.tracker, str(func.overloadpacket), find_tensors(output)
         if not results:
@@ -174,8 +184,9 @@ def trace_channels(model: nn.Module, example: Example) -> TraceResult:
     """Trace the channels of a model through one forward pass in evaluation mode.
 
     The pass runs on a meta-device copy, and takes milliseconds whatever the model's size. If the forward pass reads
-    values, a full copy is used instead. If some parameters or buffers are unused in evaluation mode (an auxiliary
-    output, a running center), a pass in training mode is traced too.
+    values, a full copy on the model's device is used instead: the pass may create tensors there. If some parameters or
+    buffers are unused in evaluation mode (an auxiliary output, a running center), a pass in training mode is traced
+    too.
 
     Args:
         model: Any model. It is not changed.
@@ -186,14 +197,14 @@ def trace_channels(model: nn.Module, example: Example) -> TraceResult:
     """
     arguments = example_arguments(model, example)
     device = next((each.device for each in chain(model.parameters(), model.buffers())), torch.device("cpu"))
-    with preserve_rng_state(device), plain_attention_kernels():  # training draws random numbers
+    with preserve_rng_state(device), unfused_kernels(model):  # training draws random numbers
         try:
             traced = _trace_model(copy_model(model, "meta"), arguments_to_device(arguments, "meta"))
             return replace(traced, on_meta=True)
         except Exception:  # noqa: BLE001  a forward pass may raise any error when tensors hold no values
             trial = copy_model(model)
         try:
-            return _trace_model(trial, arguments_to_device(arguments, device))
+            return _trace_model(trial, place_arguments(model, arguments, device))
         except Exception as error:
             problem = f"the network cannot be run with the example: {error}; give a batch as it takes it"
             raise ValueError(problem) from error
@@ -270,10 +281,13 @@ def output_tensors(output: Any) -> list[Tensor]:
 
 def _run_traced_forward(mode: LabelingMode, model: nn.Module, arguments: tuple[Any, ...]) -> list[torch.Size]:
     with torch.no_grad(), mode:
-        outputs = output_tensors(call_with_arguments(model, arguments))
+        output = call_with_arguments(model, arguments)
+    outputs = output_tensors(output)
     if not outputs:
         raise ValueError("there is no tensor in its output")
     mode.flow.use(outputs)
+    if isinstance(output, Mapping):  # a cache of tuples, as in transformers 4, needs an entry from every block
+        mode.flow.use(output_tensors(output.get("past_key_values")))
     for axes in map(mode.tracker.get, outputs):
         mode.tracker.tie(axes.labels, OUTPUT_REASON)
         for summary in axes.summaries:

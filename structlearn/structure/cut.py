@@ -80,7 +80,7 @@ class Cut:
         # Axes of length one are emptied, too. Otherwise shapes would depend on earlier cuts, which a resume joins.
         self._emptied = {name: each.dim() for name, each in (emptied or {}).items() if each.dim()}
         for name, dim in self._emptied.items():
-            self._index[name] = dict.fromkeys(range(dim), torch.arange(0))
+            self._index[name] = dict.fromkeys(range(dim), torch.arange(0, device="cpu"))
 
     @property
     def names(self) -> list[str]:

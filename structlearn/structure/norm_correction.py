@@ -136,7 +136,9 @@ class _Fit:
         if not self._rows:
             return {}
         moments = self._moments.cpu().double() / self._rows
-        solution = torch.linalg.solve_ex(moments[..., :-1] + RIDGE * torch.eye(len(self._trained)), moments[..., -1])[0]
+        solution = torch.linalg.solve_ex(
+            moments[..., :-1] + RIDGE * torch.eye(len(self._trained), device="cpu"), moments[..., -1]
+        )[0]
         found = {}
         for name, column in zip(self._trained, solution.T, strict=True):
             original = self._originals[name]

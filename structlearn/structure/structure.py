@@ -110,7 +110,7 @@ class Structure:
         """All cuts since the start, as one plan."""
         self.version = 0
         """Number of cuts so far."""
-        self._cached_sets: dict[str, Coupled] | None = None
+        self._cached_sets: tuple[torch.device, dict[str, Coupled]] | None = None
         self.protected: frozenset[str] = frozenset()
         """The sets and blocks that pruners leave whole. :meth:`apply` cuts them if a plan says so."""
         trials = Trials(model, layout, self.blocks, lambda other, plan: self.of(other).apply(plan))
@@ -121,11 +121,10 @@ class Structure:
     @property
     def sets(self) -> dict[str, Coupled]:
         """The coupled sets by name, in the order of the forward pass."""
-        if self._cached_sets is None:
-            self._cached_sets = self.sets_on(
-                next((each.device for each in self.model.parameters()), torch.device("cpu"))
-            )
-        return self._cached_sets
+        device = next((each.device for each in self.model.parameters()), torch.device("cpu"))
+        if self._cached_sets is None or self._cached_sets[0] != device:  # the model may have been moved
+            self._cached_sets = device, self.sets_on(device)
+        return self._cached_sets[1]
 
     def sets_on(self, device: torch.device) -> dict[str, Coupled]:
         """Return the coupled sets with their index tensors on `device`, wherever the model is."""

@@ -20,10 +20,11 @@ from structlearn.structure.module_calls import watch_modules
 from structlearn.structure.plan import Plan
 from structlearn.structure.residual_blocks import Block, Skip
 from structlearn.structure.surgery import cut_tensors
-from structlearn.torch_utils.attention import plain_attention_kernels, use_prunable_attention
-from structlearn.torch_utils.example_inputs import arguments_to_device, call_with_arguments
+from structlearn.torch_utils.attention import use_prunable_attention
+from structlearn.torch_utils.example_inputs import call_with_arguments, place_arguments
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state
+from structlearn.torch_utils.unfused_kernels import unfused_kernels
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -64,7 +65,7 @@ def skippable_blocks(
         return {}
     trial = copy_model(model, "meta" if traced.on_meta else None)
     device = next((each.device for each in chain(trial.parameters(), trial.buffers())), torch.device("cpu"))
-    arguments = arguments_to_device(arguments, device)
+    arguments = place_arguments(model, arguments, device)
 
     def skip(names: list[str]) -> list[str]:
         modules = [trial.get_submodule(name) for name in names]
@@ -78,7 +79,7 @@ def skippable_blocks(
             module.forward = forward
         return [*skip(names[:half]), *skip(names[half:])] if (half := len(names) // 2) else []
 
-    with preserve_rng_state(device), preserve_python_rng_state(), plain_attention_kernels(), torch.no_grad():
+    with preserve_rng_state(device), preserve_python_rng_state(), unfused_kernels(model), torch.no_grad():
         return {name: blocks[name] for name in skip(list(blocks))}
 
 
@@ -98,7 +99,7 @@ class TrialCut:
         self.model = copy_model(model, "meta" if traced.on_meta else None)
         held = chain(model.parameters(), model.buffers())
         self._device = next((each.device for each in held), torch.device("cpu"))
-        self._arguments = arguments_to_device(arguments, "meta" if traced.on_meta else self._device)
+        self._arguments = place_arguments(model, arguments, "meta" if traced.on_meta else self._device)
         plan = Plan({name: tuple(range(width)) for name, width in widths.items()})
         cut = Cut(plan, 1, layout.axes, layout.sets, dict(self.model.named_parameters()))
         cut_tensors(self.model, cut, {})
@@ -123,7 +124,7 @@ class TrialCut:
         traced = self.layout.traced
         self._history, self._running, self._calls, self._shapes = [], [], {}, _ShapeRecorder()
         try:
-            with preserve_rng_state(self._device), preserve_python_rng_state(), plain_attention_kernels():
+            with preserve_rng_state(self._device), preserve_python_rng_state(), unfused_kernels(self.model):
                 outputs = self._outputs(training=False)
                 for output, shape in zip(outputs, traced.outputs, strict=True):
                     if output.shape != shape:

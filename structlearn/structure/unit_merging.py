@@ -116,7 +116,7 @@ class _Regression:
             return
         rows = given.movedim(axis, -1).reshape(-1, len(self._removed))
         if len(rows) > MAX_ROWS:
-            rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))[:MAX_ROWS]]
+            rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0), device="cpu")[:MAX_ROWS]]
         rows = rows.to(self._origin)
         if self._has_intercept and not self._rows:
             self._origin = rows.mean(0)

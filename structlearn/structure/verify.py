@@ -152,7 +152,7 @@ def _perturb_weights(model: nn.Module, seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     for parameter in model.parameters():
         if parameter.is_floating_point() and parameter.numel():
-            noise = torch.randn(parameter.shape, generator=generator).to(parameter)
+            noise = torch.randn(parameter.shape, generator=generator, device="cpu").to(parameter)
             parameter.add_(noise * max(float(parameter.square().mean().sqrt()), 0.1) / 4)
 
 

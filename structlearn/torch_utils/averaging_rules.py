@@ -84,7 +84,8 @@ def load_average(model: nn.Module, averages: Mapping[str, Tensor]) -> None:
         if tensor.requires_grad:
             tensor.copy_(average)
         elif tensor.shape == average.shape and not is_constant(tensor, average):
-            tensor.copy_(average.where(average.isfinite(), tensor))
+            # The model may have been moved since its last step.
+            tensor.copy_(average.where(average.isfinite(), tensor.to(average.device)))
     for norm, before in norms:
         if not all(map(torch.equal, norm.vectors, before)):
             norm.refit()

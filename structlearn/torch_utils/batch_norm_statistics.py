@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments, place_arguments
 from structlearn.torch_utils.restore_state import override_attribute, preserve_rng_state, preserve_values
 from structlearn.torch_utils.train_eval_modes import evaluating
 
@@ -49,7 +49,9 @@ def recompute_batch_norm_statistics(
     if not norms:
         return
     device = next(iter(norms.values())).running_mean.device
-    sums = {norm: torch.zeros(1 + 2 * len(norm.running_mean), dtype=torch.float64) for norm in norms.values()}
+    sums = {
+        norm: torch.zeros(1 + 2 * len(norm.running_mean), dtype=torch.float64, device="cpu") for norm in norms.values()
+    }
 
     def collect(norm: Any, *_: Any) -> None:
         sums[norm] += _accumulated_sums(norm)
@@ -76,7 +78,7 @@ def recompute_batch_norm_statistics(
 
 
 def _call_with_example(model: nn.Module, example: Example, device: torch.device) -> None:
-    call_with_arguments(model, arguments_to_device(example_arguments(model, example), device))
+    call_with_arguments(model, place_arguments(model, example_arguments(model, example), device))
 
 
 def _running_buffers(norm: Any) -> list[Tensor]:

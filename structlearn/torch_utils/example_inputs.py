@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
+from torch.nn.utils.rnn import PackedSequence
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
@@ -53,12 +54,46 @@ def call_with_arguments(function: Any, arguments: tuple[Any, ...]) -> Any:
 
 def arguments_to_device(arguments: tuple[Any, ...], device: Any) -> tuple[Any, ...]:
     """Move all tensors among the arguments to a device, including those in lists and dicts."""
+    return map_arguments(lambda tensor: tensor.to(device), arguments)
 
-    def move(value: Any) -> Any:
-        return tree_map_only(Tensor, lambda tensor: tensor.to(device), value)
+
+def place_arguments(model: nn.Module, arguments: tuple[Any, ...], device: Any) -> tuple[Any, ...]:
+    """Move the arguments of a model to its device, except those that it takes on the CPU.
+
+    `pack_padded_sequence` needs its lengths there. If some tensors are on an accelerator, those on the CPU stay.
+    If all are on the CPU and a recurrent model gets integer vectors, a call on a copy decides whether these stay.
+    """
+    if torch.device(device).type in {"cpu", "meta"}:
+        return arguments_to_device(arguments, device)
+    arguments = tuple(value.to(device) if isinstance(value, PackedSequence) else value for value in arguments)
+    tensors = argument_tensors(arguments)
+    if not all(tensor.is_cpu for tensor in tensors):
+        return map_arguments(lambda tensor: tensor if tensor.is_cpu else tensor.to(device), arguments)
+    if any(map(_may_be_lengths, tensors)) and any(isinstance(module, nn.RNNBase) for module in model.modules()):
+        placed = map_arguments(lambda tensor: tensor if _may_be_lengths(tensor) else tensor.to(device), arguments)
+        if not all(map(_may_be_lengths, tensors)) and runs_on_copy(model, placed):
+            return placed
+    return arguments_to_device(arguments, device)
+
+
+def _may_be_lengths(tensor: Tensor) -> bool:
+    return tensor.dim() == 1 and tensor.dtype in {torch.int32, torch.int64}
+
+
+def argument_tensors(arguments: tuple[Any, ...]) -> list[Tensor]:
+    """Return the tensors among the arguments, including those in lists and dicts."""
+    leaves = tree_leaves([dict(each) if isinstance(each, KeywordArguments) else each for each in arguments])
+    return [leaf for leaf in leaves if isinstance(leaf, Tensor)]
+
+
+def map_arguments(function: Callable[[Tensor], Tensor], arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Apply a function to the tensors among the arguments, including those in lists and dicts."""
+
+    def apply(value: Any) -> Any:
+        return tree_map_only(Tensor, function, value)
 
     return tuple(
-        KeywordArguments(move(dict(each))) if isinstance(each, KeywordArguments) else move(each) for each in arguments
+        KeywordArguments(apply(dict(each))) if isinstance(each, KeywordArguments) else apply(each) for each in arguments
     )
 
 
@@ -83,7 +118,7 @@ def call_on_copy(model: nn.Module, arguments: tuple[Any, ...]) -> Any:
     device = next((each.device for each in trial.parameters()), torch.device("cpu"))
     with preserve_rng_state(device):
         try:
-            return call_with_arguments(trial, arguments_to_device(arguments, device))
+            return call_with_arguments(trial, place_arguments(model, arguments, device))
         except Exception as error:
             raise ValueError(f"the model fails on the example ({error})") from error
 

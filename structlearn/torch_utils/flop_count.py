@@ -8,12 +8,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
+from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from structlearn.torch_utils.attention import plain_attention_kernels
-from structlearn.torch_utils.example_inputs import Example, KeywordArguments, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import (
+    Example,
+    argument_tensors,
+    call_with_arguments,
+    example_arguments,
+)
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
@@ -77,8 +81,7 @@ def flops_by_module(model: nn.Module, example: Example) -> dict[str, float]:
 
 def batch_size_of(arguments: tuple[Any, ...]) -> int:
     """Return the length of the first tensor among a model's arguments; 1 if there is none."""
-    leaves = tree_leaves([dict(each) if isinstance(each, KeywordArguments) else each for each in arguments])
-    return next((len(each) for each in leaves if isinstance(each, Tensor) and each.dim() and len(each)), 1)
+    return next((len(each) for each in argument_tensors(arguments) if each.dim() and len(each)), 1)
 
 
 @contextmanager

@@ -46,7 +46,7 @@ class LossMean:
 
     def state_dict(self) -> dict[str, Any]:
         """Return all state."""
-        pending = torch.tensor([float(each) for each in self._pending], dtype=torch.float32)
+        pending = torch.tensor([float(each) for each in self._pending], dtype=torch.float32, device="cpu")
         return {"sum": float(self._sum), "count": float(self._count), "pending": pending}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -44,7 +44,9 @@ def create_optimizer(
         if factory is not None or options or decay != "all":
             raise ValueError(f"{own.name} has an optimizer of its own; call optimizer() without arguments")
         if isinstance(own, AllRates):
-            return own.optimizer(model, int(torch.randint(2**62, ())) if seed is None else seed_for(seed, "rates"))
+            return own.optimizer(
+                model, int(torch.randint(2**62, (), device="cpu")) if seed is None else seed_for(seed, "rates")
+            )
         factory = own.optimizer
     if factory is None:
         scaled = any(map(is_scaled, methods))

@@ -14,7 +14,7 @@ from structlearn.alrao import Alrao
 from structlearn.budget import StepPruner
 from structlearn.methods.sparsity import Sparsity
 from structlearn.structure import Structure
-from structlearn.torch_utils.example_inputs import Example, arguments_to_device, example_arguments
+from structlearn.torch_utils.example_inputs import Example, example_arguments, place_arguments
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.training.bypass_guard import ManualUpdateDetector
 from structlearn.training.compatibility import attribute_errors_to, is_scaled
@@ -229,4 +229,4 @@ class PreparedModel:
         given, device = self.setting.example, self._model_device()
         if isinstance(given, Tensor):
             return given.to(device)
-        return arguments_to_device(example_arguments(self.model, given), device)
+        return place_arguments(self.model, example_arguments(self.model, given), device)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -22,6 +23,18 @@ ASSUMED_BATCH_SIZE: Final = 64
 """Stands in for the number of samples in inputs that show no tensor, such as an object of the user's class."""
 
 
+class RecordedCall(NamedTuple):
+    """One call of a model, with the number of samples and bytes in its tensors."""
+
+    arguments: list[Any]
+    """The positional and the keyword arguments."""
+    samples: int
+    nbytes: int
+    on_host: list[int]
+    """The numbers of the tensors that were on the CPU while others were not, such as the lengths of sequences. Their
+    present devices do not tell: loading a checkpoint may put all tensors on one."""
+
+
 class RecentInputs:
     """The arguments of the latest calls of a model.
 
@@ -32,18 +45,19 @@ class RecentInputs:
 
     def __init__(self, model: nn.Module, samples: int) -> None:
         self._samples, self._dtype = samples, next(model.parameters()).dtype
-        self._calls: deque[tuple[Any, int, int]] = deque()
-        """The positional and keyword arguments of each call, with their number of samples and bytes."""
+        self._calls: deque[RecordedCall] = deque()
 
     def keep(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Add a copy of a call's arguments."""
         copies = _map_tensors([list(args), kwargs], lambda each: each.detach().clone())
         tensors = [each for each in _leaves(copies) if isinstance(each, Tensor)]
         samples = next((len(each) for each in tensors if each.dim()), ASSUMED_BATCH_SIZE)
-        self._calls.append((copies, samples, sum(each.numel() * each.element_size() for each in tensors)))
+        nbytes = sum(each.numel() * each.element_size() for each in tensors)
+        on_host = [number for number, tensor in enumerate(tensors) if tensor.is_cpu]
+        self._calls.append(RecordedCall(copies, samples, nbytes, on_host if len(on_host) < len(tensors) else []))
         while len(self._calls) > 1 and (
-            sum(each[1] for each in self._calls) - self._calls[0][1] >= self._samples
-            or sum(each[2] for each in self._calls) > MAX_KEPT_BYTES
+            sum(call.samples for call in self._calls) - self._calls[0].samples >= self._samples
+            or sum(call.nbytes for call in self._calls) > MAX_KEPT_BYTES
         ):
             self._calls.popleft()
 
@@ -52,19 +66,21 @@ class RecentInputs:
 
         A bad batch would spoil statistics long after training has recovered from it, or has skipped it.
         """
-        calls = [each[0] for each in self._calls]
-        return [each for each in calls if _is_finite(each)] or calls  # all of them may have masks of -inf
+        calls = list(self._calls)
+        return [call for call in calls if _is_finite(call.arguments)] or calls  # all of them may have masks of -inf
 
     def replay(self, model: nn.Module, call: Any) -> None:
         """Make one of the calls again, on the model or a copy."""
         weight, follow_the_model = next(model.parameters()), {self._dtype, torch.float16, torch.bfloat16}
+        numbers = count()
 
         def convert(tensor: Tensor) -> Tensor:
             # The model may have been moved or cast since, and 16-bit inputs may have relied on autocast.
             is_cast = tensor.is_floating_point() and weight.is_floating_point() and tensor.dtype in follow_the_model
-            return tensor.to(weight.device, weight.dtype if is_cast else tensor.dtype, copy=True)
+            device = "cpu" if next(numbers) in call.on_host else weight.device
+            return tensor.to(device, weight.dtype if is_cast else tensor.dtype, copy=True)
 
-        args, kwargs = _map_tensors(call, convert)
+        args, kwargs = _map_tensors(call.arguments, convert)
         model(*args, **kwargs)
 
     def clear(self) -> None:
@@ -74,11 +90,18 @@ class RecentInputs:
     def state_dict(self) -> dict[str, Any]:
         """Return the calls, except those with objects that only a pickle could hold."""
         plain = Tensor | int | float | str | None
-        return {"inputs": [list(each) for each in self._calls if all(isinstance(x, plain) for x in _leaves(each))]}
+        calls = [call for call in self._calls if all(isinstance(leaf, plain) for leaf in _leaves(call.arguments))]
+        state: dict[str, Any] = {"inputs": [[call.arguments, call.samples, call.nbytes] for call in calls]}
+        if any(call.on_host for call in calls):
+            state["on_host"] = [call.on_host for call in calls]
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
-        self._calls = deque(map(tuple, state["inputs"]))
+        self._calls.clear()
+        for number, (arguments, samples, nbytes) in enumerate(state["inputs"]):
+            on_host = state["on_host"][number] if "on_host" in state else []
+            self._calls.append(RecordedCall(arguments, samples, nbytes, on_host))
 
 
 class InputRecorder(RecentInputs):

@@ -70,7 +70,7 @@ class _ShadeKnob(Knob):
         self._shade.multiplier = strength
 
     def state_dict(self) -> dict[str, Any]:
-        return {"term": torch.as_tensor(self._shade.last_term)}
+        return {"term": torch.as_tensor(self._shade.last_term, device="cpu")}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._shade.last_term = state["term"]

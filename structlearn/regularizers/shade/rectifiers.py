@@ -14,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from structlearn.models.activations import MaxMin
 from structlearn.torch_utils.custom_activations import custom_rectifier
-from structlearn.torch_utils.example_inputs import Example, arguments_to_device, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments, place_arguments
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.torch_utils.transposed_linear import TransposedLinear
@@ -117,7 +117,7 @@ def _trace_copy(
 ) -> RectifierCalls:
     with preserve_rng_state(where):  # training draws random numbers
         return _observe_forward(
-            copy_model(model, device, training=training), arguments_to_device(arguments, device or where), rectifiers
+            copy_model(model, device, training=training), place_arguments(model, arguments, device or where), rectifiers
         )
 
 

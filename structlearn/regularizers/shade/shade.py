@@ -257,7 +257,9 @@ class Shade(Regularizer):
 
     def _register_hooks(self, found: RectifierCalls) -> _ForwardHooks:
         """Register hooks: each is a function, or a method of an object that is copied and pickled with the model."""
-        like = next((each for each in self.model.parameters() if each.is_floating_point()), torch.zeros(()))
+        like = next(
+            (each for each in self.model.parameters() if each.is_floating_point()), torch.zeros((), device="cpu")
+        )
         watch = _ForwardHooks()
         for name, places in [*found.modules.items(), *([("", found.functions)] if found.functions else [])]:
             layer = self.model.get_submodule(name)

@@ -22,10 +22,16 @@ from structlearn.structure.plan import Plan
 from structlearn.structure.trial_search import trial_widths
 from structlearn.structure.unreached.protection import Evidence, Protection
 from structlearn.structure.unreached.unreached_layers import unreached_layers
-from structlearn.torch_utils.attention import plain_attention_kernels, use_prunable_attention
-from structlearn.torch_utils.example_inputs import KeywordArguments, arguments_to_device, call_with_arguments
+from structlearn.torch_utils.attention import use_prunable_attention
+from structlearn.torch_utils.example_inputs import (
+    KeywordArguments,
+    arguments_to_device,
+    call_with_arguments,
+    place_arguments,
+)
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state
+from structlearn.torch_utils.unfused_kernels import unfused_kernels
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -83,6 +89,8 @@ def try_other_calls(trials: Trials, arguments: tuple[Any, ...]) -> tuple[list[Pr
     layout = trials.layout
     protections: list[Protection] = []
     reached: set[str] = set()
+    if not layout.traced.on_meta:
+        arguments = place_arguments(trials.model, arguments, trials.device)
     calls = list(_other_calls(trials.model, layout, arguments))
     if not calls:
         return protections, reached
@@ -120,7 +128,7 @@ class Trials:
         self, model: nn.Module, layout: Layout, blocks: Mapping[str, Block], cut: Callable[[nn.Module, Plan], object]
     ) -> None:
         self.model, self.layout, self.blocks, self._cut = model, layout, blocks, cut
-        self._device = next(
+        self.device = next(
             (tensor.device for tensor in chain(model.parameters(), model.buffers())), torch.device("cpu")
         )
         self._meta = "meta" if layout.traced.on_meta else None
@@ -128,7 +136,12 @@ class Trials:
     @contextmanager
     def context(self) -> Iterator[None]:
         """Return the context for all runs, which leaves the random generators as they were."""
-        with preserve_rng_state(self._device), preserve_python_rng_state(), plain_attention_kernels(), torch.no_grad():
+        with (
+            preserve_rng_state(self.device),
+            preserve_python_rng_state(),
+            unfused_kernels(self.model),
+            torch.no_grad(),
+        ):
             yield
 
     def cut_copy(self, plan: Plan) -> nn.Module:
@@ -140,7 +153,7 @@ class Trials:
 
     def run(self, model: nn.Module, call: _Call) -> _Outcome | None:
         """Return None if the call fails."""
-        arguments = arguments_to_device(call.arguments, self._meta or self._device)
+        arguments = arguments_to_device(call.arguments, self._meta) if self._meta else call.arguments
         function = attrgetter(call.method)(model) if call.method else model
         try:
             with _UseRecorder(model) as recorder:
@@ -299,8 +312,9 @@ def _optional_inputs(model: nn.Module, layout: Layout, call: ModuleCall, first: 
     for shape, width in product(hidden, widths):
         if width > shape[-1]:  # the rest of a concatenation
             shapes.append((*shape[:-1], width - shape[-1]))
+    device = "meta" if layout.traced.on_meta else next(model.parameters(), first).device
     label_shapes = [first.shape[:1], first.shape[:2]] if layers else []
     return [
-        *(torch.zeros(shape, dtype=dtype) for shape in dict.fromkeys(shapes)),
-        *(torch.zeros(shape, dtype=torch.int64) for shape in dict.fromkeys(label_shapes)),
+        *(torch.zeros(shape, dtype=dtype, device=device) for shape in dict.fromkeys(shapes)),
+        *(torch.zeros(shape, dtype=torch.int64, device=device) for shape in dict.fromkeys(label_shapes)),
     ]

@@ -68,9 +68,9 @@ def _with_random_rows(value: Any, batch_size: int, count: int, generator: torch.
         return value
     shape = (count, *value.shape[1:])
     if value.is_floating_point():
-        rows = torch.randn(shape, generator=generator)
+        rows = torch.randn(shape, generator=generator, device="cpu")
     elif value.dtype == torch.bool or int(value.max()) <= 1:  # a mask
-        rows = value[torch.arange(count) % batch_size]
+        rows = value[torch.arange(count, device="cpu") % batch_size]
     else:
-        rows = torch.randint(int(value.max()) + 1, shape, generator=generator)
+        rows = torch.randint(int(value.max()) + 1, shape, generator=generator, device="cpu")
     return torch.cat([rows.to(value), value])

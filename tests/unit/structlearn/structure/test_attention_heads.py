@@ -185,3 +185,12 @@ def test_units_names_what_may_be_removed(units, expected):
 def test_an_unknown_kind_of_units_is_refused():
     with pytest.raises(ValueError, match="heads"):
         Structure(stack(Layer()), TOKENS, ["head"])
+
+
+def test_a_cache_of_tuples_shrinks_with_the_model():
+    class Cached(nn.Sequential):
+        def forward(self, x):
+            keys = self[0](x)
+            return {"logits": self[1](keys), "past_key_values": ((keys, keys),)}  # as in transformers 4
+
+    assert Structure(Cached(nn.Linear(4, 8), nn.Linear(8, 3)), torch.randn(2, 4)).widths == {"0": 8}
