@@ -10,14 +10,17 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
-from structlearn.budget.allocation import PREFERRED_MULTIPLE
+from structlearn.budget.allocation import PREFERRED_MULTIPLE, TOLERANCE
 from structlearn.budget.cost_model import CostModel, Term, widths_of
 from structlearn.budget.measures import Measure, flop_terms, parameter_terms
 from structlearn.budget.shapes import Shapes
 from structlearn.structure import Plan
-from structlearn.torch_utils.example_inputs import KeywordArguments, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import (
+    call_with_arguments,
+    example_arguments,
+    map_arguments,
+)
 from structlearn.torch_utils.flop_count import batch_size_of
 from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state
 
@@ -72,6 +75,7 @@ class Latency(Measure):
         super().__init__(pruned_copy)
         self._structure, self._example = structure, example
         self._arguments = _with_batch_size(example_arguments(structure.model, example), batch_size)
+        self.batch_size = batch_size_of(self._arguments)
         self._device = next(structure.model.parameters()).device
         uncut = pruned_copy(Plan())
         (self.full,) = self._seconds([uncut], PRECISE)
@@ -114,10 +118,17 @@ class Latency(Measure):
         if shapes.blocks:  # only their removal tells the time to call a layer from the constant
             models.append(CostModel(structure, [], overhead=1.0))
             trials.append(shapes.smallest(current, None))
+        times = []
         for widths in trials:
             plan = Plan({name: tuple(range(width)) for name, width in zip(structure.widths, widths, strict=True)})
-            seconds = self.rough_size_after(plan)
-            rows.append(np.array([*(model(widths) for model in models), 1.0]) / seconds)
+            times.append(self.rough_size_after(plan))
+            rows.append(np.array([*(model(widths) for model in models), 1.0]) / times[-1])
+        if shapes.blocks and times[-1] < (1 - TOLERANCE) * times[0] < min(times[:-1]):
+            # Only removing blocks saves time, as when kernel launches bound a GPU. A cost of width would fit noise.
+            sets, fewest_sets = int(np.count_nonzero(current)), int(np.count_nonzero(trials[-1]))
+            if fewest_sets < sets:
+                overhead = (times[0] - times[-1]) / (sets - fewest_sets)
+                return CostModel(structure, [], times[0] - overhead * sets, overhead)
         *factors, constant = _non_negative_fit(np.array(rows))
         overhead = factors.pop() if shapes.blocks else 0.0
         terms = [
@@ -179,9 +190,4 @@ def _with_batch_size(arguments: tuple[Any, ...], batch_size: int | None) -> tupl
             return tensor
         return torch.cat([tensor] * -(-batch_size // given))[:batch_size]
 
-    return tuple(
-        KeywordArguments(tree_map_only(Tensor, resize, dict(each)))
-        if isinstance(each, KeywordArguments)
-        else tree_map_only(Tensor, resize, each)
-        for each in arguments
-    )
+    return map_arguments(resize, arguments)

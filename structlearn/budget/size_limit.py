@@ -17,7 +17,7 @@ from structlearn.sizes import Size, format_size
 from structlearn.structure import Plan
 from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed
-from structlearn.torch_utils.example_inputs import arguments_to_device
+from structlearn.torch_utils.example_inputs import place_arguments
 from structlearn.torch_utils.model_copy import copy_model
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ class SizeLimit:
             raise ValueError(
                 f"{last.measure}: {last} cannot be reached: with {units} left in every layer that can be pruned, the "
                 f"model has {self.describe(smallest)}; give a budget above that{_fixed_layer_note(structure)}"
-                f"{_unreached_note(structure)}"
+                f"{_unreached_note(structure)}{_batch_size_note(self.measure)}"
             )
 
     def _agreed(self, size: float) -> float:
@@ -220,7 +220,17 @@ def _counted_example(structure: Structure, example: Example) -> Example:
     """Return a batch that reaches all routed experts: the FLOPs of the others would not count, and never be cut."""
     if structure.larger_example is None:
         return example
-    return arguments_to_device(structure.larger_example, next(structure.model.parameters()).device)
+    return place_arguments(structure.model, structure.larger_example, next(structure.model.parameters()).device)
+
+
+def _batch_size_note(measure: Measure) -> str:
+    """Say what a latency depends on besides the widths; empty for other measures."""
+    if not isinstance(measure, Latency):
+        return ""
+    return (
+        f". It was timed on a batch of {measure.batch_size}. Narrower layers save little time on a small batch, above "
+        f"all on a GPU: set latency_batch_size to the batch size at which the model will run, or limit flops"
+    )
 
 
 def _unreached_note(structure: Structure) -> str:

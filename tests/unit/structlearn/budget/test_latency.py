@@ -5,7 +5,7 @@ import random
 
 import pytest
 import torch
-from budget_loops import STEPS, UNTIL, mlp, prepared, problem, train
+from budget_loops import STEPS, UNTIL, Residual, mlp, prepared, problem, train
 from torch import nn
 
 from structlearn import methods as m
@@ -114,3 +114,26 @@ def test_a_real_clock_times_a_model_with_named_arguments(monkeypatch):
     run.optimizer()
     assert 9 in sizes
     assert run.pruner.limit.measure.full > 0
+
+
+def launch_seconds(model, _batch_size=None):
+    """Return the time on a device that is bound by kernel launches: widths change it by less than 2 %."""
+    sizes = [layer.weight.numel() for layer in model.modules() if isinstance(layer, nn.Linear)]
+    return sum(1e-2 + 1e-7 * size for size in sizes if size)
+
+
+def test_a_refusal_names_the_batch_size_and_its_option(device, task):
+    device.seconds = launch_seconds
+    with pytest.raises(ValueError, match=r"timed on a batch of 6\..* latency_batch_size"):
+        prepared(task._replace(model=mlp(32, 32)), m.budget(latency=0.5)).optimizer()
+
+
+@pytest.mark.parametrize(("size", "blocks_left"), [(0.58, 2), (0.6, 3), (0.7, 3)])
+def test_widths_stay_if_only_removing_blocks_saves_time(size, blocks_left, device, task):
+    device.seconds = launch_seconds
+    blocks = [Residual(nn.Linear(32, 48), nn.ReLU(), nn.Linear(48, 32)) for _ in range(6)]
+    task = task._replace(model=nn.Sequential(nn.Linear(8, 32), *blocks, nn.Linear(32, 3)))
+    run = prepared(task, m.budget(latency=size, until_step=UNTIL))
+    model = train(run, run.optimizer(), task).export_model()
+    widths = [layer.out_features for layer in model.modules() if isinstance(layer, nn.Linear)]
+    assert widths == [32, *[48, 32] * blocks_left, 3]
