@@ -72,6 +72,8 @@ class OnDevice:
         self._use_log = tempfile.NamedTemporaryFile(prefix="cuda-processes-")  # noqa: SIM115 - see pytest_unconfigure
         self._ran = self._used = self._uses_before = 0
         os.environ[simulated_cuda.USE_LOG_VARIABLE] = self._use_log.name
+        if torch.cuda.device_count() < simulated_cuda.DEVICES:
+            os.environ[device_startup.SHARE_VARIABLE] = "1"
         torch.cuda.init()
         placement.install()
 

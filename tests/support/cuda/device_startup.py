@@ -10,6 +10,8 @@ from importlib.machinery import PathFinder
 import simulated_cuda
 
 DEVICE_VARIABLE = "PYTEST_DEVICE"
+SHARE_VARIABLE = "PYTEST_SHARE_DEVICES"
+"""Set for the subprocesses if a test may start more ranks than there are devices. They then share them."""
 
 
 class ImportHook:
@@ -41,6 +43,32 @@ def prepare_process():
             ImportHook("torch._dynamo", _compile_without_triton),
             ImportHook("structlearn.hpc.machine.gpus", _count_simulated_devices),
         ]
+    else:
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+        os.environ.setdefault("NVIDIA_TF32_OVERRIDE", "0")
+        sys.meta_path.insert(0, ImportHook("torch", _use_repeatable_kernels))
+    if SHARE_VARIABLE in os.environ:
+        sys.meta_path[:0] = [
+            ImportHook("structlearn.hpc.config.checks.distributed_checks", _accept_more_ranks_than_devices),
+            ImportHook("structlearn.hpc.accelerator.device_setup", _share_devices),
+        ]
+
+
+def _use_repeatable_kernels(torch):
+    """Many tests compare two trainings bit for bit."""
+    torch.backends.cudnn.deterministic = True
+
+
+def _accept_more_ranks_than_devices(checks):
+    find_problems = checks.device_problems
+    checks.device_problems = lambda config, local_ranks: find_problems(config, local_ranks and 1)
+
+
+def _share_devices(device_setup):
+    from dataclasses import replace
+
+    select = device_setup.select_device
+    device_setup.select_device = lambda compute, comm: select(replace(compute, share_devices=True), comm)
 
 
 def _compile_without_triton(dynamo):
