@@ -4,7 +4,7 @@ import ctypes
 import time
 import warnings
 from types import SimpleNamespace
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import torch
 from torch import distributed
@@ -37,6 +37,16 @@ class Work:
     def __init__(self, work):
         self.is_completed, self.wait = work.is_completed, work.wait
         _started.add(self)
+
+    def get_future_result(self):
+        """Return a future that holds no tensor. Its value is always success, because ``wait`` raises the errors."""
+        reference = ref(self)
+
+        def done():
+            work = reference()
+            return work is None or work.is_completed()
+
+        return SimpleNamespace(done=done, value=lambda: 0)
 
 
 class ProcessGroupNCCL:
