@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from structlearn.hpc.config.sections.loss import Loss
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.task.attribute_mover import AttributeMover
 from structlearn.hpc.user_code import call_user_function, load_user_function, user_error_location
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
@@ -32,6 +33,7 @@ class CustomLoss:
 
     def __init__(self, name: str, function: Callable[[Tensor, Tensor], Any], *, flatten: bool = False) -> None:
         self._name, self.function, self._flatten = name, function, flatten
+        self._mover = AttributeMover()
 
     def __call__(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the loss, a scalar, without synchronizing with the device.
@@ -42,7 +44,7 @@ class CustomLoss:
         if self._flatten and outputs.dim() == 3 and targets.shape[:2] == outputs.shape[:2]:
             outputs, targets = outputs.flatten(0, 1), targets.flatten(0, 1)
         try:
-            loss = self.function(outputs, targets)
+            loss = self._mover.call(self.function, targets.device, lambda: self.function(outputs, targets))
         except Exception as error:
             if isinstance(error, RuntimeError) and type(error) is not RuntimeError:  # a device that is full, say
                 raise

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from structlearn.hpc.data.batch_tree import Batch, count_samples, describe_tree, split_batch
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.task.attribute_mover import AttributeMover
 from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task
@@ -42,6 +43,7 @@ class CustomTask(Task):
     call: ModelCall = field(default_factory=ModelCall)
     typical_count: float | None = None
     metric_keys: tuple[str, ...] = ()
+    mover: AttributeMover = field(default_factory=AttributeMover)
 
     def __post_init__(self) -> None:
         if hasattr(self.user, "state_dict") != hasattr(self.user, "load_state_dict"):
@@ -50,7 +52,6 @@ class CustomTask(Task):
                 f"its state; give it both"
             )
         self.metric_names = tuple(key for key in self.metric_keys if key != "accuracy")
-        move_attributes(self.user, self.device)
 
     @property
     def batch_reduction(self) -> BatchReduction:
@@ -143,12 +144,11 @@ class CustomTask(Task):
         """Restore what :meth:`state_dict` returned."""
         if state and hasattr(self.user, "load_state_dict"):
             self.user.load_state_dict(state)
-            move_attributes(self.user, self.device)  # a checkpoint's tensors are on the CPU
 
     def _call_user(self, method: str, model: ForwardFn, batch: Batch) -> Any:
         try:
             with self.autocast():
-                return getattr(self.user, method)(model, batch)
+                return self.mover.call(self.user, self.device, lambda: getattr(self.user, method)(model, batch))
         except Exception as error:
             if isinstance(error, RuntimeError) and type(error) not in {RuntimeError, NotImplementedError}:
                 raise  # a device that is full, say
@@ -177,28 +177,3 @@ class CustomTask(Task):
         if isinstance(number, Tensor):
             return number.reshape(()).to(self.device)
         return torch.full((), float(number), dtype=torch.float64, device=self.device)  # a copy would synchronize
-
-
-def move_attributes(user: object, device: torch.device) -> None:
-    """Move the modules and tensors of a plain object from the CPU to a device, also in its lists, tuples and dicts.
-
-    What is on another device stays there. A module is left to its own ``to``, which moves only what it has registered.
-    """
-    if device.type != "cpu" and not isinstance(user, torch.nn.Module):
-        _move_from_cpu(getattr(user, "__dict__", None), device)
-
-
-def _move_from_cpu(value: Any, device: torch.device) -> Any:
-    if isinstance(value, Tensor):
-        return value.to(device) if value.is_cpu else value
-    if isinstance(value, torch.nn.Module):
-        if all(tensor.is_cpu for tensor in (*value.parameters(), *value.buffers())):
-            value.to(device)
-    elif isinstance(value, dict):
-        for key, entry in value.items():
-            value[key] = _move_from_cpu(entry, device)
-    elif isinstance(value, list):
-        value[:] = [_move_from_cpu(entry, device) for entry in value]
-    elif type(value) is tuple:
-        return tuple(_move_from_cpu(entry, device) for entry in value)
-    return value

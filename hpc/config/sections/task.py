@@ -17,12 +17,13 @@ class TaskSection(CustomSection):
 
     - The batch is on the model's device, and the methods run under the autocast of `compute.precision`.
       `model.training` tells training from evaluation. `swa` calls `loss` to recompute BatchNorm statistics. The task is
-      tried on one batch before the first step.
+      tried on one batch before the first step. If it fails on a GPU, the modules and tensors among its attributes are
+      moved there, and it is tried again.
     - Built-in data sets yield `(inputs, targets)`. Custom data arrive unchanged, unless you set `data.task`.
     - A metric named `accuracy` is the run's accuracy. `metrics` may also be an attribute: a dict, list or
       `MetricCollection` of custom metrics. Without `predict`, metrics get the model's logits.
     - With `(sum, count)`, ranks and gradient accumulation compute the gradient of one large batch. Under `sync` this
-      costs one small all-reduce through the host in each step.
+      costs one small all-reduce in each step, which goes through the host without NCCL.
     - A loss that compares samples, such as a contrastive one, sees one batch of one rank at a time. Set
       `evaluation.batch_size` to fix that size in evaluation.
     - After a change of the number of ranks, all get the state of rank 0.
