@@ -1,6 +1,5 @@
 """Bring the modules and tensors of a user's task or loss to the device, if it cannot compute without that."""
 
-from collections.abc import Callable
 from itertools import chain
 from typing import Any, Final
 
@@ -12,29 +11,34 @@ _MAX_ENTRIES: Final = 100
 
 
 class AttributeMover:
-    """Calls the methods of one object. After a call has failed on a GPU, it keeps the object's attributes there.
+    """Calls the methods of one object. If a first call fails on a GPU, it keeps the object's attributes there.
 
-    Moving them at once would break an object that keeps something on the CPU on purpose. The call that fails is
-    normally the trial before training, whose effects are undone.
+    Moving them at once would break an object that keeps something on the CPU on purpose. First calls are the trials
+    before training, whose effects are undone.
     """
 
     def __init__(self) -> None:
         self._is_needed = False
+        self._tried: set[tuple[str, bool]] = set()
 
-    def call(self, owner: object, device: torch.device, method: Callable[[], Any]) -> Any:
+    def call(self, owner: object, name: str, device: torch.device, *arguments: Any) -> Any:
         """Return the result of a method of ``owner``."""
+        method, kind_of_call = getattr(owner, name), (name, torch.is_grad_enabled())
         if not self._is_needed:
+            if device.type == "cpu" or kind_of_call in self._tried:
+                return method(*arguments)
+            self._tried.add(kind_of_call)
             try:
-                return method()
+                return method(*arguments)
             except RuntimeError as error:
-                if device.type == "cpu" or type(error) is not RuntimeError:  # a device that is full, say
+                if type(error) is not RuntimeError:  # a device that is full, say
                     raise
                 self._is_needed = True
         # Before every call, because the end of a trial and a resume both bring back tensors on the CPU.
         attributes = getattr(owner, "__dict__", {})
         for name, value in attributes.items():
             attributes[name] = _move_from_cpu(value, device)
-        return method()
+        return method(*arguments)
 
 
 def _move_from_cpu(value: Any, device: torch.device) -> Any:

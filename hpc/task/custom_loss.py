@@ -44,7 +44,7 @@ class CustomLoss:
         if self._flatten and outputs.dim() == 3 and targets.shape[:2] == outputs.shape[:2]:
             outputs, targets = outputs.flatten(0, 1), targets.flatten(0, 1)
         try:
-            loss = self._mover.call(self.function, targets.device, lambda: self.function(outputs, targets))
+            loss = self._mover.call(self.function, "__call__", targets.device, outputs, targets)
         except Exception as error:
             if isinstance(error, RuntimeError) and type(error) is not RuntimeError:  # a device that is full, say
                 raise

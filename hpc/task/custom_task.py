@@ -148,7 +148,7 @@ class CustomTask(Task):
     def _call_user(self, method: str, model: ForwardFn, batch: Batch) -> Any:
         try:
             with self.autocast():
-                return self.mover.call(self.user, self.device, lambda: getattr(self.user, method)(model, batch))
+                return self.mover.call(self.user, method, self.device, model, batch)
         except Exception as error:
             if isinstance(error, RuntimeError) and type(error) not in {RuntimeError, NotImplementedError}:
                 raise  # a device that is full, say
