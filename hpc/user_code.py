@@ -70,8 +70,11 @@ def call_user_function(
 
 def user_error_location(error: BaseException) -> str:
     """Return the line of user code that raised an error, in parentheses; empty if the call never entered that code."""
+    ours = str(Path(__file__).parent)
     frames = traceback.extract_tb(error.__traceback__)[1:]  # the first one is our call
-    installed = ("site-packages", "dist-packages", str(Path(inspect.__file__).parent), str(Path(__file__).parent))
+    while frames and frames[0].filename.startswith(ours):
+        del frames[0]
+    installed = ("site-packages", "dist-packages", str(Path(inspect.__file__).parent), ours)
     user_frames = [frame for frame in frames if not any(folder in frame.filename for folder in installed)]
     if not frames:
         return ""
