@@ -13,14 +13,19 @@ FOLDER := import sysconfig; print(sysconfig.get_path("purelib"))
 TALK := tests/parallel/ -k "test_comm or chaos or rank_that_is_lost or thread and (replay or nothing_is_lost)"
 # Where coverage of every test is not wanted: make test PYTEST="-m 'not slow'"
 PYTEST ?=
+# The part of the tests that a step runs: see tests/suites.
+SUITE ?= all
+# CI sets this, so that the device's tests cannot skip.
+REQUIRE_DEVICE ?=
 # A step may have none of the tests that are wanted.
 NONE = $(if $(PYTEST),|| test $$? = 5)
 
 # Steps share the compiled files, so Python must write them. Each process uses one core.
 unexport PYTHONDONTWRITEBYTECODE
-ranks slurm methods hpc others lanes likely lowest: export OMP_NUM_THREADS = 1
+ranks slurm methods hpc others lanes device test-gpu likely lowest: export OMP_NUM_THREADS = 1
 
-.PHONY: demo docs reference test quick lint types imports tests likely ranks slurm methods hpc others lanes lowest format clean
+.PHONY: demo docs reference test test-extended test-gpu quick lint types imports tests likely ranks slurm methods hpc others
+.PHONY: lanes device lowest format clean
 
 demo: $(DEMO_INSTALLED)
 	@rm -rf runs/demo
@@ -38,9 +43,17 @@ docs: $(INSTALLED)
 reference: $(INSTALLED)
 	PYTHONPATH=docs $(BIN)/python -m website.reference
 
-# In parallel. The static checks run while torch is first imported; docs and lanes start when other steps have ended.
-test: $(INSTALLED) $(OPENMPI)/.installed
-	$(BIN)/python tests/gate.py lint imports types slurm ranks hpc methods others docs lanes
+# Every feature. The steps run in parallel; the static checks while torch is first imported.
+test: $(INSTALLED)
+	SUITE=main $(BIN)/python tests/gate.py lint imports types slurm ranks hpc methods others
+
+# All other tests, and the repetitions with other MPI libraries, transports and devices.
+test-extended: $(INSTALLED) $(OPENMPI)/.installed
+	SUITE=extended $(BIN)/python tests/gate.py slurm ranks others device lanes hpc methods docs
+
+# Every test that can use a device: on this machine's GPUs, or else on simulated ones.
+test-gpu: $(INSTALLED)
+	$(BIN)/pytest --device cuda --require-device $(PYTEST)
 
 # What to run all day: it starts no test after a minute.
 quick: $(INSTALLED)
@@ -64,19 +77,23 @@ likely: $(INSTALLED)
 	  $(BIN)/pytest $(PYTEST) -m "not slow and not parallel and not slurm" --within 60 $$files $(NONE)
 
 ranks: $(INSTALLED)
-	$(BIN)/pytest $(PYTEST) tests/parallel $(NONE)
+	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/parallel $(NONE)
 
 slurm: $(INSTALLED)
-	$(BIN)/pytest $(PYTEST) tests/slurm $(NONE)
+	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/slurm $(NONE)
 
 methods: $(INSTALLED)
-	$(BIN)/pytest $(PYTEST) tests/unit/structlearn $(NONE)
+	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/unit/structlearn $(NONE)
 
 hpc: $(INSTALLED)
-	$(BIN)/pytest $(PYTEST) tests/unit/hpc $(NONE)
+	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/unit/hpc $(NONE)
 
 others: $(INSTALLED)
-	$(BIN)/pytest $(PYTEST) tests $(foreach folder,parallel slurm unit/structlearn unit/hpc,--ignore tests/$(folder)) $(NONE)
+	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests $(foreach folder,parallel slurm unit/structlearn unit/hpc,--ignore tests/$(folder)) $(NONE)
+
+# A selection of test-gpu.
+device: $(INSTALLED)
+	$(BIN)/pytest --device cuda --suite device-ci $(if $(REQUIRE_DEVICE),--require-device) $(PYTEST) $(NONE)
 
 # The ranks' talk in the lanes that are not the default one (MPICH's shared memory).
 lanes: $(INSTALLED) $(OPENMPI)/.installed

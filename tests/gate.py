@@ -19,7 +19,7 @@ AT_ONCE = 5
 """For two cores: SLURM tests mostly wait, ranks do at times, and the three steps of unit tests should end together."""
 YIELDING = ("methods", "hpc", "others", "types", "docs")
 """They take what the others leave: ranks that are held up hold up those that wait for them."""
-SHARED = ("ranks", "methods", "hpc", "others")
+SHARED = ("ranks", "methods", "hpc", "others", "device")
 """When only one of them still runs, it is started once more, and both processes share its files: see conftest.py."""
 STATIC = ("lint", "imports", "types")
 """Steps that import none of the code."""

@@ -1,4 +1,4 @@
-"""Whole runs on devices: they stop, resume and export, and ordinary steps wait only where docs/guides/gpu.md says."""
+"""Whole runs on devices: they stop, resume and export, and ordinary steps wait only where the docs say."""
 
 import json
 import subprocess
@@ -27,7 +27,7 @@ NAMED_WAITS = {
     "_sign_tables": lambda _: 2,
     "InMemoryLoader.epoch_batches": lambda _: 4,  # a new pass over the data
 }
-"""The waits that the guide names, and how often each may occur in so many steps. Progress lines are off."""
+"""The waits that `Compute` names, and how often each may occur in so many steps. Progress lines are off."""
 WAITS_WITHOUT_NCCL = {"GradientBuckets", "OrderedMeans", "FlatBuffer"}
 NO_GPU = {"CUDA_VISIBLE_DEVICES": ""}
 

@@ -19,6 +19,20 @@ class Compute:
     - With NCCL, the CUDA stream waits for gradients and the host does not.
     - With glibc, a rank keeps freed blocks of up to 32 MiB for its next step. Set `MALLOC_TRIM_THRESHOLD_=131072` to
       give them back.
+
+    The host waits for a GPU at cuts, evaluations and checkpoints, at the start of a pass over the data, and at the
+    first use of a method or codec. Other steps wait only for:
+
+    | cause | how often |
+    |---|---|
+    | the progress display | when it shows a loss |
+    | `precision: float16` | every step |
+    | Alrao; `auto` | every step; every fourth. Both wait only for a copy queued four steps earlier |
+    | `auto`'s first losses | once |
+    | sums over ranks without NCCL | every sum |
+    | local SGD, synchronous EASGD | every `consensus_every` steps |
+    | uncompressed local SGD with frozen parameters or constant buffers | every round |
+    | models, callbacks and optimizers that read values, such as Prodigy | when they do |
     """
 
     device: Literal["auto", "cpu", "cuda"] = "auto"

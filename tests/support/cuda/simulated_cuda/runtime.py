@@ -69,6 +69,7 @@ def install():
     _C._cuda_memoryStats = _C._accelerator_getDeviceStats
     _C._cuda_resetPeakMemoryStats = _C._accelerator_resetPeakStats
     _C._cuda_emptyCache = collectives.wait_for_started  # cudaFree synchronizes the device
+    _C._cuda_sleep = lambda _cycles: None
     _C._cuda_clearCublasWorkspaces = lambda: None
 
     cuda = torch.cuda
