@@ -43,6 +43,7 @@ def pytest_load_initial_conftests(early_config):
                 raise pytest.UsageError(reason) from error
             return
     os.environ[device_startup.DEVICE_VARIABLE] = "cuda"
+    os.environ["HF_HUB_OFFLINE"] = "1"  # on CUDA, transformers would download kernels
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(HERE), os.environ.get("PYTHONPATH")]))
     device_startup.prepare_process()
 
