@@ -1,5 +1,6 @@
 """Build the configured model: a built-in one, or one from a user's function."""
 
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
@@ -14,6 +15,7 @@ from structlearn import models
 from structlearn.hpc.config.checks.pretrained_checks import SAFETENSORS
 from structlearn.hpc.config.sections.model import NON_BUILDER_KEYS, CustomModel, ModelConfig
 from structlearn.hpc.config.shadowed_options import takes_option
+from structlearn.hpc.data.custom.rng import preserve_torch_rngs, seed_torch_rngs
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.optim.name_patterns import matches_any, names_by_parameter
 from structlearn.hpc.user_code import call_user_function, load_user_function
@@ -46,8 +48,8 @@ def build_model(config: ModelConfig, data: DataSizes, seed: int) -> nn.Module:
         ConfigError: the network does not fit the data, or the user's function cannot be used.
     """
     quiet = nullcontext() if pretrained_path(config) is None else without_load_report(config)
-    with quiet, torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed_for(seed, "init"))
+    with quiet, preserve_torch_rngs():
+        seed_torch_rngs(seed_for(seed, "init"))
         model = _build_custom(config, data) if isinstance(config, CustomModel) else _build_builtin(config, data)
     if (scale := _run_level_option(config, "residual_scale")) not in (None, "none"):
         try:
@@ -202,7 +204,25 @@ def _build_custom(config: CustomModel, data: DataSizes) -> nn.Module:
     model = call_user_function("model", config, given)
     if not isinstance(model, nn.Module):
         raise ConfigError(f"model.name: {config.name} returned {type(model).__name__}, but a torch.nn.Module is needed")
+    if any(tensor.is_cuda for tensor in (*model.parameters(), *model.buffers())):
+        model.cpu()  # it is checked, initialized and loaded on the host; the run then moves it
+    if not config.options.get("use_kernels"):
+        disable_hub_kernels(model)
     return model
+
+
+def disable_hub_kernels(model: nn.Module) -> None:
+    """Keep torch's layers in the models of transformers, unless the user has set its variable ``USE_HUB_KERNELS``.
+
+    On a GPU, a model from ``from_pretrained`` downloads kernels at its next ``train()`` or ``eval()``. That ends a run
+    on a node without internet, and pruning and export need layers that also run on the host.
+    """
+    if "USE_HUB_KERNELS" in os.environ or not torch.cuda.is_available():
+        return
+    module: Any
+    for module in model.modules():
+        if hasattr(type(module), "set_use_kernels") and module.use_kernels:
+            module.use_kernels = False
 
 
 def narrow_model(model: nn.Module, inputs: Any, widths: Mapping[str, int]) -> None:

@@ -45,9 +45,7 @@ def to_array(values: Any, what: str) -> Array:
     Raises:
         ConfigError: the values are neither numbers nor strings, or the samples differ in size.
     """
-    if isinstance(values, list | tuple) and values and isinstance(values[0], Tensor):
-        values = [_to_host(each) for each in values]
-    values = _to_host(values)
+    values = readable_by_numpy(values)
     try:
         converted = np.asarray(values)
     except ValueError as error:  # a list of samples of several sizes
@@ -62,8 +60,10 @@ def to_array(values: Any, what: str) -> Array:
     return converted
 
 
-def _to_host(values: Any) -> Any:
-    """Move a tensor to the CPU in a dtype that numpy supports. Other values pass through."""
+def readable_by_numpy(values: Any) -> Any:
+    """Move a tensor, or a list of them, to the CPU in a dtype that numpy supports. Other values pass through."""
+    if isinstance(values, list | tuple) and values and isinstance(values[0], Tensor):
+        return [readable_by_numpy(each) for each in values]
     if not isinstance(values, Tensor):
         return values
     values = values.detach().to("cpu")

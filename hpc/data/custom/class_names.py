@@ -7,7 +7,7 @@ import numpy as np
 from torch.utils.data import ConcatDataset
 
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data.custom.arrays import Array
+from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy
 from structlearn.hpc.data.custom.target_encoding import EncodedTargets, encode_targets
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.integer_targets import quantity_notes
@@ -31,7 +31,7 @@ def stored_targets(dataset: Any) -> Any:
     if is_subset(dataset):
         inner = stored_targets(dataset.dataset)
         return None if inner is None else np.asarray(inner)[np.asarray(dataset.indices)]
-    return getattr(dataset, "targets", None)
+    return readable_by_numpy(getattr(dataset, "targets", None))
 
 
 def encode_classes(

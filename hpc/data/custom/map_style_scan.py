@@ -18,6 +18,7 @@ from structlearn.hpc.data.custom.arrays import (
     to_tensor,
 )
 from structlearn.hpc.data.custom.class_names import encode_classes, is_subset, stored_targets
+from structlearn.hpc.data.custom.current_gpu import gpu_initializer
 from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MapStyleSamples
 from structlearn.hpc.data.custom.masks import MaskCounts, fit_mask_encoding
 from structlearn.hpc.data.custom.rng import seeded_global_rngs
@@ -105,7 +106,7 @@ def _read_segmentation(
         def count(number: int) -> MaskCounts:
             return MaskCounts.of_mask(origin.read_mask(number)[1], number)
 
-        with ThreadPoolExecutor(threads) as pool:
+        with ThreadPoolExecutor(threads, initializer=gpu_initializer()) as pool:
             return MaskCounts.join(list(pool.map(count, range(len(origin.samples)))))
 
     counts = {part: count_classes(origin) for part, origin in origins.items()}
@@ -159,6 +160,6 @@ def _read_targets(origin: UserDataset, threads: int) -> tuple[Array, int]:
         found, target = origin.read_raw(number)
         return np.asarray(target), int(found.max()) if found.dtype == torch.int64 else 0
 
-    with ThreadPoolExecutor(threads) as pool:
+    with ThreadPoolExecutor(threads, initializer=gpu_initializer()) as pool:
         read = list(pool.map(read_target, range(count)))
     return to_array([target for target, _ in read], what), max(largest for _, largest in read)

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 
+from structlearn.hpc.data.custom.current_gpu import current_gpu
 from structlearn.torch_utils.restore_state import preserve_python_rng_state
 
 _RANDOM_FUNCTIONS: Final = frozenset(
@@ -29,16 +30,31 @@ _RANDOM_LIKE_FUNCTIONS: Final[Mapping[Any, str]] = {torch.rand_like: "uniform_",
 
 
 @contextmanager
+def preserve_torch_rngs() -> Iterator[None]:
+    """Restore torch's global generators on exit: the CPU's, and that of this rank's GPU."""
+    gpu = current_gpu()
+    with torch.random.fork_rng(devices=[] if gpu is None else [gpu]):
+        yield
+
+
+def seed_torch_rngs(seed: int) -> None:
+    """Seed the generators that :func:`preserve_torch_rngs` restores. `torch.manual_seed` would seed every GPU."""
+    torch.default_generator.manual_seed(seed)
+    if current_gpu() is not None:
+        torch.cuda.manual_seed(seed)
+
+
+@contextmanager
 def seeded_global_rngs(seed: int) -> Iterator[None]:
     """Seed the global generators, and restore their states on exit. For the main thread only."""
-    with torch.random.fork_rng(devices=[]), preserve_python_rng_state():
-        torch.manual_seed(seed)
+    with preserve_torch_rngs(), preserve_python_rng_state():
+        seed_torch_rngs(seed)
         _seed_python_and_numpy(seed)
         yield
 
 
 class ThreadLocalRng(TorchFunctionMode):
-    """Make the current thread draw torch's random numbers from a private generator.
+    """Make the current thread draw torch's random numbers from private generators, one for each device.
 
     Python's and numpy's generators are seeded too. All threads share those, so their numbers are reproducible only if a
     single thread draws.
@@ -46,7 +62,8 @@ class ThreadLocalRng(TorchFunctionMode):
 
     def __init__(self, seed: int) -> None:
         super().__init__()
-        self._generator = torch.Generator().manual_seed(seed)
+        self._seed = seed
+        self._generators: dict[torch.device, torch.Generator] = {}
         _seed_python_and_numpy(seed)
 
     def __torch_function__(
@@ -55,12 +72,26 @@ class ThreadLocalRng(TorchFunctionMode):
         """Call a torch function, passing the private generator to random functions that were given none."""
         options = dict(kwargs or {})
         if function in _RANDOM_LIKE_FUNCTIONS:
-            return getattr(torch.empty_like(*args, **options), _RANDOM_LIKE_FUNCTIONS[function])(
-                generator=self._generator
-            )
+            result = torch.empty_like(*args, **options)
+            return getattr(result, _RANDOM_LIKE_FUNCTIONS[function])(generator=self._generator(result.device))
         if function in _RANDOM_FUNCTIONS and options.get("generator") is None:
-            options["generator"] = self._generator
+            options["generator"] = self._generator(_result_device(args, options))
         return function(*args, **options)
+
+    def _generator(self, device: torch.device) -> torch.Generator:
+        if device not in self._generators:
+            self._generators[device] = torch.Generator(device).manual_seed(self._seed)
+        return self._generators[device]
+
+
+def _result_device(args: Iterable[Any], options: Mapping[str, Any]) -> torch.device:
+    """Return the device on which a random function draws, with its index."""
+    if options.get("device") is not None:
+        return torch.empty(0, device=options["device"]).device
+    for value in (*args, *options.values()):
+        if isinstance(value, torch.Tensor) and value.is_cuda:
+            return value.device
+    return torch.device("cpu")
 
 
 def _seed_python_and_numpy(seed: int) -> None:

@@ -82,7 +82,7 @@ class UserDataset:
         return f"{self.name}: sample {number} of {self.part!r}{whole}"
 
     def read_raw(self, number: int, draw: int = 0) -> tuple[Tensor, Any]:
-        """Return a sample's input as a tensor, and its target unchanged.
+        """Return a sample's input as a tensor, and its target as it is given; both on the host.
 
         Args:
             number: the sample's index.
@@ -104,7 +104,8 @@ class UserDataset:
                 f"{what} is of type {type(sample).__name__}; return an input and its target: (input, target)"
             )
         found = to_input_tensor(_add_batch_axis(sample[0]), f"{what}: its inputs", single=True)[0]
-        return found if self.convert is None else self.convert(found), sample[1]
+        target = sample[1].cpu() if isinstance(sample[1], Tensor) else sample[1]
+        return found if self.convert is None else self.convert(found), target
 
     def read_mask(self, number: int, draw: int = 0) -> tuple[Tensor, Array]:
         """Return a sample's input, and its mask with the values that the dataset gives."""

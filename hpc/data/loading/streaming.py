@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from structlearn.hpc.data.custom.current_gpu import gpu_initializer
 from structlearn.hpc.data.dataset import DataSet, PartName
 from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples, PendingBatch, RawBatch
 from structlearn.hpc.data.loading.batch_loader import Batch, BatchLoader
@@ -52,7 +53,9 @@ class StreamingLoader(BatchLoader):
         scaler = dataset.scaler and dataset.scaler.to(device)
         self._format = BatchFormat(device, dataset.mean.to(device), dataset.std.to(device), channels_last, scaler)
         self._ahead = ahead
-        self._threads = ThreadPoolExecutor(threads, thread_name_prefix="structlearn-read")
+        self._threads = ThreadPoolExecutor(
+            threads, thread_name_prefix="structlearn-read", initializer=gpu_initializer()
+        )
         self._copy_stream = torch.cuda.Stream(device) if device.type == "cuda" else None
 
     def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:

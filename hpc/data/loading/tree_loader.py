@@ -16,7 +16,6 @@ from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import sole_input
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
-from structlearn.torch_utils.restore_state import preserve_rng_state
 
 T = TypeVar("T")
 
@@ -100,8 +99,7 @@ class TreeLoader(BatchLoader):
     def _start(self, task: Callable[[], T], futures: deque[Future[T]]) -> Callable[[], T]:
         """Start a task, add it to `futures`, and return the function that waits for its result."""
         if self._reader.exclusive:
-            with preserve_rng_state(self._device):
-                result = self._reader.call(task)
+            result = self._reader.call(task)
             return lambda: result
         futures.append(self._reader.submit(task))
         return partial(self._reader.result, futures[-1])
@@ -112,7 +110,7 @@ class TreeLoader(BatchLoader):
         if self._device.type != "cuda":
             return batch
         with torch.cuda.device(self._device):  # a new thread starts on device 0: keep off a device of another rank
-            return map_tensors(lambda each: each if each.is_cuda or each.is_sparse else each.pin_memory(), batch)
+            return map_tensors(lambda each: each if each.is_sparse else each.pin_memory(), batch)
 
     def _to_device(self, batch: Batch) -> Batch:
         if self._device.type != "cpu":

@@ -7,7 +7,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.batch_tree import Batch, describe_tree, iter_tensors, label_key, split_batch
+from structlearn.hpc.data.batch_tree import Batch, describe_tree, iter_tensors, label_key, map_tensors, split_batch
 from structlearn.hpc.data.custom.arrays import to_input_tensor
 from structlearn.hpc.data.custom.masks import MaskEncoding, to_masks
 from structlearn.hpc.data.dataset import Task
@@ -66,8 +66,10 @@ class Batcher:
         """
         try:
             if isinstance(self.collate, str):
-                return self.convert(stack_samples(samples, pad=self.collate == "pad"), what)
-            return self.convert(make_plain(self._call_collate(self.collate, samples, draw, what)), what)
+                batch = stack_samples(samples, pad=self.collate == "pad")
+            else:
+                batch = make_plain(self._call_collate(self.collate, samples, draw, what))
+            return self.convert(map_tensors(Tensor.cpu, batch), what)
         except CollateError as error:
             raise ConfigError(f"{self.name}: in {what}, {error}") from None
 

@@ -11,7 +11,8 @@ from typing import Any, Final, TypeVar
 
 import torch
 
-from structlearn.hpc.data.custom.rng import ThreadLocalRng
+from structlearn.hpc.data.custom.current_gpu import gpu_initializer
+from structlearn.hpc.data.custom.rng import ThreadLocalRng, preserve_torch_rngs, seed_torch_rngs
 from structlearn.hpc.errors import RunError
 from structlearn.torch_utils.restore_state import preserve_python_rng_state
 
@@ -39,9 +40,9 @@ class ReaderThreads:
         self.count, self.exclusive = count, False
         self._name, self._deadline_s, self._last_progress = name, deadline_s, 0.0
         self._tasks: _Tasks = SimpleQueue()
+        arguments = self._tasks, count == 1, gpu_initializer()
         threads = [
-            threading.Thread(target=_work, args=(self._tasks, count == 1), name="structlearn-read", daemon=True)
-            for _ in range(count)
+            threading.Thread(target=_work, args=arguments, name="structlearn-read", daemon=True) for _ in range(count)
         ]
         for thread in threads:
             thread.start()
@@ -71,13 +72,13 @@ class ReaderThreads:
         return future.result()
 
     def call(self, task: Callable[[], T]) -> T:
-        """Run a task and wait for it. torch's global generator is left as it is."""
-        with torch.random.fork_rng(devices=[]):
+        """Run a task and wait for it. torch's global generators are left as they are."""
+        with preserve_torch_rngs():
             return self.result(self.submit(task))
 
     def detect_global_rng(self, task: Callable[[], object]) -> None:
         """Run a task, and set :attr:`exclusive` if it has touched torch's global generator."""
-        with torch.random.fork_rng(devices=[]):
+        with preserve_torch_rngs():
             torch.rand(1)  # no seed gives the state after this
             before = torch.get_rng_state()
             self.result(self.submit(task))
@@ -88,11 +89,12 @@ class ReaderThreads:
         private = ThreadLocalRng(seed)
         if not self.exclusive:
             return private
-        torch.default_generator.manual_seed(seed)
+        seed_torch_rngs(seed)
         return nullcontext()
 
 
-def _work(tasks: _Tasks, restores: bool) -> None:
+def _work(tasks: _Tasks, restores: bool, initialize: Callable[[], None]) -> None:
+    initialize()
     while (item := tasks.get()) is not None:
         _run(*item, preserve_python_rng_state() if restores else nullcontext())
         del item  # it refers to the owner of this thread, which could then never be collected

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data.batch_tree import Batch, describe_tree, iter_tensors, label_key, split_batch
+from structlearn.hpc.data.custom.arrays import readable_by_numpy
 from structlearn.hpc.data.custom.class_names import is_subset, stored_targets
 from structlearn.hpc.data.dataset import Task
 from structlearn.hpc.data.stratified_sampling import Indices
@@ -95,7 +96,7 @@ def stored_classes(dataset: Any) -> Indices | None:
             column = dataset.with_format("numpy")[key][:] if key else None
         else:
             column = stored_targets(dataset)
-        classes = np.asarray(column)
+        classes = np.asarray(readable_by_numpy(column))
         if classes.dtype.kind in "biu" and classes.shape == (len(dataset),):
             return classes.astype(np.int64)
     return None

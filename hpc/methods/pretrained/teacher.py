@@ -15,10 +15,12 @@ from structlearn import methods
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.teacher_checks import names_function
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.data.custom.rng import preserve_torch_rngs, seed_torch_rngs
 from structlearn.hpc.data.dataset import DataSet, fingerprints_match
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.methods.build_model import disable_hub_kernels
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
 from structlearn.hpc.methods.pretrained.data_inheritance import sample_history
 from structlearn.hpc.methods.torch_state import state_checksum
@@ -26,7 +28,6 @@ from structlearn.hpc.user_code import load_user_object, user_error_location
 from structlearn.methods.method import Method
 from structlearn.seeding import seed_for
 from structlearn.torch_utils.model_outputs import find_logits
-from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators
 
 Affine = tuple[Tensor, Tensor]
 """A scale and a shift."""
@@ -45,7 +46,7 @@ def distillation_methods(
         if not isinstance(each, methods.distill):
             continue
         key, given = f"regularizers.{number}.teacher", str(each.teacher)
-        with preserve_rng_state(torch.device("cpu")):
+        with preserve_torch_rngs():
             if names_function(given):
                 teacher = _from_function(key, given, dataset, config.seed)
             else:
@@ -66,7 +67,7 @@ def _from_function(key: str, given: str, dataset: DataSet, seed: int) -> nn.Modu
     taken: dict[str, Any] = {}
     with suppress(TypeError, ValueError):  # some C functions have no signature
         taken = {name: value for name, value in sizes.items() if name in inspect.signature(function).parameters}
-    seed_generators(nn.Identity(), seed_for(seed, "teacher"))
+    seed_torch_rngs(seed_for(seed, "teacher"))
     try:
         teacher = function(**taken)
     except Exception as error:
@@ -76,6 +77,7 @@ def _from_function(key: str, given: str, dataset: DataSet, seed: int) -> nn.Modu
         ) from error
     if not isinstance(teacher, nn.Module):
         raise ConfigError(f"{key}: {given} returned {type(teacher).__name__}, but a torch.nn.Module is needed")
+    disable_hub_kernels(teacher)
     return _adapted(teacher, None, _target_conversion(None, dataset.scaler))
 
 

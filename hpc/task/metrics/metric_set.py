@@ -15,6 +15,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import RESERVED_NAMES, Mode, mode_by_name
 from structlearn.hpc.data.batch_tree import describe_tree
+from structlearn.hpc.data.custom.rng import preserve_torch_rngs
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.task.custom_task import CustomTask
@@ -161,7 +162,7 @@ class MetricSet:
     def _guard(self, entry: MetricEntry, batch: Predictions | None = None) -> Iterator[None]:
         """Keep the error of a metric's code as a message. Keep its random numbers from changing the training's."""
         try:
-            with torch.random.fork_rng(devices=[]):
+            with preserve_torch_rngs():
                 yield
         except UnsuitedMetricError as error:
             self._error = f"{entry.title} {error}"

@@ -5,6 +5,7 @@ import sys
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE, rng_state
 from torch import nn
 
 import structlearn
@@ -44,6 +45,8 @@ def layers(input_shape, outputs, variant):
         net[2].eval()
     if variant == "hooked":
         net[2].register_forward_hook(lambda _, __, y: y.tanh())
+    if variant == "moved":
+        net.to(DEVICE)
     return net.eval() if variant == "loaded" else net
 
 
@@ -141,6 +144,24 @@ def test_a_model_wholly_in_eval_trains_as_any_other(run):
         load_finished_run(run("layers", {"variant": each}, each)).model.state_dict() for each in ("loaded", "usual")
     )
     assert state_checksum(loaded.values()) == state_checksum(usual.values())
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("key", ["initialisation", "weights"])
+def test_a_model_that_its_function_moves_to_the_gpu_trains_as_any_other(run, key):
+    value = str(run("layers", {"variant": "usual"})) if key == "weights" else "lsuv"
+    moved, usual = (
+        load_finished_run(run("layers", {"variant": variant, key: value}, variant)).model.state_dict()
+        for variant in ("moved", "usual")
+    )
+    assert state_checksum(moved.values()) == state_checksum(usual.values())
+
+
+def test_loading_a_run_leaves_the_random_generators_alone(run):
+    folder = run("layers", {"variant": "usual"})
+    before = rng_state()
+    load_finished_run(folder)
+    assert all(map(torch.equal, rng_state(), before))
 
 
 def test_what_eval_merges_into_weights_is_merged_once(run):

@@ -235,3 +235,11 @@ def test_save_pruned_has_the_tokenizer_and_promises_only_what_loads(tmp_path, ca
     assert "structlearn.load_pruned(folder, model)" in caplog.text
     loaded = structlearn.load_pruned(tmp_path / "head", build(head=3))
     torch.testing.assert_close(loaded(**INPUTS).logits, model(**INPUTS).logits)
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("name", ["plain", "lora head"])
+def test_a_model_downloads_no_kernels_on_a_gpu(name, monkeypatch):
+    monkeypatch.delenv("USE_HUB_KERNELS", raising=False)
+    model = load_finished_run(trained(name), plain=False).model
+    assert not any(getattr(module, "use_kernels", False) for module in model.modules())

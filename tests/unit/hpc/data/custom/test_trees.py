@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE, rng_state
 from torch.utils.data import Subset, TensorDataset, default_collate
 
 from structlearn.hpc.config.identity import compute_run_id
@@ -40,7 +41,7 @@ class Samples:
 
 def loader(dataset: DataSet, batch_size: int = 8, rank: int = 0, world_size: int = 1) -> Any:
     config = CustomData(name="mine:load", batch_size=batch_size)
-    return build_loader(dataset, config, torch.device("cpu"), seed=0, rank=rank, world_size=world_size)
+    return build_loader(dataset, config, DEVICE, seed=0, rank=rank, world_size=world_size)
 
 
 def same(one: Any, other: Any) -> None:
@@ -144,9 +145,9 @@ def test_random_numbers_follow_from_the_position(load_custom: Loaded, user_modul
 
     user_module.collate = lambda samples: {**default_collate(samples), "mask": draw()}
     data = load_custom(Samples(sample), collate="mine:collate")
-    before = torch.get_rng_state(), random.getstate()
+    before = rng_state(), random.getstate()
     whole, later, other = (list(loader(data).epoch_batches(*each)) for each in ((0, 0), (0, 3), (1, 0)))
-    assert torch.equal(torch.get_rng_state(), before[0])
+    assert all(map(torch.equal, rng_state(), before[0]))
     assert random.getstate() == before[1]
     same(whole[3:], later)
     assert len({float(each["mask"]) for each in whole + other}) == 2 * len(whole)
@@ -154,6 +155,53 @@ def test_random_numbers_follow_from_the_position(load_custom: Loaded, user_modul
     same(torch.cat(halves), whole[0]["x"])
     fixed = {value for each in whole + other for value in each["fixed"].flatten().tolist()}
     assert (len(fixed) <= len(data.train)) == seeds_torch
+
+
+def with_stored_targets(x: Any, y: Any) -> Any:
+    samples: Any = Samples(lambda i: (x[i], y[i]))
+    samples.targets, samples.classes = y, ["a", "b", "c"]
+    return Subset(samples, range(N))
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize(
+    ("make", "keys"),
+    [
+        (TensorDataset, {}),
+        (TensorDataset, {"collate": "torch.utils.data:default_collate"}),
+        (with_stored_targets, {}),
+        (lambda x, y: Samples(lambda i: (x[i], y[i])), {}),
+        (lambda x, y: [{"x": x[i], "labels": y[i]} for i in range(N)], {}),
+        (lambda x, y: {"x": x, "labels": y}, {}),
+    ],
+    ids=["tensors", "collated", "stored targets", "pairs", "dicts", "columns"],
+)
+def test_samples_on_the_gpu_give_the_same_batches(load_custom: Loaded, make: Any, keys: Any) -> None:
+    on_host, on_gpu = load_custom(make(X, Y), **keys), load_custom(make(X.cuda(), Y.cuda()), **keys)
+    assert on_gpu.fingerprint() == on_host.fingerprint()
+    same(list(loader(on_gpu).epoch_batches(0)), list(loader(on_host).epoch_batches(0)))
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("is_pair", [True, False])
+def test_samples_drawn_on_the_gpu_use_that_of_the_rank_and_leave_its_generator(
+    load_custom: Loaded, is_pair: bool
+) -> None:
+    device, used = torch.device("cuda", torch.cuda.device_count() - 1), set()
+
+    def sample(number: int) -> Any:
+        x = torch.rand(3, device="cuda")
+        x = x + torch.randn_like(x) + x.bernoulli()
+        used.add(x.device)
+        return (x, number % 3) if is_pair else {"x": x, "labels": number % 3}
+
+    with torch.cuda.device(device):
+        before = rng_state()
+        config = CustomData(name="mine:load", batch_size=8)
+        batches = build_loader(load_custom(Samples(sample)), config, device, seed=0, rank=0, world_size=1)
+        same(list(batches.epoch_batches(0)), list(batches.epoch_batches(0)))
+        same(rng_state(), before)
+    assert used == {device}
 
 
 def test_the_fingerprint_changes_with_a_value(load_custom: Loaded) -> None:
