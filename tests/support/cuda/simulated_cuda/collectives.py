@@ -94,6 +94,7 @@ def install():
     distributed.is_nccl_available = lambda: True
     for name in _COLLECTIVES:
         setattr(_Gloo, name, _on_host_views(getattr(_Gloo, name)))
+    distributed.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's statistics need CUDA's timer
     # DDP and the functions of torch.distributed call operators.
     with warnings.catch_warnings(action="ignore"):  # about replacing a kernel
         for name in _OPERATORS:

@@ -4,8 +4,8 @@ import torch
 
 from simulated_cuda import load_library
 
-IN_LIBRARY = {"empty", "empty_strided", "copy_"}
-"""Operators with a kernel of their own in csrc/kernels.h."""
+OWN_KERNEL = {"empty", "empty_strided", "copy_", "_efficientzerotensor"}
+"""Operators with a kernel of their own, in csrc/kernels.h or below."""
 ANY_DEVICE = {
     *("as_strided", "view", "_reshape_alias", "unfold", "view_as_real", "view_as_complex"),
     *("resize_", "set_", "is_set_to", "native_dropout"),
@@ -31,13 +31,14 @@ def register():
             library.register_unchanged(name.encode(), False)
         elif _base_name(name) in SOFTMAX:
             library.register_softmax(name.encode(), False)
-        elif _base_name(name) not in IN_LIBRARY:
+        elif _base_name(name) not in OWN_KERNEL:
             library.register_on_host(name.encode(), False)
     for name in _operators_of("SparseCPU"):
         if _base_name(name) in ANY_DEVICE_SPARSE:
             library.register_unchanged(name.encode(), True)
         else:
             library.register_on_host(name.encode(), True)
+    _ATEN.impl("_efficientzerotensor", torch.zeros, "CUDA")
 
     # Only CUDA has these. Recurrent cells always take them, and recurrent layers do without cuDNN.
     _ATEN.impl("_thnn_fused_lstm_cell", _lstm_cell, "CUDA")
