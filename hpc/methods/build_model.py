@@ -1,6 +1,5 @@
 """Build the configured model: a built-in one, or one from a user's function."""
 
-import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
@@ -8,7 +7,6 @@ from importlib import import_module
 from inspect import Parameter, signature
 from typing import Any, Final, Protocol
 
-import torch
 from torch import nn
 
 from structlearn import models
@@ -20,6 +18,7 @@ from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.optim.name_patterns import matches_any, names_by_parameter
 from structlearn.hpc.user_code import call_user_function, load_user_function
 from structlearn.initialisation import STARTS, scale_residuals
+from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.seeding import seed_for
 from structlearn.spellings import released_value
 from structlearn.structure import Plan, Structure
@@ -209,20 +208,6 @@ def _build_custom(config: CustomModel, data: DataSizes) -> nn.Module:
     if not config.options.get("use_kernels"):
         disable_hub_kernels(model)
     return model
-
-
-def disable_hub_kernels(model: nn.Module) -> None:
-    """Keep torch's layers in the models of transformers, unless the user has set its variable ``USE_HUB_KERNELS``.
-
-    On a GPU, a model from ``from_pretrained`` downloads kernels at its next ``train()`` or ``eval()``. That ends a run
-    on a node without internet, and pruning and export need layers that also run on the host.
-    """
-    if "USE_HUB_KERNELS" in os.environ or not torch.cuda.is_available():
-        return
-    module: Any
-    for module in model.modules():
-        if hasattr(type(module), "set_use_kernels") and module.use_kernels:
-            module.use_kernels = False
 
 
 def narrow_model(model: nn.Module, inputs: Any, widths: Mapping[str, int]) -> None:

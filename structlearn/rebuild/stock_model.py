@@ -15,7 +15,13 @@ from structlearn.rebuild.block_deletion import without_removed_blocks
 from structlearn.rebuild.config_search import matching_configs
 from structlearn.rebuild.constant_folding import TOLERANCE, fold_constants
 from structlearn.rebuild.pruned_shape import all_tensors, tied_names
-from structlearn.rebuild.transformers_models import MASK_EMBEDDING, building_quietly, dtype_key, random_inputs
+from structlearn.rebuild.transformers_models import (
+    MASK_EMBEDDING,
+    building_quietly,
+    disable_hub_kernels,
+    dtype_key,
+    random_inputs,
+)
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.example_inputs import arguments_to_device, call_with_arguments, example_arguments
@@ -94,6 +100,7 @@ def _load(model: Any, config: Any) -> nn.Module:
         stock.generation_config = copy.deepcopy(model.generation_config)
     for name, each in all_tensors(stock).items():
         _follow(each, tensors[name])
+    disable_hub_kernels(stock)
     moved: nn.Module = stock.to(model.device).eval()
     return moved
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 import warnings
@@ -40,6 +41,20 @@ def inner_transformers(model: nn.Module) -> list[Any]:
     if is_transformers_model(model):
         return [model]
     return list(dict.fromkeys(inner for child in model.children() for inner in inner_transformers(child)))
+
+
+def disable_hub_kernels(model: nn.Module) -> None:
+    """Keep torch's layers in the models of transformers, unless the user has set its variable ``USE_HUB_KERNELS``.
+
+    On a GPU, a model from ``from_pretrained`` downloads kernels at its next ``train()`` or ``eval()``. That fails
+    on a node without internet, and pruning and export need layers that can be traced and also run on the host.
+    """
+    if "USE_HUB_KERNELS" in os.environ or not torch.cuda.is_available():
+        return
+    module: Any
+    for module in model.modules():
+        if hasattr(type(module), "set_use_kernels") and module.use_kernels:
+            module.use_kernels = False
 
 
 def uncut_config(model: nn.Module) -> Any:

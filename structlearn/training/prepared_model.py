@@ -13,6 +13,8 @@ from torch import Tensor, nn
 from structlearn.alrao import Alrao
 from structlearn.budget import StepPruner
 from structlearn.methods.sparsity import Sparsity
+from structlearn.methods.unit_pruning import UnitRemoval
+from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.structure import Structure
 from structlearn.torch_utils.example_inputs import Example, example_arguments, place_arguments
 from structlearn.torch_utils.restore_state import preserve_rng_state
@@ -61,6 +63,8 @@ class PreparedModel:
         is_redrawn = any(map(is_scaled, methods))
         self._first_setting = replace(setting, trained=setting.keeps(model)) if is_redrawn else setting
         """The setting for converting the model again, when its weights no longer show whether it was pretrained."""
+        if any(isinstance(method, UnitRemoval | Sparsity) for method in methods):
+            disable_hub_kernels(model)
         self.model = model = convert_model(model, self.methods, setting, seed)
         self.regularizers = attach_regularizers(model, self.methods, setting)
         self.acting: list[StepHook] = []

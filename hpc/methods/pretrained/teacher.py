@@ -20,12 +20,12 @@ from structlearn.hpc.data.dataset import DataSet, fingerprints_match
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.methods.build_model import disable_hub_kernels
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
 from structlearn.hpc.methods.pretrained.data_inheritance import sample_history
 from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.user_code import load_user_object, user_error_location
 from structlearn.methods.method import Method
+from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.seeding import seed_for
 from structlearn.torch_utils.model_outputs import find_logits
 

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
+from devices import ON_CUDA
 
 from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
@@ -40,7 +41,8 @@ print(type(child).__name__, child.wait(120))
 def test_runs_of_a_worker_have_the_same_bits_and_nothing_of_each_other(cold, train, tmp_path):
     (tmp_path / "mine.py").write_text(MODEL)
     (tmp_path / "sweep.yaml").write_text(
-        "{run_dir: s, epochs: 2, model: {name: 'mine:build'}, sweep: {seeds: [1, 2, 3]}, resources: {pack: 2}}"
+        "{run_dir: s, epochs: 2, model: {name: 'mine:build'}, sweep: {seeds: [1, 2, 3]}, "
+        f"resources: {{pack: 2, gpus_per_rank: {int(ON_CUDA)}}}}}"
     )
     env = cold | {"STRUCTLEARN_LOCAL": str(tmp_path / "tokens"), "OMP_NUM_THREADS": "2"}
     line = [sys.executable, "-m", "structlearn.jobs", "submit", "sweep.yaml", "--cluster", "local"]
