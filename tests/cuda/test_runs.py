@@ -1,6 +1,7 @@
 """Whole runs on devices: they stop, resume and export, and ordinary steps wait only where the docs say."""
 
 import json
+import shutil
 import subprocess
 import sys
 
@@ -28,7 +29,7 @@ NAMED_WAITS = {
     "InMemoryLoader.epoch_batches": lambda _: 4,  # a new pass over the data
 }
 """The waits that `Compute` names, and how often each may occur in so many steps. Progress lines are off."""
-WAITS_WITHOUT_NCCL = {"GradientBuckets", "OrderedMeans", "FlatBuffer"}
+WAITS_WITHOUT_NCCL = {"GradientReducer", "OrderedMeans", "FlatBuffer"}
 NO_GPU = {"CUDA_VISIBLE_DEVICES": ""}
 
 
@@ -62,13 +63,14 @@ def stop_and_resume(train, tmp_path):
     return run
 
 
-def check_devices_and_waits(seen):
+def check_devices_and_waits(seen, backend="auto"):
+    has_nccl = backend == "auto" and torch.cuda.device_count() >= len(seen)
     assert sum(part["steps"] for parts in seen for part in parts) > 20
     for rank, parts in enumerate(seen):
         for part in parts:
             assert part["device"] == f"cuda:{rank % torch.cuda.device_count()}"
             for place, count in part["waits"].items():
-                if torch.cuda.device_count() < len(seen) and place.partition(".")[0] in WAITS_WITHOUT_NCCL:
+                if not has_nccl and place.partition(".")[0] in WAITS_WITHOUT_NCCL:
                     continue
                 assert place in NAMED_WAITS
                 assert count <= NAMED_WAITS[place](part["steps"]), place
@@ -134,6 +136,18 @@ def test_an_exchange_stops_and_resumes(name, stop_and_resume):
     summary, seen = stop_and_resume(DIGITS | {"exchange": EXCHANGES[name]}, ranks=2)
     check_devices_and_waits(seen)
     assert summary["test_accuracy"] > 0.5
+
+
+@pytest.mark.parallel
+@pytest.mark.parametrize("name", ["sync", "sync, powersgd", "local SGD", "local SGD, sign"])
+def test_all_backends_give_one_result(name, stop_and_resume, tmp_path):
+    losses = []
+    for compute in ({"backend": "auto"}, {"backend": "mpi"}, {"backend": "mpi", "device_pointers": "never"}):
+        summary, seen = stop_and_resume(DIGITS | {"exchange": EXCHANGES[name], "compute": compute}, ranks=2)
+        check_devices_and_waits(seen, compute["backend"])
+        losses.append(summary["test_loss"])
+        shutil.rmtree(tmp_path / "run")
+    assert losses[1:] == pytest.approx([losses[0]] * 2, rel=1e-3)
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adagrad", "adam", "auto", "alrao"])

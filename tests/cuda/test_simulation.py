@@ -8,14 +8,18 @@ from datetime import timedelta
 
 import pytest
 import torch
-from devices import SIMULATED, host_waits
+from devices import ON_CUDA, SIMULATED, host_waits
 from torch import distributed, nn
 
 import structlearn
 from structlearn import methods
 from structlearn.torch_utils.delayed_read import DelayedRead
 
-pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not SIMULATED, reason="these faults are races on a real GPU")]
+pytestmark = [
+    pytest.mark.gpu,
+    pytest.mark.skipif(ON_CUDA and not SIMULATED, reason="these faults are races on a real GPU"),
+    pytest.mark.skipif(SIMULATED and torch.cuda.device_count() < 4, reason="CUDA_VISIBLE_DEVICES hides devices"),
+]
 
 
 def ones(*shape, device="cuda"):

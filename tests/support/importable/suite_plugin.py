@@ -22,10 +22,10 @@ def read_list(name):
     return {prefix: rules[prefix] for prefix in sorted(rules, key=len, reverse=True)}
 
 
-def is_in_suite(suite, test):
+def is_in_suite(suite, test, *, default=False):
     if suite == "main":
         return not is_in_suite("extended", test)
-    return next((included for prefix, included in read_list(suite).items() if test.startswith(prefix)), False)
+    return next((included for prefix, included in read_list(suite).items() if test.startswith(prefix)), default)
 
 
 def pytest_addoption(parser):
@@ -63,8 +63,8 @@ def pytest_collection_modifyitems(config, items):
         _refuse_stale_lines(suite, names)
     selected, others = [], []
     for item, name in zip(items, names, strict=True):
-        runs_nowhere_else = suite.startswith("device") and item.get_closest_marker("gpu")
-        (selected if runs_nowhere_else or is_in_suite(suite, name) else others).append(item)
+        needs_device = suite.startswith("device") and item.get_closest_marker("gpu") is not None
+        (selected if is_in_suite(suite, name, default=needs_device) else others).append(item)
     config.hook.pytest_deselected(items=others)
     items[:] = selected
 

@@ -79,6 +79,13 @@ inline void run_unchanged(const OperatorHandle& op, DispatchKeySet keys, Stack* 
   op.redispatchBoxed(host_key(keys), stack);
 }
 
+// The CPU's kernel corrupts memory for a few channels in channels-last: see hpc/accelerator/narrow_convolutions.py.
+inline void avoid_narrow_channels_last(Call& call) {
+  if (call.name != "convolution_backward" || call.arguments[2].toTensor().size(1) >= 16) return;
+  if (call.arguments[2].toTensor().size(-1) > 1) return;  // only 1 x 1 filters
+  for (IValue& tensor : call.arguments.first(3)) tensor = tensor.toTensor().clone(MemoryFormat::Contiguous);
+}
+
 // Check the arguments as CUDA does, run the CPU's kernel on views of them, and hand its results to the device.
 inline void run_on_host(const OperatorHandle& op, DispatchKeySet keys, Stack* stack) {
   Call call(op.schema(), *stack);
@@ -102,6 +109,7 @@ inline void run_on_host(const OperatorHandle& op, DispatchKeySet keys, Stack* st
       argument = map_tensors(argument, [&](const Tensor& tensor) { return views.to_host(tensor); });
     }
   }
+  avoid_narrow_channels_last(call);
   op.redispatchBoxed(host_key(keys), stack);
   for (IValue& result : std::span(*stack).last(call.schema.returns().size())) {
     result = map_tensors(result, [&](const Tensor& tensor) { return views.to_device(tensor); });
