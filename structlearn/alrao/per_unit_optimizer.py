@@ -23,7 +23,7 @@ from structlearn.unit_table import UnitTable, build_unit_table, max_abs_per_unit
 from structlearn.weight_decay import no_decay_parameters
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from structlearn.structure import Cut
     from structlearn.weight_decay import Decay
@@ -193,6 +193,14 @@ class PerUnit(Optimizer):
         count: Tensor = group["lost"].sum()
         return count
 
+    def state_dict(self) -> dict[str, Any]:
+        """Return torch's state dict. On a device, its group also holds the flags of a divergence not yet handled."""
+        state_dict = super().state_dict()
+        pending = [] if self._delayed_flags is None else self._delayed_flags.pending()
+        if any(map(any, pending)):
+            state_dict["param_groups"][0]["pending_flags"] = pending
+        return state_dict
+
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the result of `state_dict`, rates and lost units included."""
         device, clip = self.param_groups[0]["rates"].device, self.param_groups[0]["clip_units"]
@@ -201,6 +209,9 @@ class PerUnit(Optimizer):
             group.setdefault("clip_units", clip)  # earlier versions had no such option
             for key in ("rates", "lost", "start"):
                 group[key] = torch.as_tensor(group[key], device=device).clone()
+            pending = group.pop("pending_flags", [])  # a CPU needs none: it sees the divergence in its next loss
+            if self._delayed_flags is not None:
+                self._delayed_flags = DelayedFlags(pending)
         self._broadcast_rates()
         self._save_statistics()
 
@@ -259,6 +270,8 @@ class PerUnit(Optimizer):
         self.redraw(torch.where(group["lost"], self._initial_rates.to(group["rates"]), group["rates"]))
         self._save_statistics()
         group["start"] = self._unit_sizes().clamp_(min=1e-3)
+        if self._delayed_flags is not None:
+            self._delayed_flags = DelayedFlags()  # those on their way are about the earlier weights
 
     def restructure(self, cut: Cut) -> None:
         """Adapt to a model whose units were pruned or reordered: each remaining unit keeps its rate.
@@ -421,12 +434,22 @@ class DelayedFlags:
     """Flags copied asynchronously from a CUDA device and read LAG steps later. On other devices they are never read.
 
     The delay is fixed, so that all replicas of a model disable the same units at the same step.
+
+    Args:
+        pending: A result of :meth:`pending`, to resume from.
     """
 
     LAG: Final = 4
 
-    def __init__(self) -> None:
-        self._pending: list[tuple[Any, Tensor]] = []
+    def __init__(self, pending: Sequence[Sequence[bool]] = ()) -> None:
+        self._pending: list[tuple[Any, Tensor]] = [(None, torch.tensor(flags, device="cpu")) for flags in pending]
+
+    def pending(self) -> list[list[bool]]:
+        """Return the flags that are not yet read, oldest first. This waits for the device."""
+        for event, _ in self._pending:
+            if event is not None:
+                event.synchronize()
+        return [flags.tolist() for _, flags in self._pending]
 
     def seen(self, flags: Tensor) -> list[list[bool]]:
         """Start copying these flags to the host, and return those of LAG steps ago if one of them is true."""
@@ -438,7 +461,8 @@ class DelayedFlags:
         if len(self._pending) <= self.LAG:
             return []
         event, come = self._pending.pop(0)
-        event.synchronize()  # the copy ended steps ago
+        if event is not None:
+            event.synchronize()  # the copy ended steps ago
         if not come.any():
             return []
         self._pending.clear()  # what was seen since was the same explosion

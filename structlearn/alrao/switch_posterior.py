@@ -110,8 +110,10 @@ class Switch(nn.Module):
             examples: Number of examples, a scalar.
             spoilt: Whether to ignore the step's likelihoods in any case.
         """
-        if not isinstance(spoilt, Tensor):
-            spoilt = torch.tensor(spoilt, device="cpu")
+        if isinstance(spoilt, Tensor):
+            spoilt = spoilt.to(self.logw.device)
+        else:
+            spoilt = torch.full((), spoilt, device=self.logw.device)
         with np.errstate(all="ignore"):
             self._update_from_arrays(*map(to_backend_array, (mean.to(self.logw), examples.to(self.logw), spoilt)))
 
@@ -141,7 +143,7 @@ class Switch(nn.Module):
             return
         weights = _normalize_log_weights(xp, weights)
         steps += 1
-        time = steps * 1.0
+        time = steps * 1.0 if xp is np else steps.double()  # in torch, that product is float32
         later = xp.log1p(time)
         pool = xp.log(xp.exp(weights[0]).sum()) - later  # the weight that changes now: 1/(t+1) of row 0
         weights[0] += xp.log(time) - later

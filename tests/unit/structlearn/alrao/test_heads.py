@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import Tensor, nn
 
 from structlearn.alrao import Heads
@@ -93,7 +94,7 @@ def test_low_precision_features_are_taken_and_have_gradients_of_their_own_kind(k
     heads = Heads(layer(kind).float(), 3)
     z = features(kind, *((4, 5) if kind is nn.Conv2d else ())).float()
     low = z.bfloat16().requires_grad_()
-    with torch.autocast("cpu", torch.bfloat16):
+    with torch.autocast(DEVICE.type, torch.bfloat16):
         outputs = heads(low)
         assert outputs.dtype == torch.float32
         outputs.sum().backward()

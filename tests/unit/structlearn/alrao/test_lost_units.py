@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from devices import ON_CUDA
 from torch import Tensor, nn
 
 from structlearn.alrao import SGD, Adam, Alrao, model_wrapper, per_unit_optimizer
@@ -16,6 +17,7 @@ from structlearn.alrao.per_unit_optimizer import LOST_GROWTH_FRACTION, PerUnit
 from structlearn.models import MODELS, build
 
 KINDS = pytest.mark.parametrize("kind", [SGD, Adam])
+LAG = per_unit_optimizer.DelayedFlags.LAG if ON_CUDA else 0
 
 
 class Prompt:
@@ -81,7 +83,7 @@ def test_a_unit_that_explodes_is_lost_and_no_other(kind: type[PerUnit], layer: s
     number = optimiser.layers[layer][1]
     step(net, optimiser)
     assert torch.cat(of_unit(net, optimiser, number)).abs().max() > 100
-    for later in range(1, 6):  # it may be right for a batch or two: it is lost when it shows
+    for later in range(1, 6 + LAG):  # it may be right for a batch or two: it is lost when it shows
         before = [of_unit(net, optimiser, unit) for unit in range(number)]
         step(net, optimiser, later)
         if optimiser.lost:
@@ -163,7 +165,7 @@ def test_weights_that_are_not_finite_are_given_up_and_the_rest_waits_a_step(
             parameter[:, 1] = value
         else:
             parameter[1] = value
-    for number in range(1, 6):
+    for number in range(1, 6 + LAG):
         loss = step(net, optimiser, number)
     assert math.isfinite(loss)
     assert all(each.isfinite().all() for each in net.parameters())
@@ -187,6 +189,20 @@ def test_a_unit_whose_gradient_is_not_finite_is_lost_and_no_other(kind: type[Per
     assert int(optimiser.lost) == 1
     assert float(optimiser.rates["model.2"][3]) == 0
     assert all(each.isfinite().all() for each in net.parameters())
+
+
+@pytest.mark.parametrize("stop", range(1, 8))
+def test_a_unit_is_lost_at_the_same_step_after_a_resume(stop: int) -> None:
+    whole, resumed = adopted(SGD), adopted(SGD)
+    set_rate(whole[1], "model.2", 0, 1e30)
+    for number in range(stop):
+        step(*whole, number)
+    for saved, loaded in zip(whole, resumed, strict=True):
+        loaded.load_state_dict(saved.state_dict())
+    for number in range(stop, 9):
+        assert step(*resumed, number) == step(*whole, number)
+        assert resumed[1].lost == whole[1].lost
+    assert whole[1].lost == 1
 
 
 def test_the_units_that_have_grown_most_are_to_blame() -> None:
@@ -216,7 +232,7 @@ def test_where_all_heads_are_lost_the_answer_is_even_and_finite(heads: int) -> N
     torch.manual_seed(0)
     net = Alrao(nn.Sequential(nn.Linear(4, 3)), heads=heads)
     optimiser = SGD(net, lr_min=1e9, lr_max=1e9)
-    for _ in range(6):
+    for _ in range(6 * (1 + LAG)):
         optimiser.zero_grad()
         loss = net.loss(net(torch.randn(5, 4)), torch.arange(5) % 3)
         loss.backward()
@@ -228,6 +244,7 @@ def test_where_all_heads_are_lost_the_answer_is_even_and_finite(heads: int) -> N
 
 @KINDS
 @pytest.mark.parametrize("high", [0.1, 1e9])
+@pytest.mark.cpu("compares with the NumPy path")
 def test_the_way_without_a_look_gives_the_same_bits(
     kind: type[PerUnit], high: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:

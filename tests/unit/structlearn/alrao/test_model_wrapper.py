@@ -7,6 +7,7 @@ import math
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
@@ -249,7 +250,7 @@ def test_with_low_precision_it_is_close() -> None:
     net, x, y = case("classes")
     net = net.float()
     expected = net.loss(net(x.float()), y)
-    with torch.autocast("cpu", torch.bfloat16):
+    with torch.autocast(DEVICE.type, torch.bfloat16):
         loss = net.loss(net(x.float()), y)
         loss.backward()
     torch.testing.assert_close(loss, expected, rtol=0.02, atol=0.02)

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from structlearn.alrao import Switch
+from structlearn.alrao.array_backend import to_backend_array
 
 ONE = torch.ones(())
 
@@ -181,7 +182,7 @@ def test_what_makes_no_sense_is_refused(options: dict[str, object]) -> None:
 def _best_for(switch: Switch, steps: int, gap: float, best: int = 0) -> None:
     said = torch.full((switch.count,), -gap, dtype=torch.float64)
     said[best] = 0.0
-    arrays = said.numpy(), 1.0, False
+    arrays = to_backend_array(said), 1.0, False
     for _ in range(steps - 1):  # update() without its conversions of tensors, which take half of its time
         switch._update_from_arrays(*arrays)
     if steps:
@@ -216,6 +217,7 @@ def test_losers_keep_about_one_part_in_all_steps_and_a_change_becomes_unlikely()
 
 
 @pytest.mark.slow
+@pytest.mark.cpu("100,000 steps of the recursion, which only NumPy makes quickly")
 def test_after_many_steps_a_change_is_unlikely() -> None:
     assert_fates(LATE_FATES)
 
