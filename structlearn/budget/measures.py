@@ -14,7 +14,7 @@ from torch import nn
 from structlearn.budget.allocation import NARROW_MULTIPLE
 from structlearn.budget.cost_model import CostModel, Term
 from structlearn.structure import Plan
-from structlearn.torch_utils.example_inputs import example_arguments, place_arguments
+from structlearn.torch_utils.example_inputs import place_example
 from structlearn.torch_utils.flop_count import count_flops, flops_by_module
 
 if TYPE_CHECKING:
@@ -116,12 +116,7 @@ class Flops(Count):
 
     def size(self, model: nn.Module) -> float:
         """Count the FLOPs."""
-        return count_flops(model, _arguments_for(model, self._example))
-
-
-def _arguments_for(model: nn.Module, example: Example) -> Example:
-    """Return the example on the model's present device: Lightning moves a model to the CPU when `fit` ends."""
-    return place_arguments(model, example_arguments(model, example), next(model.parameters()).device)
+        return count_flops(model, place_example(model, self._example))
 
 
 def parameter_terms(model: nn.Module) -> list[Term]:
@@ -136,7 +131,7 @@ def flop_terms(model: nn.Module, example: Example) -> tuple[list[Term], float]:
     other weights, it takes those of submodules without FLOPs: a parametrization, or an embedding that it multiplies by.
     Products of activations, as in attention, grow with the outputs of the module's first layer.
     """
-    flops = flops_by_module(model, _arguments_for(model, example))
+    flops = flops_by_module(model, place_example(model, example))
     first_name = {each: name for name, each in model.named_parameters()}
     weights = [
         (owner, weight)

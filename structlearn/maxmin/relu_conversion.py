@@ -21,7 +21,7 @@ from structlearn.structure import Structure
 from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.structure.verify import describe_difference
-from structlearn.torch_utils.example_inputs import Example, example_arguments
+from structlearn.torch_utils.example_inputs import Example, place_example
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state, restore_modes, seed_generators
 
@@ -123,7 +123,7 @@ def convert(
     elif not draw and (keep == "parameters" or not same):
         why = "with other widths" if keep == "parameters" else "of activations other than nn.ReLU"
         raise ValueError(f"draw=False keeps the network's function, but {why} it cannot stay; leave draw out")
-    arguments = example_arguments(model, example)
+    arguments = place_example(model, example)
     _check_no_regularizers(model)
     trial = copy_model(model)
     names = _find_activations(trial, activations, skip)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, place_example
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.torch_utils.transposed_linear import TransposedLinear
@@ -35,7 +35,7 @@ def find_gated_layers(structure: Structure, example: Example) -> list[str]:
         trial.get_submodule(second).register_forward_hook(partial(_constant_output, 0.0))
         trial.get_submodule(reader).register_forward_pre_hook(partial(check, second))
     with preserve_rng_state(trial):
-        call_with_arguments(trial, example_arguments(structure.model, example))
+        call_with_arguments(trial, place_example(structure.model, example))
     return [name for name, is_gated in gets_zeros.items() if is_gated]
 
 

@@ -17,7 +17,7 @@ from structlearn.shrinknets.switch_layer import SWITCH_INITS, HeadSwitch, Switch
 from structlearn.structure import Structure
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.attention import resize_attention
-from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, place_example
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.torch_utils.transposed_linear import TransposedLinear, output_axis
 
@@ -95,7 +95,7 @@ def adopt(
 
 def find_switch_layers(model: nn.Module, example: Example, structure: Structure | None = None) -> list[str]:
     """Return the names of the layers that get a switch on their output, in model order."""
-    example = example_arguments(model, example)
+    example = place_example(model, example)
     structure = structure or Structure(model, example, ["channels"])
     modules = dict(model.named_modules())
     units = _find_unit_layers(structure, modules)
@@ -216,7 +216,7 @@ def _points_reaching_consumers(
             stack.callback(modules[name].register_forward_pre_hook(arrive, with_kwargs=True).remove)
         stack.enter_context(evaluating(model))
         stack.enter_context(torch.enable_grad())
-        model_output = call_with_arguments(model, example_arguments(model, example))
+        model_output = call_with_arguments(model, place_example(model, example))
     ends = [*arrived, *(each for each in find_tensors(model_output) if each.requires_grad)]
     gradients = torch.autograd.grad([each.sum() for each in ends], [leaf for _, leaf in begun], allow_unused=True)
     return list(

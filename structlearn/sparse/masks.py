@@ -50,7 +50,7 @@ class Masks:
         """Set the masks, given in the layers' current shapes. The weights are not changed."""
         whole = {name: torch.zeros(shape, dtype=torch.bool, device="cpu") for name, shape in self._shapes.items()}
         for name in self.layers:
-            whole[name][self._remaining_index(name)] = kept[name]
+            whole[name][self._remaining_index(name)] = kept[name].cpu()
         self.load(whole)
 
     def load(self, whole: Mapping[str, Tensor]) -> None:

@@ -16,7 +16,7 @@ from structlearn.structure.channel_tracing import output_tensors
 from structlearn.structure.plan import Plan
 from structlearn.structure.structure import Structure
 from structlearn.torch_utils.backend_precision import full_precision
-from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
+from structlearn.torch_utils.example_inputs import Example, call_with_arguments, place_example
 from structlearn.torch_utils.model_copy import copy_model
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def wrong_sets(structure: Structure, example: Example, seed: int = 0) -> dict[st
     Raises:
         ValueError: the example shows nothing, because the output is always 0.
     """
-    arguments = example_arguments(structure.model, example)
+    arguments = place_example(structure.model, example)
 
     def problems(names: list[str]) -> dict[str, str]:
         if (problem := _check_sets(structure, names, arguments, seed)) is None:

@@ -60,20 +60,39 @@ def arguments_to_device(arguments: tuple[Any, ...], device: Any) -> tuple[Any, .
 def place_arguments(model: nn.Module, arguments: tuple[Any, ...], device: Any) -> tuple[Any, ...]:
     """Move the arguments of a model to its device, except those that it takes on the CPU.
 
-    `pack_padded_sequence` needs its lengths there. If some tensors are on an accelerator, those on the CPU stay.
-    If all are on the CPU and a recurrent model gets integer vectors, a call on a copy decides whether these stay.
+    `pack_padded_sequence` needs its lengths there. If some tensors are on an accelerator, a recurrent model's integer
+    vectors stay on the CPU, and other tensors only if a call on a copy fails when they are moved. If all are on the
+    CPU, such a call decides whether those vectors stay.
     """
     if torch.device(device).type in {"cpu", "meta"}:
         return arguments_to_device(arguments, device)
+    has_packed = any(isinstance(value, PackedSequence) for value in arguments)
     arguments = tuple(value.to(device) if isinstance(value, PackedSequence) else value for value in arguments)
     tensors = argument_tensors(arguments)
-    if not all(tensor.is_cpu for tensor in tensors):
+    on_host = [tensor for tensor in tensors if tensor.is_cpu]
+    lengths = [tensor for tensor in on_host if _may_be_lengths(tensor) and _is_recurrent(model)]
+    if len(on_host) < len(tensors):
+        if len(lengths) < len(on_host) and not has_packed:
+            moved = arguments_to_device(arguments, device)
+            if runs_on_copy(model, moved):
+                return moved
         return map_arguments(lambda tensor: tensor if tensor.is_cpu else tensor.to(device), arguments)
-    if any(map(_may_be_lengths, tensors)) and any(isinstance(module, nn.RNNBase) for module in model.modules()):
+    if 0 < len(lengths) < len(tensors):
         placed = map_arguments(lambda tensor: tensor if _may_be_lengths(tensor) else tensor.to(device), arguments)
-        if not all(map(_may_be_lengths, tensors)) and runs_on_copy(model, placed):
+        if runs_on_copy(model, placed):
             return placed
     return arguments_to_device(arguments, device)
+
+
+def place_example(model: nn.Module, example: Example) -> tuple[Any, ...]:
+    """Return an example as the model's arguments, on its present device (:func:`place_arguments`)."""
+    device = next((parameter.device for parameter in model.parameters()), None)
+    arguments = example_arguments(model, example)
+    return arguments if device is None else place_arguments(model, arguments, device)
+
+
+def _is_recurrent(model: nn.Module) -> bool:
+    return any(isinstance(module, nn.RNNBase) for module in model.modules())
 
 
 def _may_be_lengths(tensor: Tensor) -> bool:

@@ -37,13 +37,14 @@ def network():
     return nn.Sequential(*layers, nn.Linear(16, 3)).cuda()
 
 
-def start(name, **options):
+def start(name, batches_device="cuda", **options):
     torch.manual_seed(0)
     batch = torch.randn(6, 1, 4, 4, device="cuda"), torch.arange(6, device="cuda") % 3
     method = (
         methods.distill(teacher=network()) if name == "distill" else getattr(methods, name)(**OPTIONS.get(name, {}))
     )
-    run = structlearn.prepare(network(), method, batches=[batch], samples=100, steps=STEPS, seed=0, **options)
+    batches = [tuple(tensor.to(batches_device) for tensor in batch)]
+    run = structlearn.prepare(network(), method, batches=batches, samples=100, steps=STEPS, seed=0, **options)
     run.optimizer()
     return run, batch
 
@@ -91,6 +92,15 @@ def test_an_export_before_the_last_cut_follows_the_model_to_the_cpu(name, traine
     run.model.cpu()
     with pytest.warns(UserWarning, match="cut at once"):
         assert run.export_model()(batch[0].cpu()).shape == (6, 3)
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize(("name", "trained"), [*((name, None) for name in ALL), ("budget", True)])
+def test_a_method_takes_its_example_and_batches_from_the_cpu(name, trained):
+    run, batch = start(name, "cpu", trained=trained)
+    train(run, batch, STEPS)
+    run.end_epoch(0.5)
+    assert run.export_model()(batch[0]).isfinite().all()
 
 
 def test_only_layers_create_tensors_on_the_default_device():

@@ -11,6 +11,7 @@ import structlearn
 from structlearn import methods
 from structlearn.structure import Structure
 from structlearn.structure.verify import verify
+from structlearn.torch_utils.example_inputs import place_arguments
 from structlearn.torch_utils.flop_count import count_flops
 from structlearn.torch_utils.unfused_kernels import UNFUSED_CELLS
 
@@ -57,6 +58,14 @@ def test_recurrent_layers_can_be_pruned_in_a_model_that_reads_values(device, kin
     verify(model, inputs)
     assert torch.backends.mkldnn.enabled
     assert torch.backends.cudnn.enabled
+
+
+@pytest.mark.gpu
+def test_the_rest_of_an_example_that_is_partly_on_the_device_is_moved_if_the_model_takes_it_there():
+    example = torch.ones(2, 3, device="cuda"), torch.ones(2, 3, device="cpu")
+    assert place_arguments(nn.Bilinear(3, 3, 1).cuda(), example, "cuda")[1].is_cuda
+    (tokens, lengths), _ = batch("cuda")
+    assert place_arguments(Classifier("cuda"), (tokens, lengths.short()), "cuda")[1].is_cpu
 
 
 def test_unfused_cells_compute_what_torch_does():

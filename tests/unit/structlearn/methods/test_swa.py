@@ -4,6 +4,7 @@ import copy
 
 import pytest
 import torch
+from devices import rng_state
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, update_bn
 
@@ -95,9 +96,9 @@ def test_a_frozen_batch_norm_keeps_its_statistics():
 
 def test_statistics_are_measured_without_dropout_and_nothing_else_changes():
     net = network(nn.Dropout(0.5))
-    state = torch.get_rng_state()
+    state = rng_state()
     recompute_batch_norm_statistics(net, (x + 0 * torch.rand(1) for x, _ in BATCHES))
-    same(torch.get_rng_state(), state)
+    same(rng_state(), state)
     outputs = net[0](INPUTS).view(4, 16, 8)
     torch.testing.assert_close(net[2].running_mean, outputs.mean((0, 1)))
     torch.testing.assert_close(net[2].running_var, outputs.var(1).mean(0))

@@ -5,6 +5,7 @@ from functools import cache
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 
 import structlearn
@@ -207,7 +208,7 @@ def test_alrao_gives_each_output_of_conv1d_a_rate_and_its_untied_model_loads_aga
     train(run, "gpt2", run.optimizer(), 2)
     model = run.export_model()
     model.save_pretrained(tmp_path)
-    assert_same_predictions(type(model).from_pretrained(tmp_path), model, "gpt2")
+    assert_same_predictions(type(model).from_pretrained(tmp_path).to(DEVICE), model, "gpt2")
     assert build("gpt2").config.tie_word_embeddings
 
 
