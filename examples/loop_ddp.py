@@ -6,6 +6,8 @@ The first process decides which units go. A cut invalidates the wrapper, so `run
 after each cut.
 """
 
+import os
+
 import torch
 from digits import load, network, tell
 from torch import distributed
@@ -15,11 +17,14 @@ from torch.utils.data import DataLoader, DistributedSampler
 import structlearn
 from structlearn import methods as m
 
-distributed.init_process_group("gloo")
+device = "cuda" if torch.cuda.is_available() else "cpu"
+if device == "cuda":
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
+distributed.init_process_group("gloo")  # with a GPU for each process, "nccl" is faster
 torch.manual_seed(0)
 training, test = load()
 run = structlearn.prepare(
-    network(),
+    network().to(device),
     m.auto(),
     m.norm(strength=5e-4, threshold=0.05),
     m.maxmin(),
@@ -33,7 +38,7 @@ sampler = DistributedSampler(training)  # each process has its share of the samp
 for epoch in range(1, 11):
     sampler.set_epoch(epoch)
     for images, labels in DataLoader(training, batch_size=28, sampler=sampler):
-        run.loss(model(images), labels).backward()
+        run.loss(model(images.to(device)), labels.to(device)).backward()
         optimizer.step()
         optimizer.zero_grad()
     run.end_epoch(tell(f"epoch {epoch}", run.model, test))

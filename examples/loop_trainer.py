@@ -1,6 +1,6 @@
 """structlearn with transformers' Trainer: a small vision transformer on the digits.
 
-    python examples/loop_trainer.py
+    CUDA_VISIBLE_DEVICES=0 python examples/loop_trainer.py
 
 `structlearn.huggingface.Trainer` takes the run in place of the model. The rest is Trainer's: the optimizer and its
 schedule, gradient accumulation, evaluation and checkpoints.

@@ -52,6 +52,7 @@ digits = load_digits()
 images, labels = torch.tensor(digits.data / 16, dtype=torch.float32), torch.tensor(digits.target)
 lightning.seed_everything(args.seed)
 trainer = lightning.Trainer(
+    devices=1,
     max_epochs=args.epochs,
     logger=False,
     enable_checkpointing=False,

@@ -11,7 +11,9 @@ most common fault. Here the caller decides:
 """
 
 import functools
+import importlib
 import sys
+import warnings
 from pathlib import Path
 
 import torch
@@ -28,7 +30,7 @@ _FACTORIES = (
     *("rand", "randn", "randint", "randperm"),
 )
 _DRAWS_IN_PLACE = ("normal_", "uniform_", "bernoulli_")
-_READERS = ((torch, "equal"), (torch, "allclose"), (torch.Tensor, "numpy"), (torch.Tensor, "__array__"))
+_READERS = ((torch, "equal"), (torch, "allclose"), *((torch.Tensor, name) for name in ("equal", "numpy", "__array__")))
 
 enabled = False
 """Whether new tensors are placed; set for each test file."""
@@ -38,6 +40,9 @@ def install():
     """Wrap torch's functions."""
     # `with torch.device(...)` and torch.compile recognize the originals by tables, which must be filled by now.
     _device._device_constructors()
+    importlib.import_module("structlearn.hpc.data.custom.rng")  # it has such a table, too
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        importlib.import_module("torch.utils.mkldnn")  # with CUDA, torch.compiler.reset() would, and it warns
     for name in _FACTORIES:
         setattr(torch, name, _placing(getattr(torch, name)))
     for name in _DRAWS_IN_PLACE:
@@ -111,7 +116,8 @@ def _is_for_test(caller):
         return False
     if frame.f_code.co_name != "forward" and any(_is_in(outer, _RUNS) for outer in stack):
         return False
-    return _device.CURRENT_DEVICE is None  # no default device is set
+    modes = torch.overrides._get_current_function_mode_stack()
+    return not any(isinstance(mode, _device.DeviceContext) for mode in modes)  # no default device is set
 
 
 def _constructs_model(called):

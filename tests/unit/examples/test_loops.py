@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from devices import DEVICE, ON_CUDA
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -18,7 +19,7 @@ import structlearn
 from structlearn import methods as m
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
-INPUTS = torch.randn(8, 14, 4, generator=torch.Generator().manual_seed(0))
+INPUTS = torch.randn(8, 14, 4, generator=torch.Generator().manual_seed(0)).to(DEVICE)
 LABELS = INPUTS[..., :3].argmax(-1)
 EXACTLY = {"rtol": 1e-5, "atol": 1e-6}
 
@@ -51,6 +52,7 @@ def test_an_example_learns_and_ends_with_a_smaller_network(environment, command)
 @pytest.mark.slow
 @needs("transformers")
 def test_the_trainer_example_learns_and_saves_a_sparse_model(monkeypatch, capsys):
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: int(ON_CUDA))  # Trainer takes all GPUs that it sees
     monkeypatch.syspath_prepend(EXAMPLES)
     assert runpy.run_path(str(EXAMPLES / "loop_trainer.py"))["accuracy"] > 0.8
     assert "50% of the saved output layer is zero" in capsys.readouterr().out
@@ -86,7 +88,7 @@ def test_processes_of_ddp_end_with_the_same_network(tmp_path, environment):
 
 def prepared(*methods, **options):
     torch.manual_seed(0)
-    net = nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 3))
+    net = nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 3)).to(DEVICE)
     run = structlearn.prepare(net, *methods, example=INPUTS[0])
     return run, run.optimizer(torch.optim.SGD, lr=0.1, momentum=0.9, **options)
 
@@ -107,7 +109,7 @@ def by_hand(*methods):
 def test_the_penalty_is_the_same_with_accumulated_and_scaled_gradients(proximal, fused, unscale):
     methods = m.norm(strength=0.01, proximal=proximal), m.l2_penalty(strength=0.1)
     run, optimizer = prepared(*methods, fused=fused)
-    scaler = torch.amp.GradScaler("cpu", init_scale=1024.0)
+    scaler = torch.amp.GradScaler(DEVICE.type, init_scale=1024.0)
     for inputs, labels in zip(INPUTS, LABELS, strict=True):
         for part in range(2):
             loss = run.loss(run.model(inputs[part::2]), labels[part::2])
@@ -143,7 +145,7 @@ def test_lightnings_closure_trains_as_a_plain_loop_does(monkeypatch):
 
     trained = Same()
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
-    trainer = lightning.Trainer(max_epochs=1, devices=1, accelerator="cpu", **quiet)
+    trainer = lightning.Trainer(max_epochs=1, devices=1, accelerator=DEVICE.type, **quiet)
     samples = TensorDataset(INPUTS.flatten(0, 1), LABELS.flatten())
     trainer.fit(trained, DataLoader(samples, batch_size=14))
     torch.testing.assert_close(trained.model.state_dict(), by_hand(*methods), **EXACTLY)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from devices import rng_state
 from torch import Tensor, nn
 
 from structlearn.batch_norm_merging import MergedBatchNorm, merge_batch_norms, unmerge_batch_norms
@@ -185,11 +186,11 @@ def test_checking_leaves_buffers_caches_and_the_random_state_alone() -> None:
     model.more = count
     model.register_buffer("calls", torch.zeros(()))
     trained(model)
-    random_state = torch.get_rng_state()
+    random_state = rng_state()
     assert norms(merge_batch_norms(model, torch.zeros(2, 4, dtype=torch.float64))) == []
     assert model.calls == 0
     assert not hasattr(model, "cache")
-    assert torch.equal(torch.get_rng_state(), random_state)
+    torch.testing.assert_close(rng_state(), random_state)
 
 
 def test_masked_logits_hide_no_difference_in_the_others():

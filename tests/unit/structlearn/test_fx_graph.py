@@ -90,7 +90,7 @@ def test_a_channel_of_a_norm_belongs_to_the_filter_that_changes_it() -> None:
                 layer.weight[(table.index[f"{name}.weight"] == unit).flatten()] += 1
         model(x)
         changed = (seen[-1] != seen[-2]).movedim(1, 0).flatten(1).any(1)
-        assert table.index["norm.weight"][changed].tolist() == [unit]
+        assert table.index["norm.weight"][changed.cpu()].tolist() == [unit]
 
 
 class Untraceable(nn.Module):

@@ -5,6 +5,7 @@ from functools import cache
 
 import pytest
 import torch
+from devices import DEVICE, ON_CUDA
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy
 
 import structlearn
@@ -64,6 +65,12 @@ if not hasattr(transformers.TrainingArguments, CHECKPOINTING):  # its earlier na
     CHECKPOINTING = "gradient_checkpointing"
 
 
+@pytest.fixture(autouse=True)
+def _one_device(monkeypatch):
+    """Trainer takes all GPUs that it sees."""
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: int(ON_CUDA))
+
+
 @cache
 def build(kind, **options):
     torch.manual_seed(0)
@@ -108,11 +115,11 @@ def trainer_of(run, kind, folder, **options):
     arguments = {
         "per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "num_train_epochs": 2, "optim": "sgd",
         "learning_rate": LR, "max_grad_norm": 0, "train_sampling_strategy": "sequential", "eval_strategy": "epoch",
-        "save_strategy": "no", "logging_strategy": "no", "disable_tqdm": True, "use_cpu": True, "report_to": [],
+        "save_strategy": "no", "logging_strategy": "no", "disable_tqdm": True, "use_cpu": not ON_CUDA, "report_to": [],
     }  # fmt: skip
     if is_schedule_free(run):
         del arguments["optim"], arguments["learning_rate"]
-    rows = [{key: each[i] for key, each in samples(kind).items()} for i in range(8)]
+    rows = [{key: each[i].cpu() for key, each in samples(kind).items()} for i in range(8)]
     arguments |= options
     has_strategies = hasattr(transformers.TrainingArguments, "train_sampling_strategy")  # not in transformers 4
     needs_sampler = not has_strategies and arguments.pop("train_sampling_strategy") == "sequential"
@@ -243,9 +250,9 @@ def test_the_best_average_is_evaluated_and_saved_with_its_zeros(kind, names, tmp
     masked = torch.cat([loaded.get_submodule(name).weight.flatten() for name in run.sparsifier.masks.layers])
     assert (masked == 0).float().mean() == pytest.approx(0.5, abs=0.01)
     if kind == "gpt2":
-        assert loaded(**samples(kind)).loss.item() == pytest.approx(trainer.evaluate()["eval_loss"])
+        assert loaded.to(DEVICE)(**samples(kind)).loss.item() == pytest.approx(trainer.evaluate()["eval_loss"])
     else:
-        unlabelled = [{"input_ids": each} for each in samples(kind)["input_ids"]]
+        unlabelled = [{"input_ids": each} for each in samples(kind)["input_ids"].cpu()]
         assert torch.tensor(trainer.predict(unlabelled).predictions).exp().sum(1) == pytest.approx(torch.ones(8))
 
 
@@ -426,4 +433,5 @@ def test_a_uniform_model_is_rebuilt_where_the_dtype_has_its_earlier_name(tmp_pat
 
     monkeypatch.setattr(type(run.model), "from_pretrained", from_pretrained)
     monkeypatch.setattr("transformers.__version__", "4.51.3")
-    assert run.export_model().config.intermediate_size < 16
+    model = run.export_model()
+    assert type(model)(model.config).num_parameters() == model.num_parameters() <= 0.9 * build("bert").num_parameters()

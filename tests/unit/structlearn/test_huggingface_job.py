@@ -4,6 +4,7 @@ import signal
 
 import pytest
 import torch
+from devices import ON_CUDA
 from script_attempts import attempt, interrupt, tables
 
 import structlearn
@@ -11,6 +12,12 @@ import structlearn
 transformers = pytest.importorskip("transformers")
 
 from structlearn.huggingface import JobCallback, Trainer  # noqa: E402
+
+
+@pytest.fixture(autouse=True)
+def _one_device(monkeypatch):
+    """Trainer takes all GPUs that it sees."""
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: int(ON_CUDA))
 
 
 class Interrupter(transformers.TrainerCallback):

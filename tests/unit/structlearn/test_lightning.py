@@ -59,7 +59,7 @@ def train(interruptions, *, own_generator=False, callbacks=list, plugins=list, *
     data = TensorDataset(torch.randn(32, 4), torch.randn(32, 1))
     generator = torch.Generator().manual_seed(1) if own_generator else None
     quiet = dict.fromkeys(["logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"], False)
-    options = {"max_epochs": 6, "log_every_n_steps": 2, "plugins": plugins(), **quiet, **options}
+    options = {"devices": 1, "max_epochs": 6, "log_every_n_steps": 2, "plugins": plugins(), **quiet, **options}
     trainer, module = lightning.Trainer(callbacks=[*callbacks(), JobCallback()], **options), Module(interruptions)
     trainer.fit(module, DataLoader(data, 8, shuffle=True, generator=generator), DataLoader(data, 16))
     trainer.test(module, DataLoader(data, 16), verbose=False)

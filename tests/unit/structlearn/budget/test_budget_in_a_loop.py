@@ -7,6 +7,7 @@ import re
 import pytest
 import torch
 from budget_loops import MODELS, STEPS, UNTIL, call, count, fraction, mlp, plain_flops, prepared, problem, train
+from devices import DEVICE
 from prodigyopt import Prodigy
 from torch import nn
 
@@ -127,7 +128,7 @@ def test_other_forms_of_a_step_prune_the_same_units(loop):
     run, reference = prepared(task, THIRD), prepared(task, THIRD)
     optimizers = [each.optimizer(torch.optim.SGD, lr=0.1, fused=loop == "fused scaler") for each in (run, reference)]
     schedulers = [torch.optim.lr_scheduler.CosineAnnealingLR(each, STEPS) for each in optimizers]
-    optimizer, scaler = optimizers[0], torch.amp.GradScaler("cpu", enabled="scaler" in loop)
+    optimizer, scaler = optimizers[0], torch.amp.GradScaler(DEVICE.type, enabled="scaler" in loop)
 
     def backward():
         parts = 2 if loop == "accumulation" else 1
@@ -152,7 +153,7 @@ def test_other_forms_of_a_step_prune_the_same_units(loop):
 def test_an_overflow_does_not_spoil_the_importance():
     task = problem()
     run = prepared(task, m.budget(flops=0.5), steps=10_000)
-    optimizer, scaler = run.optimizer(torch.optim.AdamW, fused=True), torch.amp.GradScaler("cpu")
+    optimizer, scaler = run.optimizer(torch.optim.AdamW, fused=True), torch.amp.GradScaler(DEVICE.type)
     for factor in [torch.inf] * 4 + [1.0] * 8:
         scaler.scale(factor * run.loss(run.model(task.inputs), task.targets)).backward()
         scaler.step(optimizer)
@@ -255,7 +256,7 @@ def test_merging_ignores_evaluation_and_autocast(monkeypatch):
             if disturbed:
                 run.model.eval()(task.inputs[:1])
                 run.model.train()
-            with torch.autocast("cpu", enabled=disturbed):
+            with torch.autocast(DEVICE.type, enabled=disturbed):
                 optimizer.step()
             optimizer.zero_grad()
         models.append(run.export_model())

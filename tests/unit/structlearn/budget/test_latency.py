@@ -6,6 +6,7 @@ import random
 import pytest
 import torch
 from budget_loops import STEPS, UNTIL, Residual, mlp, prepared, problem, train
+from devices import rng_state
 from torch import nn
 
 from structlearn import methods as m
@@ -88,11 +89,11 @@ def test_a_slow_model_is_called_few_times_and_not_at_all_in_fine_tuning(device, 
 
 def test_measuring_draws_no_random_numbers(device, task):
     run = prepared(task, m.budget(latency=0.3))
-    python_state, torch_state = random.getstate(), torch.get_rng_state()
+    python_state, torch_state = random.getstate(), rng_state()
     run.optimizer()
     assert device.calls
     assert random.getstate() == python_state
-    assert torch.equal(torch.get_rng_state(), torch_state)
+    torch.testing.assert_close(rng_state(), torch_state)
 
 
 def test_an_impossible_latency_is_refused_with_the_shortest(device, task):

@@ -6,6 +6,7 @@ import random
 import numpy as np
 import pytest
 import torch
+from devices import rng_state
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 
@@ -82,7 +83,7 @@ class Restless(nn.Module):
 
 
 def trace(model):
-    tensors = [*model.parameters(), *(each.to_dense() for each in model.buffers()), torch.get_rng_state()]
+    tensors = [*model.parameters(), *(each.to_dense() for each in model.buffers()), *rng_state()]
     tensors += [model.generator.get_state(), torch.tensor(model.count)]
     return [each.tolist() for each in tensors], random.getstate(), np.random.get_state()[1].tolist()  # noqa: NPY002
 

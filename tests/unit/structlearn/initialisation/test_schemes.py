@@ -6,6 +6,7 @@ from itertools import pairwise
 
 import pytest
 import torch
+from devices import DEVICE, ON_CUDA
 from torch import nn
 
 from structlearn import models
@@ -24,7 +25,7 @@ from structlearn.models.base import Block, Residual
 
 @pytest.fixture(autouse=True)
 def _seeded():
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[DEVICE] if ON_CUDA else []):
         torch.manual_seed(0)
         yield
 

@@ -6,6 +6,7 @@ import math
 
 import pytest
 import torch
+from devices import DEVICE, ON_CUDA, rng_state
 from torch import nn
 
 from structlearn import models
@@ -16,7 +17,7 @@ from structlearn.sparse import sparsify
 
 @pytest.fixture(autouse=True)
 def _seeded():
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[DEVICE] if ON_CUDA else []):
         torch.manual_seed(0)
         yield
 
@@ -100,11 +101,11 @@ def test_where_layers_are_normalised_their_scale_hardly_matters():
 def test_nothing_changes(mode):
     network, inputs = perceptron(2, batch_norm=True, dropout=0.5).eval(), torch.randn(8, 50)
     network.features[1].requires_grad_(False)
-    state, chance = copy.deepcopy(network.state_dict()), torch.get_rng_state()
+    state, chance = copy.deepcopy(network.state_dict()), rng_state()
     with mode():
         assert not report(network, inputs).warnings
     torch.testing.assert_close(network.state_dict(), state, rtol=0, atol=0)
-    assert torch.equal(torch.get_rng_state(), chance)
+    torch.testing.assert_close(rng_state(), chance)
     assert all(each.grad is None for each in network.parameters())
     assert not any(each.training or each._forward_hooks for each in network.modules())
     assert not network.features[1].weight.requires_grad

@@ -5,6 +5,7 @@ import copy
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE, rng_state
 from torch import nn
 
 from structlearn import models
@@ -141,7 +142,7 @@ def test_pruned_weights_do_not_count(name):
 def test_autocast_does_not_round_the_kernel():
     network, x, _ = case("normalised")
     wanted = empirical_kernel(network.float(), x)
-    with torch.autocast("cpu"):
+    with torch.autocast(DEVICE.type):
         torch.testing.assert_close(empirical_kernel(network, x), wanted)
 
 
@@ -187,7 +188,7 @@ def test_the_network_is_left_as_it_was(mode):
     network, x, _ = case("normalised")
     network(x).sum().backward()
     wanted = traced(brute(network, x, x))
-    state, random = copy.deepcopy(network.state_dict()), torch.get_rng_state()
+    state, random = copy.deepcopy(network.state_dict()), rng_state()
     gradients = [each.grad.clone() for each in network.parameters()]
     with mode():
         torch.testing.assert_close(empirical_kernel(network, x.clone()), wanted)
@@ -195,13 +196,13 @@ def test_the_network_is_left_as_it_was(mode):
     assert all(each.training and not each._forward_hooks for each in network.modules())
     torch.testing.assert_close(network.state_dict(), state, rtol=0, atol=0)
     torch.testing.assert_close([each.grad for each in network.parameters()], gradients, rtol=0, atol=0)
-    assert torch.equal(torch.get_rng_state(), random)
+    torch.testing.assert_close(rng_state(), random)
 
 
 @pytest.mark.filterwarnings("ignore:.*LeafSpec:FutureWarning")  # torch warns of its own copy
 def test_an_exported_network_has_the_kernel_of_its_source():
     network, x, _ = case("normalised")
-    exported = torch.export.export(network.eval(), (x,), dynamic_shapes=({0: torch.export.Dim("batch")},)).module()
+    exported = torch.export.export(network.eval(), (x,), dynamic_shapes=({0: torch.export.Dim.DYNAMIC},)).module()
     torch.testing.assert_close(empirical_kernel(exported, x), empirical_kernel(network, x))
 
 

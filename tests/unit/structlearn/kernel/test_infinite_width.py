@@ -4,6 +4,7 @@ from math import pi, sqrt
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 
 from structlearn import models
@@ -29,7 +30,7 @@ def agree(kernels, wanted):
 
 def drawn(build, draws):
     torch.manual_seed(0)
-    return torch.stack([empirical_kernel(build(), X) for _ in range(draws)])
+    return torch.stack([empirical_kernel(build().to(DEVICE), X) for _ in range(draws)])
 
 
 @pytest.mark.parametrize("layers", [1, 2, 4, 50])
@@ -40,7 +41,7 @@ def test_relu_has_2_l_times_the_mean_square_on_the_diagonal(layers):
 
 def test_drawn_networks_of_width_1000_and_4_layers_scatter_by_8_percent():
     kernels = drawn(lambda: ntk_perceptron(10, 1, widths=[1000] * 3), 20)
-    ratios = kernels.diagonal(dim1=1, dim2=2) / (2 * 4 * X.square().mean(1))
+    ratios = kernels.diagonal(dim1=1, dim2=2) / (2 * 4 * X.cpu().square().mean(1))
     assert ratios.mean().item() == pytest.approx(0.99, abs=0.04)
     assert ratios.std().item() == pytest.approx(0.08, abs=0.025)
     assert agree(kernels, infinite_kernel(X, widths=[1000] * 3))
@@ -56,6 +57,7 @@ def test_the_general_way_gives_the_closed_form_of_relu(activation, parametrisati
 
 
 @pytest.mark.parametrize(("scale", "tolerance"), [(1e-4, 1e-6), (1, 1e-5), (10, 1e-4), (100, 3e-3)])
+@pytest.mark.cpu("quadrature, to which infinite_kernel gives only CPU tensors")
 def test_erf_has_the_closed_form_of_williams(scale, tolerance):
     covariance = scale * HARD @ HARD.T / 10
     q = covariance.diagonal()
@@ -67,6 +69,7 @@ def test_erf_has_the_closed_form_of_williams(scale, tolerance):
 
 
 @pytest.mark.parametrize(("c", "tolerance"), [(0.5, 1e-6), (0.95, 1e-2), (0.999, 1e-2), (1.0, 1e-6)])
+@pytest.mark.cpu("quadrature, to which infinite_kernel gives only CPU tensors")
 def test_kinks_beside_0(c, tolerance):
     """The mean of hardtanh's slopes is the probability that both values lie within 1."""
     u = (torch.arange(20000, dtype=torch.float64) + 0.5) / 10000 - 1
@@ -78,6 +81,7 @@ def test_kinks_beside_0(c, tolerance):
     )
 
 
+@pytest.mark.cpu("quadrature, to which infinite_kernel gives only CPU tensors")
 def test_correlations_on_the_edge_are_those_of_the_mean_field():
     edge, pairs = edge_of_chaos(torch.tanh), DualActivation(torch.tanh)
     q, covariance = torch.tensor([edge.q], dtype=torch.float64), torch.zeros(1, 1, dtype=torch.float64)

@@ -5,6 +5,7 @@ import copy
 import numpy as np
 import pytest
 import torch
+from devices import rng_state
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.nn.utils import parameters_to_vector
@@ -172,13 +173,13 @@ def test_networks_batches_and_generators_are_left_as_they_were_even_after_an_err
     first, second = (nn.Sequential(Restless(), perceptron(seed, nn.BatchNorm1d(6))) for seed in (0, 1))
     first[1][2].eval()
     first[1][0].bias.requires_grad_(False)
-    data, before, chance = batches(8), copy.deepcopy([first, second]), torch.get_rng_state()
+    data, before, chance = batches(8), copy.deepcopy([first, second]), rng_state()
     path = landscape.bent_path(first, second, data, steps=3)
     found = landscape.measure(path, DataLoader(data, batch_size=None), points=3)
     with pytest.raises(ZeroDivisionError):
         landscape.measure(path, data, lambda *_: 1 / 0)
     assert found.loss[0, 0] == found.loss[0, 1]
-    assert torch.equal(torch.get_rng_state(), chance)
+    torch.testing.assert_close(rng_state(), chance)
     assert torch.equal(data[0][0], batches(8)[0][0])
     for now, then in zip((first, second), before, strict=True):
         torch.testing.assert_close(now.state_dict(), then.state_dict(), rtol=0, atol=0)

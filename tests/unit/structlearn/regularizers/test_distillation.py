@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 from torch.distributions import Bernoulli, Categorical, kl_divergence
 from torch.utils.flop_counter import FlopCounterMode
@@ -99,7 +100,7 @@ class TakesLabels(WithLogits):
 def test_the_teacher_is_evaluated_on_the_arguments_as_given_under_the_same_autocast():
     student, teacher, x, y = TakesLabels(0), WithLogits(1), torch.randn(5, 4), torch.zeros(5, dtype=torch.long)
     distillation = Distillation(student, teacher)
-    with torch.autocast("cpu", torch.bfloat16):
+    with torch.autocast(DEVICE.type, torch.bfloat16):
         logits, soft = student(x=x.clone(), labels=y).logits, copy.deepcopy(teacher).eval()(x.clone()).logits
     torch.testing.assert_close(distillation.loss(y), divergence(logits.float(), soft.float()).mean())
     assert teacher.training

@@ -101,6 +101,6 @@ def test_what_has_no_classes_is_refused() -> None:
         structlearn.prepare(network(), m.label_smoothing(), task="regression")
     with pytest.raises(ValueError, match="at least 2 classes, got 1"):
         LabelSmoothing(nn.Sequential(nn.Linear(3, 1)))
-    for targets in (torch.randn(4, 5), torch.rand(4), torch.rand(4, 3)):
+    for targets in (torch.randn(4, 5).cpu(), torch.rand(4), torch.rand(4, 3)):  # signs are read only on the CPU
         with pytest.raises(ValueError, match="a probability for each of 5 classes"):
             LabelSmoothing(network()).targets(targets)

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from devices import rng_state, set_rng_state
 from torch import nn
 
 from structlearn.regularizers import NormNoise
@@ -25,9 +26,9 @@ def test_it_follows_torchs_random_state_and_acts_only_while_the_network_learns()
     torch.manual_seed(0)
     net, x = nn.BatchNorm2d(3, track_running_stats=False), torch.randn(4, 3, 2, 2)
     plain = net(x)
-    noise, state = NormNoise(net), torch.get_rng_state()
+    noise, state = NormNoise(net), rng_state()
     first = net(x)
-    torch.set_rng_state(state)
+    set_rng_state(state)
     assert torch.equal(net(x), first)
     assert not torch.allclose(first, plain)
     with torch.no_grad():

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.special import expit, log_softmax
@@ -423,7 +424,7 @@ def test_half_precision_is_worked_in_single() -> None:
     assert loss.dtype == torch.float32
     model, x = network().float(), torch.randn(4, 5)
     reve, targets = Reve(model, strength=1.0), torch.randint(3, (4,))
-    with torch.autocast("cpu", torch.bfloat16):
+    with torch.autocast(DEVICE.type, torch.bfloat16):
         assert step(model, reve, x, targets).dtype == torch.float32
     assert reve.part.projection.basis is not None
     assert reve.part.projection.basis.dtype == torch.float32
@@ -467,7 +468,7 @@ def test_what_has_no_classes_is_refused() -> None:
     reve = Reve(model)
     model(torch.randn(4, 5, dtype=torch.float64))
     with pytest.raises(ValueError, match="float"):
-        reve.loss(torch.randn(4, 3))
+        reve.loss(torch.randn(4, 3).cpu())  # signs are read only on the CPU
     with pytest.raises(ValueError, match="already"):
         Reve(model)
     with pytest.raises(ValueError, match="none was found"):

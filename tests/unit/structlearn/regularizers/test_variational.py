@@ -7,6 +7,7 @@ import pickle
 import numpy as np
 import pytest
 import torch
+from devices import rng_state
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import integrate
@@ -132,9 +133,9 @@ def test_a_prediction_is_the_mean_of_probabilities_over_draws():
     net = lenet()
     Variational(net, strength=1.0, samples=5, deviation=0.5)
     net.eval()
-    state = torch.get_rng_state()
+    state = rng_state()
     answer = net(X)
-    assert torch.equal(torch.get_rng_state(), state)  # training's stream of numbers goes on as if nobody had asked
+    torch.testing.assert_close(rng_state(), state)  # training's stream of numbers goes on as if nobody had asked
     assert torch.equal(net(X), answer)
     generator, plain, probabilities = torch.Generator().manual_seed(0), lenet().eval(), 0
     layers = [name for name, each in net.named_modules() if hasattr(each, "log_deviation")]

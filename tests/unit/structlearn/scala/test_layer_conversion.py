@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from devices import rng_state
 from torch import Tensor, nn
 from torch.nn.functional import gelu, leaky_relu, prelu
 from torch.nn.utils import parametrizations
@@ -223,9 +224,9 @@ def test_a_prelu_counts_with_its_mean_slope_and_an_rrelu_draws_nothing() -> None
     with torch.no_grad():
         steep.weight.copy_(torch.linspace(0, 1, 5))
     model = nn.Sequential(nn.Linear(4, 5), steep, nn.Linear(5, 5), nn.RReLU(0.5, 0.5), nn.Linear(5, 1))
-    state = torch.get_rng_state()
+    state = rng_state()
     adopt(model, keep_function=True)
-    assert torch.equal(torch.get_rng_state(), state)
+    torch.testing.assert_close(rng_state(), state)
     assert variances(model) == pytest.approx([2 / 1.25, 2 / 1.25, 1])
 
 

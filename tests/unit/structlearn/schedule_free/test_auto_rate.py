@@ -6,6 +6,7 @@ import logging
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -93,7 +94,7 @@ def test_accumulated_batches_equal_one_large_batch():
 
 
 def test_a_grad_scaler_changes_nothing_and_its_skipped_steps_are_no_divergence():
-    run, scaler = prepared(model=network(batch_norm=True)), torch.amp.GradScaler("cpu")
+    run, scaler = prepared(model=network(batch_norm=True)), torch.amp.GradScaler(DEVICE.type)
     for step in [*range(1, 8), None, *range(8, 17)]:
         inputs = INPUTS[0] * torch.nan if step is None else INPUTS[step % 8]
         scaler.scale(run.loss(run.model(inputs), CLASSES[(step or 0) % 8])).backward()

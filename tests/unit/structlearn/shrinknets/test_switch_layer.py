@@ -238,7 +238,6 @@ def test_no_rule_waits_for_the_device() -> None:
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
 @pytest.mark.parametrize("name", RULES)
 def test_on_a_gpu_it_does_the_same_without_waiting(name) -> None:
     thetas = walk(100, 12, seed=0).float()

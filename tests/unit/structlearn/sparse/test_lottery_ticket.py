@@ -72,7 +72,7 @@ def test_a_level_keeps_the_largest_trained_weights_at_their_first_values(scope):
         for name, mask in masks.kept.items():
             assert not (mask & ~before[name]).any()
             assert trained[name][~mask].max() <= (least[name] if scope == "layer" else min(least.values()))
-            assert torch.equal(masks.layers[name].weight, first.get_submodule(name).weight * mask)
+            assert torch.equal(masks.layers[name].weight, first.get_submodule(name).weight.cpu() * mask)
         if scope == "global":
             assert sum(int(mask.sum()) for mask in masks.kept.values()) == round(736 * 0.6**level)
     state = copy.deepcopy(run.model)
@@ -134,7 +134,7 @@ def test_later_levels_start_from_the_weights_of_the_step_that_is_rewound_to():
     for _ in range(2):
         train(run, optimizer)
         run.next_level()
-        assert torch.equal(run.model.head.weight, third.head.weight * run.sparsifier.masks.kept["head"])
+        assert torch.equal(run.model.head.weight, third.head.weight.cpu() * run.sparsifier.masks.kept["head"])
         assert torch.equal(run.model.head.bias, third.head.bias)
 
 

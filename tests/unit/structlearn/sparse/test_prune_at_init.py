@@ -6,6 +6,7 @@ import math
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE, rng_state
 from scipy.stats import norm
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -20,7 +21,7 @@ from structlearn.sparse.mask_selection import select_masks
 from structlearn.sparse.prunable_layers import prunable_layers
 from structlearn.structure import Structure
 
-ALONE = Collectives(torch.device("cpu"))
+ALONE = Collectives(DEVICE)
 
 
 @pytest.fixture(autouse=True)
@@ -56,7 +57,7 @@ def test_a_gaussian_layer_keeps_the_second_moment_of_its_tails_and_is_rescaled_b
     assert mask.sum() == round(1e6 * kept)
     assert before[mask].square().sum() / before.square().sum() == pytest.approx(moment, rel=0.01)
     assert made.levels[0].factors["0"] == pytest.approx(rho, rel=0.005)
-    torch.testing.assert_close(net[0].weight, before * mask * made.levels[0].factors["0"])
+    torch.testing.assert_close(net[0].weight, before.cpu() * mask * made.levels[0].factors["0"])
 
 
 def test_one_threshold_empties_wide_layers_first():
@@ -95,10 +96,10 @@ def test_snip_is_the_slope_of_the_loss_along_each_weight_s_own_factor():
 
 def test_snip_takes_the_batch_s_statistics_without_dropout_and_changes_nothing():
     net = models.build("mlp", (6,), 5, widths=[8], batch_norm=True, dropout=0.5)
-    (x, y), state, chance = batch(16, 6), copy.deepcopy(net.state_dict()), torch.get_rng_state()
+    (x, y), state, chance = batch(16, 6), copy.deepcopy(net.state_dict()), rng_state()
     found = weight_scores.snip_scores(net, prunable_layers(net), [(x, y)], cross_entropy, ALONE)
     assert all(torch.equal(value, state[name]) for name, value in net.state_dict().items())
-    assert torch.equal(chance, torch.get_rng_state())
+    torch.testing.assert_close(rng_state(), chance)
     assert all(each.grad is None for each in net.parameters())
     assert all(each.training for each in net.modules())
     assert net.features[2].track_running_stats
@@ -110,7 +111,7 @@ def test_snip_takes_the_batch_s_statistics_without_dropout_and_changes_nothing()
 def test_equal_scores_are_kept_by_their_index():
     net = perceptron(4, 1, 3)
     layers = prunable_layers(net)
-    found = {"features.1": torch.tensor([[1.0, 2, 1, 1]]), "head": torch.tensor([[1.0], [3], [1]])}
+    found = {"features.1": torch.tensor([[1.0, 2, 1, 1]]).cpu(), "head": torch.tensor([[1.0], [3], [1]]).cpu()}
     masks, guarded = select_masks(found, 4, Connectivity(Structure(net, torch.randn(2, 4)), layers))
     assert torch.cat([each.flatten() for each in masks.values()]).tolist() == [1, 1, 1, 0, 0, 1, 0]
     assert not any(guarded.values())
@@ -125,7 +126,7 @@ def test_rounds_prune_among_the_weights_that_are_left_and_start_from_the_same_va
     for name, mask in both.items():
         assert torch.equal(mask, by_hand[name])
         assert not (mask & ~half[name]).any()
-        assert torch.equal(net.get_submodule(name).weight, first.get_submodule(name).weight * mask)
+        assert torch.equal(net.get_submodule(name).weight, first.get_submodule(name).weight.cpu() * mask)
 
 
 def test_the_controls_keep_the_shares_or_the_places():
@@ -147,7 +148,7 @@ def test_the_controls_keep_the_shares_or_the_places():
 
 def on_a_path(masks):
     """The weights of a perceptron that lie on a path from an input to an output, by products of matrices."""
-    matrices = [each.double() for each in masks.values()]
+    matrices = [each.double().to(DEVICE) for each in masks.values()]
     fed, used = [torch.ones(matrices[0].shape[1]).double()], [torch.ones(len(matrices[-1])).double()]
     for forward, backward in zip(matrices, reversed(matrices), strict=True):
         fed.append(forward @ fed[-1])
@@ -271,7 +272,7 @@ def train(run, optimizer, data, steps=4):
 def check_held(run, before):
     for name, layer in run.sparsifier.masks.layers.items():
         mask = run.sparsifier.masks.kept[name]
-        assert not (layer.weight * ~mask).any()
+        assert not (layer.weight.cpu() * ~mask).any()
         assert not torch.equal(layer.weight, before[layer.path])
 
 

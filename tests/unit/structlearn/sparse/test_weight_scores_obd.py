@@ -4,6 +4,7 @@ import copy
 
 import pytest
 import torch
+from devices import DEVICE, rng_state
 from torch import nn
 from torch.autograd.functional import hessian, jacobian
 from torch.nn.functional import cross_entropy, l1_loss, mse_loss
@@ -17,7 +18,7 @@ from structlearn.sparse.prunable_layers import prunable_layers
 
 def obd(net, batches, criterion, **options):
     return weight_scores.obd_scores(
-        net, prunable_layers(net), batches, criterion, Collectives(torch.device("cpu")), seed=0, **options
+        net, prunable_layers(net), batches, criterion, Collectives(DEVICE), seed=0, **options
     )
 
 
@@ -47,7 +48,7 @@ def test_scores_are_those_of_the_gauss_newton_matrix(certain):
         exact = by_brute_force(net, x, y, cross_entropy, name)
         torch.testing.assert_close(many[name], exact, rtol=0.2, atol=0)
         assert float(many[name].sum()) == pytest.approx(float(exact.sum()), rel=0.05)
-        assert (usual[name] / exact - 1).square().mean().sqrt() < 0.25
+        assert (usual[name] / exact.cpu() - 1).square().mean().sqrt() < 0.25
 
 
 def test_at_the_minimum_of_a_quadratic_loss_a_score_is_what_the_loss_rises_without_the_weight():
@@ -64,12 +65,12 @@ def test_at_the_minimum_of_a_quadratic_loss_a_score_is_what_the_loss_rises_witho
 
 def test_it_does_not_matter_who_has_which_batch_and_the_network_is_left_as_it_was():
     net, x, y = case()
-    before, state = copy.deepcopy(net.state_dict()), torch.get_rng_state()
+    before, state = copy.deepcopy(net.state_dict()), rng_state()
     batches = [(x[:6], y[:6]), (x[6:], y[6:])]
     one, other = (obd(net, [each], cross_entropy, draws=50)["4"] for each in batches)
     torch.testing.assert_close(obd(net, batches, cross_entropy, draws=50)["4"], (one + other) / 2)
     torch.testing.assert_close(net.state_dict(), before, rtol=0, atol=0)
-    assert torch.equal(torch.get_rng_state(), state)
+    torch.testing.assert_close(rng_state(), state)
     assert all(each.grad is None for each in net.parameters())
 
 

@@ -6,6 +6,7 @@ from math import pi, sqrt
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE, rng_state
 
 from structlearn import spectrum
 from structlearn.spectrum import denoising, shrinkage
@@ -174,14 +175,14 @@ def test_the_autoencoder_follows_its_seed_alone_in_any_mode(monkeypatch):
     monkeypatch.setattr(denoising, "NUM_TRAINING_SPECTRA", 64)
     monkeypatch.setattr(denoising, "TRAINING_STEPS", 20)
     monkeypatch.setattr(denoising, "_train_autoencoder", denoising._train_autoencoder.__wrapped__)
-    own, state = draw_sample_spectrum(np.ones(20), 12, np.random.default_rng(0)), torch.get_rng_state()
+    own, state = draw_sample_spectrum(np.ones(20), 12, np.random.default_rng(0)), rng_state()
     own = np.pad(own, (0, 8))
     first = spectrum.autoencoder(own, 12)
     assert (first > 0).all()
-    with torch.inference_mode(), torch.autocast("cpu"):
+    with torch.inference_mode(), torch.autocast(DEVICE.type):
         assert spectrum.autoencoder(own, 12).tolist() == first.tolist()
     assert spectrum.autoencoder(own, 12, seed=1).tolist() != first.tolist()
-    assert torch.equal(torch.get_rng_state(), state)
+    torch.testing.assert_close(rng_state(), state)
 
 
 @pytest.mark.parametrize(

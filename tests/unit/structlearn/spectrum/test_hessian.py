@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE, ON_CUDA, rng_state
 from torch import nn
 from torch.func import functional_call
 from torch.nn.attention import SDPBackend, sdpa_kernel
@@ -14,7 +15,7 @@ from structlearn.spectrum import hessian_eigenvalues
 
 @pytest.fixture(autouse=True)
 def _seeded():
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[DEVICE] if ON_CUDA else []):
         torch.manual_seed(0)
         yield
 
@@ -75,10 +76,10 @@ def test_least_squares_has_the_eigenvalues_of_the_second_moments(features, rows,
 @pytest.mark.parametrize("build", [perceptron, Attention, Recurrent, stacked_heads])
 def test_eigenpairs_are_those_of_the_dense_hessian_and_nothing_changes(build):
     network, (x, y) = build(), samples()
-    state = torch.get_rng_state()
+    state = rng_state()
     with torch.inference_mode():
         values, vectors, _ = hessian_eigenvalues(network, [(x[:20], y[:20]), ((x[20:],), y[20:])], 4)
-    assert torch.equal(state, torch.get_rng_state())
+    torch.testing.assert_close(rng_state(), state)
     assert network.training
     assert all(each.grad is None for each in network.parameters())
     matrix = dense_hessian(network, x, y)

@@ -4,6 +4,7 @@ import copy
 
 import pytest
 import torch
+from devices import DEVICE, ON_CUDA, rng_state
 from torch import nn
 from torch.nn.functional import cross_entropy, dropout, one_hot
 
@@ -12,7 +13,7 @@ from structlearn import models, spectrum
 
 @pytest.fixture(autouse=True)
 def _seeded():
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[DEVICE] if ON_CUDA else []):
         torch.manual_seed(0)
         yield
 
@@ -107,11 +108,11 @@ class Noisy(nn.Module):
 def test_the_network_is_left_as_it_was_and_each_pass_draws_the_same():
     network, x, y = convolutions()
     network.append(Noisy())
-    before, state = copy.deepcopy(network.state_dict()), torch.get_rng_state()
+    before, state = copy.deepcopy(network.state_dict()), rng_state()
     for rows in (spectrum.activations(network, [x]), spectrum.gradients(network, [(x, y)], "5")):
         assert spectrum.estimate(rows, memory_gb=1e-6).sample == pytest.approx(spectrum.estimate(rows).sample)
     spectrum.layers(network, x)
-    assert torch.equal(torch.get_rng_state(), state)
+    torch.testing.assert_close(rng_state(), state)
     assert all(torch.equal(value, before[name]) for name, value in network.state_dict().items())
     assert all(each.training and not each._forward_hooks for each in network.modules())
     assert all(each.grad is None and each.requires_grad for each in network.parameters())

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from devices import rng_state, set_rng_state
 from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
 from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
@@ -164,10 +165,10 @@ def test_random_numbers_go_on_as_they_were() -> None:
             return (self.second(h), self.aside(F.dropout(h))) if self.training else self.second(h)
 
     example = torch.randn(4, 6)
-    before = torch.get_rng_state()
+    before = rng_state()
     structure = Structure(Noisy(), example)
-    after = torch.get_rng_state()
-    torch.set_rng_state(before)
+    after = rng_state()
+    set_rng_state(before)
     Noisy()  # its weights are drawn, too
-    assert torch.equal(after, torch.get_rng_state())
+    torch.testing.assert_close(rng_state(), after)
     assert "aside.weight" in {place.tensor for place in structure.sets["first"].places}

@@ -5,6 +5,7 @@ import json
 
 import pytest
 import torch
+from devices import rng_state
 from torch import nn
 
 from structlearn.pruning.cut_decision import Decision
@@ -64,11 +65,11 @@ def test_without_a_ridge_the_next_layer_is_the_least_squares_fit_of_its_old_outp
 def test_the_model_its_modes_and_the_random_numbers_are_unchanged():
     model = nn.Sequential(nn.Linear(5, 6), nn.BatchNorm1d(6), nn.Dropout(), nn.Linear(6, 3))
     inputs, state = torch.randn(30, 5), copy.deepcopy(model.state_dict())
-    structure, random = Structure(model, inputs), torch.get_rng_state()
+    structure, random = Structure(model, inputs), rng_state()
     assert set(merging_shifts(structure, FIRST_FOUR, lambda: model(inputs))) == {"3.weight", "3.bias"}
     torch.testing.assert_close(model.state_dict(), state, rtol=0, atol=0)
     assert all(each.training and not each._forward_hooks for each in model.modules())
-    assert torch.get_rng_state().equal(random)
+    torch.testing.assert_close(rng_state(), random)
 
 
 @pytest.mark.parametrize("case", ["frozen", "too wide", "not finite", "constant", "never called"])

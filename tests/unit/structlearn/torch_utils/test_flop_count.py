@@ -5,6 +5,7 @@ import copy
 import pytest
 import torch
 from budget_loops import count, prepared, problem, train
+from devices import rng_state
 from torch import nn
 
 from structlearn import methods as m
@@ -39,14 +40,14 @@ class Restless(nn.Module):
 @pytest.mark.parametrize("fails", [False, True])
 def test_counting_changes_nothing(fails):
     model = Restless()
-    before, rng = copy.deepcopy(model.state_dict()), torch.get_rng_state()
+    before, rng = copy.deepcopy(model.state_dict()), rng_state()
     if fails:
         with pytest.raises(RuntimeError):
             count_flops(model, torch.ones(2, 5))
     else:
         count_flops(model, torch.ones(2, 4))
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
-    assert torch.equal(torch.get_rng_state(), rng)
+    torch.testing.assert_close(rng_state(), rng)
     assert (model.calls, model.training, model.norm.training, torch.is_grad_enabled()) == (0, True, False, True)
     assert not any(each._forward_hooks or each._forward_pre_hooks for each in model.modules())
     assert torch.backends.mkldnn.enabled

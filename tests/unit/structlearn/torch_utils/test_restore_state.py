@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE, rng_state
 from torch import Tensor, nn
 
 from structlearn.torch_utils.restore_state import (
@@ -57,7 +58,7 @@ def assert_same_state(model: nn.Module, expected: nn.Module) -> None:
 @pytest.mark.parametrize("context", MODEL_CONTEXTS)
 def test_a_forward_pass_leaves_no_trace(context: Callable[[nn.Module], Any], fails: bool) -> None:
     model, inputs = Stateful(), torch.randn(4, 3)
-    expected, buffers, rng_state = copy.deepcopy(model), list(model.buffers()), torch.get_rng_state()
+    expected, buffers, random_state = copy.deepcopy(model), list(model.buffers()), rng_state()
     with suppress(ZeroDivisionError), context(model):
         model(inputs)
         model.eval()
@@ -67,7 +68,7 @@ def test_a_forward_pass_leaves_no_trace(context: Callable[[nn.Module], Any], fai
     assert all(now is before for now, before in zip(model.buffers(), buffers, strict=True))
     assert (model.calls, model.late, hasattr(model, "last_input")) == (0, None, False)
     assert all(each.training for each in model.modules())
-    assert torch.equal(torch.get_rng_state(), rng_state)
+    torch.testing.assert_close(rng_state(), random_state)
 
 
 @pytest.mark.parametrize("context", MODEL_CONTEXTS)
@@ -151,10 +152,10 @@ def test_an_overridden_attribute_comes_back_after_an_exception() -> None:
 
 
 def test_seeding_inside_a_preserved_state_repeats_draws_and_leaves_the_stream_alone() -> None:
-    model, before, draws = nn.Linear(1, 1), torch.get_rng_state(), []
-    for owner in (model, torch.device("cpu")):
+    model, before, draws = nn.Linear(1, 1), rng_state(), []
+    for owner in (model, DEVICE):
         with preserve_rng_state(owner):
             seed_generators(model, 3)
             draws.append(torch.rand(2))
     assert torch.equal(*draws)
-    assert torch.equal(torch.get_rng_state(), before)
+    torch.testing.assert_close(rng_state(), before)

@@ -5,6 +5,7 @@ import math
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -13,7 +14,7 @@ from structlearn import methods as m
 from structlearn.process_group import Collectives
 
 ALL = m.shade(strength="auto"), m.l2_penalty(strength="auto"), m.dropout(rate="auto")
-ALONE = Collectives(torch.device("cpu"))
+ALONE = Collectives(DEVICE)
 FEATURES = 32
 
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.optim.swa_utils import update_bn
@@ -94,11 +95,11 @@ def test_evaluation_does_not_change_training_even_before_the_backward_pass(metho
 
 def test_autocast_does_not_mix_the_two_sets_of_weights():
     run = train(prepared(model=without_batch_norm()))
-    with torch.autocast("cpu"):
+    with torch.autocast(DEVICE.type):
         expected = run.model.train()(INPUTS[-1])
-    with torch.autocast("cpu"):
+    with torch.autocast(DEVICE.type):
         averaged = run.export_model()(INPUTS[-1])
-    with torch.autocast("cpu"):
+    with torch.autocast(DEVICE.type):
         assert run.model.train()(INPUTS[-1]).equal(expected)
         assert evaluate(run).equal(averaged)
         assert run.model.train()(INPUTS[-1]).equal(expected)
@@ -404,7 +405,7 @@ def test_generate_and_save_pretrained_use_the_average(tmp_path):
         optimizer.step()
         optimizer.zero_grad()
     run.model.save_pretrained(tmp_path)
-    models = run.export_model(), run.model.eval(), type(model).from_pretrained(tmp_path)
+    models = run.export_model(), run.model.eval(), type(model).from_pretrained(tmp_path).to(DEVICE)
     options = {"max_new_tokens": 2, "output_logits": True, "return_dict_in_generate": True}
     expected, generated, loaded = (model.generate(tokens, **options).logits for model in models)
     torch.testing.assert_close(generated, expected, rtol=0, atol=0)

@@ -14,15 +14,16 @@ import structlearn
 from structlearn import methods as m
 
 rank = int(sys.argv[2])
+device = torch.device("cuda", rank % torch.cuda.device_count()) if torch.cuda.is_available() else "cpu"
 distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/store", rank=rank, world_size=2)
 torch.manual_seed(0)
-net = nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 3))
+net = nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 3)).to(device)
 run = structlearn.prepare(net, m.alrao(lr_max=1.0))
 optimizer = run.optimizer()
 model = DistributedDataParallel(run.model)
 torch.manual_seed(1 + rank)
 for step in range(20):
-    inputs = torch.randn(16, 4)
+    inputs = torch.randn(16, 4).to(device)
     if (step, rank) == (10, 1):
         inputs *= 1e6  # one process alone sees a loss out of bounds
     run.loss(model(inputs), inputs[:, :3].argmax(1)).backward()
@@ -42,13 +43,14 @@ import structlearn
 from structlearn import methods as m
 
 rank = int(sys.argv[2])
+device = torch.device("cuda", rank % torch.cuda.device_count()) if torch.cuda.is_available() else "cpu"
 distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/store", rank=rank, world_size=2)
 torch.manual_seed(rank)  # other weights, until the wrapper broadcasts them
-run = structlearn.prepare(nn.Sequential(nn.Linear(4, 64), nn.ReLU(), nn.Linear(64, 3)), m.auto())
+run = structlearn.prepare(nn.Sequential(nn.Linear(4, 64), nn.ReLU(), nn.Linear(64, 3)).to(device), m.auto())
 optimizer = run.optimizer()
 model = DistributedDataParallel(run.model)
 for step in range(32):
-    inputs = torch.randn(16, 4) * (torch.nan if (step, rank) == (10, 1) else 5)
+    inputs = torch.randn(16, 4).to(device) * (torch.nan if (step, rank) == (10, 1) else 5)
     run.loss(model(inputs), inputs[:, :3].argmax(1)).backward()
     optimizer.step()
     optimizer.zero_grad()
@@ -67,9 +69,10 @@ import structlearn
 from structlearn import methods as m
 
 rank = int(sys.argv[2])
+device = torch.device("cuda", rank % torch.cuda.device_count()) if torch.cuda.is_available() else "cpu"
 distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/store", rank=rank, world_size=2)
 torch.manual_seed(rank)
-net = nn.Sequential(nn.Linear(4, 64), nn.ReLU(), nn.Linear(64, 3))
+net = nn.Sequential(nn.Linear(4, 64), nn.ReLU(), nn.Linear(64, 3)).to(device)
 net[0].requires_grad_(False)
 run = structlearn.prepare(net, m.auto())
 optimizer = run.optimizer()
@@ -79,7 +82,7 @@ model = DistributedDataParallel(run.model)
 before = run.model[0].weight.clone()
 for step in range(20):
     run.model[0].requires_grad_(step >= 10)
-    inputs = torch.randn(16, 4)
+    inputs = torch.randn(16, 4).to(device)
     run.loss(model(inputs), inputs[:, :3].argmax(1)).backward()
     optimizer.step()
     optimizer.zero_grad()

@@ -7,6 +7,7 @@ import math
 
 import pytest
 import torch
+from devices import DEVICE, rng_state, set_rng_state
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -26,7 +27,8 @@ CLASSES = (SAMPLES[:, :3] @ torch.randn(3, 4, generator=torch.Generator().manual
 
 def net(seed=0):
     torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 12), nn.ReLU(), nn.Linear(12, 4))
+    with torch.device("cpu"):  # so the weights, and what methods draw after them, are the same on any device
+        return nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 12), nn.ReLU(), nn.Linear(12, 4)).to(DEVICE)
 
 
 def prepared(*methods, model=None, **options):
@@ -94,7 +96,7 @@ def test_a_grad_scaler_changes_nothing_and_penalties_keep_their_size(fused):
     for enabled in (False, True):
         run = prepared(m.l2_penalty(strength=0.1))
         optimizer = run.optimizer(torch.optim.SGD, lr=0.1, fused=fused)
-        scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, enabled=enabled)
+        scaler = torch.amp.GradScaler(DEVICE.type, init_scale=1024.0, enabled=enabled)
         for x, y in batches():
             scaler.scale(run.loss(run.model(x), y)).backward()
             scaler.step(optimizer)
@@ -464,12 +466,12 @@ def test_a_training_that_goes_on_from_its_state_ends_bit_for_bit_alike(methods):
     for _ in range(4):
         steps(whole, optimizer)
         whole.end_epoch(0.5)
-    state, chance = copy.deepcopy(whole.state_dict()), torch.get_rng_state()
+    state, chance = copy.deepcopy(whole.state_dict()), rng_state()
     again = prepared(*methods)
     other = again.optimizer()
     again.load_state_dict(state)
     for run, stepper in ((whole, optimizer), (again, other)):
-        torch.set_rng_state(chance)
+        set_rng_state(chance)
         for _ in range(3):
             steps(run, stepper)
             run.end_epoch(0.6)
@@ -538,11 +540,11 @@ def test_output_layers_that_are_dropped_leave_the_optimiser_and_all_methods():
     assert before - sum(map(torch.numel, whole.model.parameters())) == 2 * (12 * 4 + 4)
     steps(whole, optimizer)
     whole.end_epoch(0.5)
-    state, chance = copy.deepcopy(whole.state_dict()), torch.get_rng_state()
+    state, chance = copy.deepcopy(whole.state_dict()), rng_state()
     again, other = begun()
     again.load_state_dict(state)
     for run, stepper in ((whole, optimizer), (again, other)):
-        torch.set_rng_state(chance)
+        set_rng_state(chance)
         steps(run, stepper, 2)
     assert torch.equal(weights(whole.plain()), weights(again.plain()))
     with pytest.raises(ValueError, match="has removed output layers that the state has; prepare the model again"):

@@ -6,6 +6,7 @@ import signal
 
 import pytest
 import torch
+from devices import DEVICE, ON_CUDA
 from script_attempts import attempt, interrupt
 from torch import nn
 
@@ -257,7 +258,9 @@ def test_lightning_resumes_from_ckpt_path(name, tmp_path):
     loader = torch.utils.data.DataLoader(list(zip(INPUTS[:8], CLASSES, strict=False)), batch_size=None)
 
     def trainer(epochs):
-        return lightning.Trainer(max_epochs=epochs, accelerator="cpu", barebones=True, plugins=[LightningEnvironment()])
+        return lightning.Trainer(
+            max_epochs=epochs, accelerator=DEVICE.type, devices=1, barebones=True, plugins=[LightningEnvironment()]
+        )
 
     whole, resumed, evaluated = Module(seed=0), Module(seed=1), Module(seed=2)
     trainer(3).fit(whole, loader)
@@ -267,7 +270,7 @@ def test_lightning_resumes_from_ckpt_path(name, tmp_path):
     assert_same(resumed.run, whole.run)
     second.save_checkpoint(tmp_path / "last.ckpt")
     trainer(0).validate(evaluated, loader, ckpt_path=tmp_path / "last.ckpt", verbose=False)
-    assert evaluated.outputs.equal(whole.run.export_model()(INPUTS[7]))
+    assert evaluated.outputs.equal(whole.run.export_model().to(DEVICE)(INPUTS[7]))
     assert resumed.outputs.equal(evaluated.outputs)
 
 
@@ -276,7 +279,7 @@ def test_accelerate_resumes_from_load_state(name, tmp_path):
     accelerate = pytest.importorskip("accelerate")
 
     def start(seed):
-        accelerator, run = accelerate.Accelerator(cpu=True), prepared(METHODS[name], network(seed))
+        accelerator, run = accelerate.Accelerator(cpu=not ON_CUDA), prepared(METHODS[name], network(seed))
         return accelerator, run, accelerator.prepare(run.model, run.optimizer())[1]
 
     accelerator, whole, optimizer = start(seed=0)

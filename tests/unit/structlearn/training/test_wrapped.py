@@ -1,6 +1,7 @@
 """Networks that a framework has wrapped."""
 
 import torch
+from devices import DEVICE
 from torch import nn
 
 import structlearn
@@ -9,7 +10,7 @@ import structlearn
 def test_a_forward_put_over_the_networks_own_is_not_in_the_plain_one():
     """accelerate does so for mixed precision."""
     run = structlearn.prepare(nn.Sequential(nn.Linear(4, 3)))
-    run.model.forward = torch.autocast("cpu", torch.bfloat16)(run.model.forward)
+    run.model.forward = torch.autocast(DEVICE.type, torch.bfloat16)(run.model.forward)
     inputs = torch.randn(2, 4)
     plain, own = run.plain(), run.model[0](inputs)
     nn.init.zeros_(run.model[0].weight)

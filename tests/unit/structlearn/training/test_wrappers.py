@@ -22,15 +22,20 @@ from torch.nn.parallel import DistributedDataParallel
 import structlearn
 from structlearn import methods as m
 
+rank = int(sys.argv[2])
+device = torch.device("cuda", rank % torch.cuda.device_count()) if torch.cuda.is_available() else "cpu"
+example = torch.ones(2, 4).double()
+
 def start(*methods):
     torch.manual_seed(0)
     net = nn.Sequential(nn.Linear(4, 64), nn.ReLU(), nn.Linear(64, 48), nn.ReLU(), nn.Linear(48, 3)).double()
-    run = structlearn.prepare(net, *methods, example=torch.ones(2, 4).double(), steps=12, seed=0, trained=False)
+    net.to(device)
+    run = structlearn.prepare(net, *methods, example=example, steps=12, seed=0, trained=False)
     return run, run.optimizer()
 
 def train(run, optimizer, model, rank=0, ranks=1):
     for step in range(12):
-        batch = torch.randn(16, 4, generator=torch.Generator().manual_seed(step)).double()
+        batch = torch.randn(16, 4, generator=torch.Generator().manual_seed(step)).double().to(device)
         for part, inputs in enumerate(batch.chunk(ranks)[rank].chunk(2)):
             with model.no_sync() if ranks > 1 and not part else nullcontext():
                 (run.loss(model(inputs), inputs[:, :3].argmax(1)) / 2).backward()
@@ -43,7 +48,6 @@ def train(run, optimizer, model, rank=0, ranks=1):
 
 METHODS = [m.budget(flops=0.3, until_step=10), m.norm(strength=1e-3, threshold=0.5)]
 alone = [train(run, optimizer, run.model) for run, optimizer in map(start, METHODS)]
-rank = int(sys.argv[2])
 distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/store", rank=rank, world_size=2)
 for method, expected in zip(METHODS, alone):
     for options in ({}, {"gradient_as_bucket_view": True, "find_unused_parameters": True}):
@@ -64,8 +68,8 @@ class Block(nn.Sequential):
 
 torch.manual_seed(0)
 blocks = [Block(nn.Linear(4, 8), nn.PReLU(), nn.Linear(8, 4)) for _ in range(3)]
-net = nn.Sequential(*blocks, nn.Linear(4, 3)).double()
-run = structlearn.prepare(net, m.budget(parameters=40), example=torch.ones(2, 4).double(), steps=12, trained=False)
+net = nn.Sequential(*blocks, nn.Linear(4, 3)).double().to(device)
+run = structlearn.prepare(net, m.budget(parameters=40), example=example, steps=12, trained=False)
 optimizer = run.optimizer()
 train(run, optimizer, run.wrap(DistributedDataParallel), rank, 2)  # it must not wait for gradients of a removed block
 assert 0 in run.structure.widths.values()
@@ -115,6 +119,7 @@ def test_a_compiled_model_is_compiled_for_its_last_shape_and_trains_the_same(way
 
 
 @pytest.mark.parametrize("form", ["plain", "channels_last", "compiled"])
+@pytest.mark.cpu("the crash is in oneDNN's kernels")
 def test_a_cut_warns_of_a_convolution_that_would_crash(form):
     model = nn.Sequential(nn.Conv2d(2, 16, 3), nn.ReLU(), nn.Conv2d(16, 3, 1, stride=2), nn.Flatten())
     model.to(memory_format=torch.channels_last if form == "channels_last" else torch.contiguous_format)

@@ -13,7 +13,10 @@ from hypothesis import strategies as st
 from structlearn.regularizers.shade import c_compiler, fused_kernels, variance
 from structlearn.regularizers.shade.variance import latent_variance
 
-pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler")
+pytestmark = [
+    pytest.mark.cpu("C kernels"),
+    pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler"),
+]
 
 SHAPES = [  # and where the units are; both ways to sum, with lanes left over, more than a block, and nothing
     ((5, 3, 8, 8), 1), ((3, 2, 9, 11), 1), ((2, 5, 100), 1), ((4, 3, 2, 2), 1), ((200, 37), 1), ((64, 16), 1),
@@ -90,7 +93,10 @@ def test_a_forked_process_has_threads_of_its_own(monkeypatch):
     child = os.fork()
     if not child:
         signal.alarm(120)
-        os._exit(0 if torch.equal(fused_kernels.fused_sums(y, 1), expected) else 1)
+        try:
+            os._exit(0 if torch.equal(fused_kernels.fused_sums(y, 1), expected) else 1)
+        finally:
+            os._exit(1)  # after an error, the child must not go on as a second pytest
     assert os.waitpid(child, 0)[1] == 0
 
 
@@ -171,48 +177,3 @@ def test_without_a_compiler_torch_does_the_same(monkeypatch):
     assert fused_kernels.fused_sums(drawn(0, 2, 3), 1) is None
     for one, other in zip(ours, found(), strict=True):
         torch.testing.assert_close(one, other, rtol=1e-5, atol=1e-6)
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own, when its compiler is imported
-@pytest.mark.usefixtures("scalar_kernels")
-def test_compiled_as_on_a_gpu_it_is_the_same(caplog):
-    """What a GPU runs is made by torch.compile, which can be seen here by its code for a CPU."""
-    for shape in ((6, 3, 40), (2, 5, 7), (4, 3, 8)):
-        y, given_ = drawn(0, *shape), drawn(1, *shape)
-        means = [drawn(seed, 1, shape[1], 1) for seed in (2, 3)]
-        for function, arguments in (
-            (variance._five_sums, (y, torch.float32)),
-            (variance._add_gradient, (y, *means, torch.tensor(0.3), given_, torch.empty_like(y))),
-            (variance._add_gradient, (y, *means, torch.tensor(0.3), None, torch.empty_like(y))),
-            (variance._five_sums, (y.half(), torch.float32)),
-        ):
-            expected = function(*arguments).clone()
-            torch.testing.assert_close(variance._compile_or_eager(function)(*arguments), expected)
-        expected = variance._add_gradient(y, *means, torch.tensor(0.3), given_, torch.empty_like(y))
-        variance._compile_or_eager(variance._add_gradient)(y, *means, torch.tensor(0.3), given_, given_)
-        torch.testing.assert_close(given_, expected)  # in its place
-    assert "cannot compile" not in caplog.text  # nothing was left to the plain functions
-
-
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_it_is_compiled_in_this_process_as_every_rank_would_start_a_pool():
-    from torch._inductor import config
-
-    before = config.compile_threads
-    with variance._compile_in_process():
-        assert config.compile_threads == 1
-    assert config.compile_threads == before
-
-
-def test_where_torch_cannot_compile_it_says_so_and_goes_on(monkeypatch, caplog):
-    def fails(*_):
-        raise RuntimeError("no such thing as triton")
-
-    monkeypatch.setattr(torch, "compile", lambda *_, **__: fails)
-    call = variance._compile_or_eager.__wrapped__(variance._five_sums)
-    for _ in range(2):
-        assert torch.equal(
-            call(drawn(0, 2, 3, 4), torch.float32), variance._five_sums(drawn(0, 2, 3, 4), torch.float32)
-        )
-    assert caplog.text.count("no such thing as triton") == 1

@@ -4,6 +4,7 @@ import copy
 
 import pytest
 import torch
+from devices import ON_CUDA
 from torch import nn
 
 import structlearn
@@ -61,7 +62,7 @@ def test_the_term_and_its_gradient_are_those_of_the_source(factors, rectifier, d
     torch.testing.assert_close(found.float(), expected)
     for ours, theirs in zip(net.parameters(), plain.parameters(), strict=True):
         torch.testing.assert_close(ours.grad.float(), theirs.grad)
-    in_c = dtype == torch.float32 and c_compiler.compile_library(fused_kernels.SOURCE) is not None
+    in_c = not ON_CUDA and dtype == torch.float32 and c_compiler.compile_library(fused_kernels.SOURCE) is not None
     assert fused == [in_c] * sum(factor > 0 for factor in factors.values())
 
 

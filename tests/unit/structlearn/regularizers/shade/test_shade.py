@@ -548,6 +548,7 @@ def test_a_gradient_that_somebody_keeps_is_not_overwritten():
     assert torch.equal(kept, before)
 
 
+@pytest.mark.cpu("on a device, torch reuses memory by itself")
 def test_the_room_is_used_again_from_step_to_step():
     room, means, places = BufferPool(), (drawn(1, 2), drawn(2, 2)), set()
     weight = drawn(3, 2).requires_grad_()
