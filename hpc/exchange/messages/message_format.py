@@ -180,6 +180,11 @@ class Message:
         self._staging = self._device_memory(size, torch.uint8) if _needs_staging(self._device) else self._host
         self._stream = torch.cuda.Stream(self._device) if overlaps else None
         self._event = torch.cuda.Event() if overlaps else None
+        if self._stream is not None:
+            # The allocator orders the users of this memory only on the trainer's stream: kernels of its previous owner
+            # may still be queued there, and the next owner must not get it during a copy.
+            self._stream.wait_stream(torch.cuda.current_stream(self._device))
+            self._staging.record_stream(self._stream)
         self._pending_header: MessageHeader | None = None
         self._device_copy_started = False
         self.arrived_ns = 0

@@ -6,6 +6,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 import torch
+from devices import ON_CUDA
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -43,9 +44,15 @@ def joined(part):
     return torch.cat([torch.zeros(0), *part]).clone()
 
 
-def deliver(outbox, inbox, letter):
+def pack_and_wait(outbox, letter):
     outbox.pack(letter)
+    if ON_CUDA:
+        torch.cuda.synchronize()
     assert outbox.ready()
+
+
+def deliver(outbox, inbox, letter):
+    pack_and_wait(outbox, letter)
     size = outbox.size(letter.slice)
     inbox.bytes[:] = 0xAB  # what lay there before
     inbox.bytes[:size] = outbox.bytes[:size]
@@ -154,7 +161,6 @@ def test_a_tensor_within_another_ones_memory_is_seen_where_it_is():
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
 @pytest.mark.parametrize("payload", PAYLOADS)
 def test_a_message_of_a_device_holds_its_weights_as_they_were_when_it_was_packed(payload):
     """Whatever kernels come before and after on the stream of the steps."""
@@ -176,6 +182,17 @@ def test_a_message_of_a_device_holds_its_weights_as_they_were_when_it_was_packed
     torch.testing.assert_close(other.cpu(), torch.full((3000,), 3.5))
 
 
+@pytest.mark.gpu
+def test_the_side_stream_of_a_message_is_ordered_with_the_other_owners_of_its_memory(monkeypatch):
+    waits, recorded = [], []
+    monkeypatch.setattr(torch.cuda.Stream, "wait_stream", lambda stream, other: waits.append((stream, other)))
+    monkeypatch.setattr(torch.Tensor, "record_stream", lambda _tensor, stream: recorded.append(stream))
+    inbox = Message(slice_views([torch.ones(4)], 1), "float32")
+    assert waits == [(inbox._stream, torch.cuda.current_stream())]
+    assert recorded == [inbox._stream]
+
+
+@pytest.mark.cpu("it mocks streams and events")
 def test_a_message_lands_once_beside_the_steps_and_no_more_than_came(monkeypatch):
     """With the host's memory in the place of a device's, and two parts of different lengths."""
 
@@ -389,8 +406,7 @@ def test_a_message_says_which_structure_it_is_of_and_is_refused_where_that_is_an
 
 def test_a_message_longer_than_its_buffer_is_refused():
     outbox, inbox = (Message(slice_views([torch.ones(numbers)], 1), "float32") for numbers in (9, 8))
-    outbox.pack(MessageHeader(1, 1, 0, 0))
-    assert outbox.ready()
+    pack_and_wait(outbox, MessageHeader(1, 1, 0, 0))
     inbox.bytes[:] = outbox.bytes[: len(inbox.bytes)]
     with pytest.raises(RunError, match="a message of 164 bytes arrived where at most 160 were expected"):
         inbox.read_header()
