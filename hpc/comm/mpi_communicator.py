@@ -110,6 +110,7 @@ class MpiCommunicator:
         def wait(request: Any) -> None:
             self._wait(request, label)
 
+        values = values.view(-1)
         algorithm = BruckMean if should_use_bruck(values.nbytes, self.size) else PairwiseMean
         if not values.is_cuda:
             spare = self._spare.setdefault((values.dtype, len(values)), [])

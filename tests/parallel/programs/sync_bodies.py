@@ -124,6 +124,9 @@ def sums_go_the_way_of_means_where_they_must(comm: Communicator) -> None:
         comm._start_reduction(values, "test", 1).wait()
         ranks = comm.size * (comm.size - 1) / 2
         assert torch.equal(values, torch.arange(count, dtype=torch.float64) * comm.size + ranks)
+    matrix = torch.ones(5, 3)
+    comm._start_reduction(matrix, "test", 1).wait()
+    assert torch.equal(matrix, torch.full((5, 3), float(comm.size)))
 
 
 def mpi_takes_tensors_themselves(comm: Communicator) -> None:
@@ -231,23 +234,29 @@ def a_rank_that_never_comes_is_named_by_its_bucket(comm: Communicator) -> None:
     time.sleep(200)
 
 
-BODIES = [
+COLLECTIVES = [
     means_are_means_whatever_the_size_and_the_kind,
     sums_go_the_way_of_means_where_they_must,
     mpi_takes_tensors_themselves,
     mpi_is_found_and_asked_whether_it_takes_device_memory,
+    a_relay_changes_no_bit,
+    large_tensors_are_averaged_in_place_with_the_bits_of_packed_ones,
+]
+"""These hand their tensors to the communicator, so under MPI they stay on the host."""
+TRAINING = [
     ranks_follow_one_rank_with_the_whole_batch,
     all_ranks_hold_the_same_bits,
     the_size_of_buckets_changes_no_bit,
-    a_relay_changes_no_bit,
-    large_tensors_are_averaged_in_place_with_the_bits_of_packed_ones,
     sixteen_bits_are_within_their_rounding,
     what_float16_cannot_hold_is_nan_everywhere_and_so_is_the_next_loss,
     what_comes_late_on_one_rank_is_averaged_too,
     a_rank_that_never_comes_is_named_by_its_bucket,
 ]
+BODIES = COLLECTIVES + TRAINING
 
 if __name__ == "__main__":
+    from rank_placement import place_tensors
+
     torch.set_num_threads(1)
     chosen = [body for body in BODIES if body.__name__ in sys.argv[1:]]
     communicator = connect_ranks(deadline_s=300.0)
@@ -255,6 +264,8 @@ if __name__ == "__main__":
     assert communicator._deadline_s == 300.0
     try:
         for body in chosen:
+            if body in TRAINING:
+                place_tensors(communicator.local_rank)
             body(communicator)
             communicator.barrier("end")
             print(f"passed {body.__name__}\n", end="", flush=True)  # in one piece: other ranks write, too
