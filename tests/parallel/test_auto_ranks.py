@@ -43,7 +43,9 @@ def sync_equals_one_rank(comm, folder):
 
     model = {"name": "mlp", "widths": [24], "activation": "tanh"}
     two = Run(folder / "two", comm, epochs=1, model=model).train()
-    one = Run(folder / f"one-{comm.rank}", epochs=1, model=model, data=SMALL["data"] | {"batch_size": 32}).train()
+    if comm.rank != 0:  # a run of one rank takes the first GPU
+        return
+    one = Run(folder / "one", epochs=1, model=model, data=SMALL["data"] | {"batch_size": 32}).train()
     assert two.epochs["lr"] == pytest.approx(one.epochs["lr"], rel=1e-4)
     assert one.epochs["lr"][0] < 0.01  # it was measured, and is not the upper limit
     torch.testing.assert_close(two.answer.state_dict(), one.answer.state_dict(), rtol=1e-3, atol=1e-4)
@@ -70,7 +72,7 @@ def local_sgd_equals_the_package(comm, folder):
                 first.copy_(second.lerp_(first, 0.5))
     for each in optimizers:
         each.eval()
-    expected = [(a + b) / 2 for a, b in pairs]
+    expected = [(a + b).cpu() / 2 for a, b in pairs]
     torch.testing.assert_close(list(ours.train().answer.parameters()), expected, rtol=1e-3, atol=1e-4)
 
 
@@ -106,7 +108,7 @@ def resizing(comm, folder):
             expected = two.answer.state_dict()
             one = Run(folder / name, epochs=3)
             assert (one.parts.lr, one.average.steps) == (rate, steps), name
-            torch.testing.assert_close(one.parts.training.export_model().state_dict(), expected)
+            torch.testing.assert_close(one.parts.training.export_model().cpu().state_dict(), expected)
         comm.barrier("end the case")
 
 

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import h5py
 import pytest
+import torch
+from devices import ON_CUDA
 
 SUPPORT = Path(__file__).parent.parent / "support"
 _spec = importlib.util.spec_from_file_location("identical", SUPPORT / "identical.py")
@@ -91,10 +93,12 @@ def test_ranks_connect_although_their_agents_have_counted_different_restarts(as_
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(ON_CUDA and torch.cuda.device_count() < 2, reason="NCCL needs a GPU for each rank")
 def test_a_run_is_stopped_fails_and_resumes_under_torchrun_to_the_bits_of_mpi(as_torchrun, train, env, tmp_path):
+    transport = "NCCL from GPU memory (it passed a trial)" if ON_CUDA else "gloo (started by torchrun)"
     stopped = as_torchrun(*TRAIN, "--run_dir", "r", TROUBLE="term 1 2")
     assert [code for code, _ in stopped] == [75, 75], stopped
-    assert "tensors go through gloo (started by torchrun)" in stopped[0][1]
+    assert f"tensors go through {transport}" in stopped[0][1]
 
     failed = as_torchrun(*TRAIN, "--run_dir", "r", TROUBLE="raise 1 2")
     assert failed[0][0] != 0
@@ -111,10 +115,10 @@ def test_a_run_is_stopped_fails_and_resumes_under_torchrun_to_the_bits_of_mpi(as
     assert "resumed at" in done.stdout
     with h5py.File(tmp_path / "r" / "record.h5") as record:
         versions = json.loads(record.attrs["versions"])
-    assert (versions["mpi"], versions["transport"]) == ("none", "gloo (started by torchrun)")
+    assert (versions["mpi"], versions["transport"]) == ("none", transport)
 
     whole = train(*RUN, "--run_dir", "mpi", "--ranks", "2", env=env)
-    assert "tensors go through MPI (the default on CPUs)" in whole.stdout, whole.stderr
+    assert f"tensors go through {transport if ON_CUDA else 'MPI (the default on CPUs)'}" in whole.stdout, whole.stderr
     assert identical.differences(tmp_path / "r", tmp_path / "mpi") == []
 
 

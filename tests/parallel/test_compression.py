@@ -96,8 +96,8 @@ def fewer_ranks_inherit_the_residuals_and_another_exchange_follows(comm, folder)
     sections = {"exchange": SIGN, "optimizer": {"name": "sgd", "lr": 0.05}}
     state = train(engine_of(comm, folder, sections, stop=2), "stopped").components.exchange.state_dict()
     pending = CODECS["sign"].decode(state["compressed"]["summands"][0]) / 3
-    comm.all_reduce_(residuals := state["compressed"]["residual"].clone(), "sum the residuals")
-    expected = (state["outer"]["anchor"] + pending + residuals / 3).flatten().double()
+    comm.all_reduce_(residuals := state["compressed"]["residual"].to("cpu", copy=True), "sum the residuals")
+    expected = (state["outer"]["anchor"] + pending + residuals.to(pending.device) / 3).flatten().double()
     pair = comm.subgroup([0, 1]) if comm.rank < 2 else None
     if pair is not None:
         found = weights(engine := engine_of(pair, folder, sections, stop=2))

@@ -6,6 +6,7 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 
 from structlearn.hpc import data
 from structlearn.hpc.config.loading import validate_config
@@ -14,7 +15,6 @@ from structlearn.hpc.methods import build_model, build_optimizer
 from structlearn.hpc.task.supervised import SupervisedTask
 
 MODEL = ("--model.name", "mlp", "--model.widths", "[32]", "--data.name", "digits", "--epochs", "2")
-CPU = torch.device("cpu")
 EASGD = ("easgd", "--exchange.tau", "2", "--exchange.mode", "sync")
 
 
@@ -193,10 +193,10 @@ def by_hand(values, ranks, tau):
     dataset = data.load_dataset(config.data, config.seed)
     workers = []
     for rank in range(ranks):
-        model = build_model.build_model(config.model, dataset, config.seed)
-        feed = InMemoryLoader(dataset, config.data, CPU, seed=config.seed, rank=rank, world_size=ranks)
+        model = build_model.build_model(config.model, dataset, config.seed).to(DEVICE)
+        feed = InMemoryLoader(dataset, config.data, DEVICE, seed=config.seed, rank=rank, world_size=ranks)
         workers.append((model, build_optimizer.build_optimizer(config.optimizer, model), feed))
-    objective, seen, step = SupervisedTask(dataset.task, CPU, torch.float32), [], 0
+    objective, seen, step = SupervisedTask(dataset.task, DEVICE, torch.float32), [], 0
     for epoch in range(config.epochs):
         for batches in zip(*(feed.epoch_batches(epoch) for _, _, feed in workers), strict=True):
             step += 1

@@ -54,7 +54,7 @@ def test_a_sample_of_the_chaos_experiment(ranks):
 
 def digest(parameters):
     flat = {name: value.contiguous().view(-1).view(torch.uint8) for name, value in parameters.items()}
-    return {name: zlib.crc32(value.numpy()) for name, value in flat.items()}
+    return {name: zlib.crc32(value.cpu().numpy()) for name, value in flat.items()}
 
 
 def written(run_dir):

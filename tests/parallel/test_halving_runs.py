@@ -9,6 +9,8 @@ from pathlib import Path
 
 import h5py
 import pytest
+import torch
+from devices import ON_CUDA
 
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.run_folder import complete_checkpoints, read_status
@@ -77,9 +79,11 @@ def test_a_regression_is_halved_by_its_loss(structlearn, tmp_path) -> None:
         assert about["halving"]["best"]["score"] == min(record["epochs/valid_loss"][[1, 3, 4]])
 
 
+@pytest.mark.skipif(ON_CUDA and torch.cuda.device_count() < 2, reason="a local job needs a GPU for each rank")
 def test_jobs_of_this_machine_promote_a_run_of_two_ranks(structlearn, tmp_path) -> None:
     sweep = {"zip": {"optimizer.lr": [0.05, 1e-6], "resources.ranks": [2, 1]}, "halving": {"from_epochs": 2}}
-    structlearn("submit s.yaml --cluster local", sweep=sweep, exchange={"name": "persyn", "tau": 3})
+    submit = f"submit s.yaml --cluster local --resources.gpus_per_rank {int(ON_CUDA)}"
+    structlearn(submit, sweep=sweep, exchange={"name": "persyn", "tau": 3})
     folder, until = SweepFolder(tmp_path / "halved"), time.monotonic() + 300
     while [each.kind for each in query_run_states(folder)] != ["done", "paused"]:
         assert time.monotonic() < until, query_run_states(folder)

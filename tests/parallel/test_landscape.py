@@ -59,7 +59,7 @@ def command(folder, environment, monkeypatch):
     monkeypatch.chdir(folder)
 
     def run(line, trouble="- - -"):
-        words = [sys.executable, "-m", "structlearn.jobs", "landscape", *line.split(), "--compute.device", "cpu"]
+        words = [sys.executable, "-m", "structlearn.jobs", "landscape", *line.split()]
         env = environment | {"TROUBLE": trouble}
         return subprocess.run(words, env=env, capture_output=True, text=True, check=False)
 
@@ -72,9 +72,7 @@ def whole(out, *runs, **options):
     from structlearn.hpc.trained.landscape.request import LandscapeRequest
 
     assert (
-        landscape_rank.run_landscape_rank(
-            LandscapeRequest(runs, **options), out, Compute(device="cpu", threads=1), StopRequest()
-        )
+        landscape_rank.run_landscape_rank(LandscapeRequest(runs, **options), out, Compute(threads=1), StopRequest())
         == 0
     )
     return landscapes.read(out).loss
@@ -101,7 +99,7 @@ def test_a_rank_that_is_killed_ends_the_other(command, tmp_path):
 
 
 def test_ranks_of_a_launcher_share_a_bent_path_and_one_of_them_answers(command, ranks, tmp_path):
-    line = f"landscape a --with b --bend --bend-steps 5 --points 5 --compute.device cpu --json --out {tmp_path}"
+    line = f"landscape a --with b --bend --bend-steps 5 --points 5 --json --out {tmp_path}"
     done = ranks(2, "-m", "structlearn.jobs", *line.split())
     assert (done.returncode, json.loads(done.stdout)["kind"]) == (0, "path"), done.stderr
     expected = whole(tmp_path / "whole", "a", "b", bend=True, bend_steps=5, points=5)

@@ -42,8 +42,11 @@ identical = _load("identical")
 
 def chaos(seed, name, master, progress):
     """Random speeds, pauses, sizes; all that workers did is in the centre and in the workers, once."""
+    from programs.rank_placement import place_tensors
+
     chance = np.random.default_rng(seed)
     comm = connect_ranks(30.0)
+    place_tensors(comm.local_rank)
     tau, width = int(chance.integers(1, 6)), int(chance.choice([2, 1000, 200_000]))
     agenda_of = (int(chance.integers(20, 60)), int(chance.integers(3, 30)))
     slow = chance.uniform(0, 0.006, size=comm.size)[comm.rank]

@@ -113,7 +113,7 @@ def live(name, run_dir, steps):
         expected = stood_for(name, shared, states)
         assert network.keys() == expected.keys()
         for key, value in expected.items():
-            torch.testing.assert_close(network[key], value.to(network[key].dtype), rtol=2e-7, atol=1e-12)
+            torch.testing.assert_close(network[key].cpu(), value.to(network[key].dtype), rtol=2e-7, atol=1e-12)
     began = comm.all_gather(engine.state.local_steps, "tell")
     each = engine.components.loader.steps_per_epoch
     at = engine.state.progress

@@ -52,7 +52,7 @@ def live(sections, run_dir, steps):
         return begins
 
     def held():
-        assert not any((layer.weight * ~masks.kept[name]).any() for name, layer in masks.layers.items())
+        assert not any((layer.weight.cpu() * ~masks.kept[name]).any() for name, layer in masks.layers.items())
 
     def ended():
         held()

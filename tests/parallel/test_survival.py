@@ -1,6 +1,7 @@
 """Ranks that die under Open MPI with ULFM: the others go on, and the record says what was lost."""
 
 import json
+import re
 import subprocess
 from functools import cache
 from pathlib import Path
@@ -8,6 +9,7 @@ from pathlib import Path
 import h5py
 import psutil
 import pytest
+from devices import DEVICE
 
 from structlearn.hpc.exchange import push_sum
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec
@@ -23,7 +25,7 @@ data: {name: digits, batch_size: 32}
 model: {name: mlp, widths: [32]}
 exchange: {name: gossip, rho: 0.5, slices: 2, consensus_every: 5}
 checkpoint: {every_steps: 7}
-compute: {device: cpu, fault_tolerance: shrink, deadline_s: 60}
+compute: {fault_tolerance: shrink, deadline_s: 60}
 """
 
 
@@ -92,7 +94,8 @@ def test_the_others_go_on(kills, lost, ranks, tmp_path):
     done = ranks(RANKS, str(MORTAL), str(config), str(run_dir), *kills, tolerant=True)
     summary, tables = told(done, run_dir)
     full = any("!" in word for word in kills)
-    assert ("rank 1 ends alone: CUDA out of memory. Tried to allocate 2.00 GiB (traceback in" in done.stderr) == full
+    message = r"rank 1 ends alone: CUDA out of memory\. Tried to allocate \d.* \(traceback in"
+    assert bool(re.search(message, done.stderr)) == full
     assert summary["world_size"] == RANKS - len(lost)
     assert sorted(tables["lost"]["rank"]) == lost
     assert tables["lost"]["survivors"][-1] == RANKS - len(lost)
@@ -199,7 +202,7 @@ def test_the_best_network_outlives_the_rank_that_writes_it(ranks, tmp_path):
     alone = {"data": {"name": "digits", "batch_size": 32}, "run_dir": str(tmp_path)}
     feed = build_components(validate_config(alone), SingleProcess(), StopRequest(), print).loader
     batches = list(feed.evaluation_batches("test"))
-    model = final_model.load_finished_run(run_dir).model
+    model = final_model.load_finished_run(run_dir).model.to(DEVICE)
     hits = sum(int((model(inputs).argmax(1) == targets).sum()) for inputs, targets in batches)
     assert summary["test_accuracy"] == hits / sum(len(targets) for _, targets in batches) > 0.2
 

@@ -55,7 +55,7 @@ def train(comm, run_dir, exchange, stop_after=None):
         restore_checkpoint(engine, loaded)
 
     def note(*_):
-        seen.append(engine.components.model.features[1].weight.detach().clone())
+        seen.append(engine.components.model.features[1].weight.detach().to("cpu", copy=True))
         stop.requested = stop_after is not None and len(seen) >= stop_after
 
     engine.components.optimizer.register_step_post_hook(note)
@@ -82,7 +82,7 @@ def live(folder):
             engine.components.exchange.is_worker,
         )
         with torch.no_grad():  # the statistics are those of all ranks' batches, for the weights that the run ends with
-            own = [answer.features[:2](x).var(0) for x, _ in (feed.epoch_batches(0) if trains else ())]
+            own = [answer.features[:2](x.cpu()).var(0) for x, _ in (feed.epoch_batches(0) if trains else ())]
         variance = total(sum(own, torch.zeros(16))) / total(torch.tensor([float(len(own))]))
         torch.testing.assert_close(answer.features[2].running_var, variance)
         if name in IN_STEP:

@@ -32,7 +32,7 @@ class Count:
 
     def on_step_end(self, context):
         self.count("step_end")
-        self.loss += context.loss
+        self.loss += context.loss.cpu()
 
     def on_epoch_end(self, context):
         self.count("epoch_end")

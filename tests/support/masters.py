@@ -71,7 +71,7 @@ def make_step(model: nn.Module, rank: int, step: int, scale: float = 1.0) -> Non
     change = torch.from_numpy(scale * update(rank, step, len(weights(model))))
     with torch.no_grad():
         for value in model.parameters():
-            value.add_(change[: value.numel()].view(value.shape))
+            value.add_(change[: value.numel()].view(value.shape).to(value.device))
             change = change[value.numel() :]
 
 

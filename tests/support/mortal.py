@@ -27,6 +27,8 @@ def mortal(kind, method, call, *, full):
         if calls == call and full:
             import torch
 
+            if torch.cuda.is_initialized():
+                torch.empty(2**50, dtype=torch.uint8, device="cuda")
             raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
         if calls == call:
             os.kill(os.getpid(), signal.SIGKILL)

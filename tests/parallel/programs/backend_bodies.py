@@ -14,6 +14,7 @@ import bodies
 import pytest
 import sync_bodies
 import torch
+from rank_placement import place_tensors
 
 from structlearn.hpc.accelerator import backend_selection
 from structlearn.hpc.accelerator.backend_selection import select_backend
@@ -111,6 +112,25 @@ def check_failed_trials(mpi: Communicator) -> None:
     assert select_backend(Config(), mpi, CPU).transport == "MPI (the default on CPUs)"
 
 
+def check_nccl(connected: Communicator) -> None:
+    """With a GPU for each rank, NCCL does the same with their tensors."""
+    device = place_tensors(connected.local_rank)
+    if device.type != "cuda" or torch.cuda.device_count() < connected.size:
+        return
+    comm = select_backend(Config(compute=Compute(backend="nccl")), connected, device)
+    training = sync_bodies.TRAINING if connected.has_channels else []
+    for body in (
+        bodies.sum_is_over_all_ranks,
+        bodies.sum_is_bit_identical_on_all_ranks,
+        bodies.all_to_all_transposes_the_rows_beside_other_collectives,
+        sync_bodies.means_are_means_whatever_the_size_and_the_kind,
+        sixteen_bits_are_added_in_32_in_rank_order,
+        *(body for body in training if not any(word in body.__name__ for word in MPI_ONLY + ROUNDED_BY_SIZE)),
+    ):
+        body(comm)
+        comm.barrier("end")
+
+
 def main() -> None:
     torch.set_num_threads(1)
     connected = connect_ranks(deadline_s=120.0)
@@ -129,6 +149,7 @@ def main() -> None:
             comm.barrier("end")
         if connected.has_channels:
             check_failed_trials(connected)
+        check_nccl(connected)
     except BaseException:  # noqa: BLE001 - one rank must end all
         import traceback
 

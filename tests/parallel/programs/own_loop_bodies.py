@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from rank_placement import place_tensors
 from torch import nn
 
 import structlearn
@@ -28,6 +29,7 @@ from structlearn.hpc.stop_signals import StopRequest
 DEADLINE_S = 120.0
 WORLD = connect_ranks(DEADLINE_S)
 RANK = WORLD.rank
+DEVICE = place_tensors(WORLD.local_rank)
 LOCAL_SGD = [m.local_sgd(tau=3), m.local_sgd(tau=2, compress="sign")]
 DILOCO = m.local_sgd(tau=3, outer_lr=0.7, outer_momentum=0.9)
 GOSSIP = [
@@ -172,7 +174,7 @@ def body_the_consensus_is_the_mean_and_leaves_each_rank_its_weights():
     run, optimizer = prepared(m.local_sgd(tau=100))
     train(run, optimizer, range(3))
     own = copy.deepcopy(run.model.state_dict())
-    mean = own["0.weight"].clone()
+    mean = own["0.weight"].to("cpu", copy=True)
     WORLD.all_reduce_(mean.view(-1), "sum")
     with run.consensus():
         torch.testing.assert_close(run.export_model()[0].weight, mean / 3)
@@ -238,7 +240,7 @@ def body_other_methods_end_with_one_model():
 def body_a_step_that_one_scaler_skips_blocks_nobody():
     for method in PLAIN:
         run, optimizer = prepared(method)
-        scaler = torch.amp.GradScaler("cpu")
+        scaler = torch.amp.GradScaler(DEVICE.type)
         for step in range(12):
             x, y = batch(step)
             loss = run.loss(run.model(x), y)
@@ -283,7 +285,7 @@ def body_a_state_holds_the_consensus_and_serves_other_ranks():
             torch.save(state, Path(sys.argv[1]) / "state.pt")
         shared, optimizer = prepared(method)
         with Messages() as seen:
-            shared.load_state_dict(torch.load(Path(sys.argv[1]) / "state.pt"))
+            shared.load_state_dict(torch.load(Path(sys.argv[1]) / "state.pt", map_location="cpu"))
         assert bool(seen) == (RANK == 0)
         assert is_same_on_all_ranks(shared.model)
         train(shared, optimizer, range(4))

@@ -1,9 +1,11 @@
 """A loop on two ranks in which rank 1 does something wrong. The arguments are the method and the mistake."""
 
+import os
 import sys
 import time
 
 import torch
+from rank_placement import place_tensors
 from torch import nn
 
 import structlearn.hpc.own_loop
@@ -11,6 +13,7 @@ from structlearn import methods as m
 from structlearn.hpc.comm.connect import connect_ranks
 
 method, mistake = {"gossip": m.gossip(rho=0.5), "local_sgd": m.local_sgd(tau=2)}[sys.argv[1]], sys.argv[2]
+place_tensors(int(os.environ.get("LOCAL_RANK") or os.environ.get("PMI_RANK") or os.environ["PMIX_RANK"]))
 if mistake == "hangs":  # the short deadline must not expire while the other rank still imports modules
     torch.optim.AdamW(nn.Linear(2, 2).parameters())
     connect_ranks(300).barrier("start")

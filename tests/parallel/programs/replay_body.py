@@ -5,6 +5,7 @@ import time
 
 import numpy as np
 import torch
+from rank_placement import place_tensors
 from torch import nn
 
 from structlearn.hpc.comm.connect import connect_ranks
@@ -15,6 +16,7 @@ from structlearn.hpc.exchange.study.replay import EVENT_DTYPE, replay_schedule
 
 progress, seed = sys.argv[1], int(sys.argv[2])
 comm = connect_ranks(60.0)
+device = place_tensors(comm.local_rank)
 chance = np.random.default_rng([seed, comm.rank])
 model = nn.Linear(5, 2, bias=False).double()
 with torch.no_grad():
@@ -39,7 +41,7 @@ while why is not Pause.EPOCH:
         time.sleep(chance.uniform(0, 0.002) * (1 + comm.rank))
         update = torch.from_numpy(chance.normal(size=(2, 5)))
         with torch.no_grad():
-            model.weight.add_(update)
+            model.weight.add_(update.to(device))
         updates.append(update.flatten().tolist())
         step += 1
         gossip.after_step(step)

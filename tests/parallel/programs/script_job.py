@@ -5,12 +5,14 @@ import signal
 import sys
 
 import torch
+from rank_placement import place_tensors
 from torch import distributed, nn
 
 import structlearn
 
 kind, signalled = sys.argv[1], sys.argv[2:]
 job = structlearn.job()
+place_tensors(job.rank)
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(200, 200), nn.BatchNorm1d(200), nn.Dropout(0.3), nn.Linear(200, 1))
 if kind == "ddp":

@@ -52,7 +52,7 @@ class Rank(SingleProcess):
 
     def start_mean(self, values, what):
         values.add_(1)[-1:].add_(self.move)
-        return super().start_mean(torch.ones(1), what)
+        return super().start_mean(values.new_ones(1), what)
 
 
 @pytest.fixture
@@ -164,7 +164,6 @@ def test_a_rank_that_does_not_come_ends_the_run_and_the_way_out_is_named(monkeyp
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
 def test_what_is_tried_is_on_the_device(monkeypatch):
     seen = set()
     sum_ = Rank.all_reduce_
@@ -215,10 +214,7 @@ MPI = SimpleNamespace(Request=SimpleNamespace(Testall=every))
     "device",
     [
         "cpu",
-        pytest.param(
-            "cuda",
-            marks=[pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")],
-        ),
+        pytest.param("cuda", marks=pytest.mark.gpu),
     ],
 )
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16])

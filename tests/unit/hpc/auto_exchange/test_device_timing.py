@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from devices import ON_CUDA, rng_state
 
 from structlearn.hpc.auto_exchange import device_timing
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -9,24 +10,26 @@ from structlearn.hpc.config.exchange_choice.candidates import CANDIDATES
 from structlearn.hpc.config.exchange_choice.throughput_model import CODEC_S
 from structlearn.hpc.config.run_config import Config
 
+pytestmark = pytest.mark.placed
+
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64, torch.complex64])
 def test_every_compression_is_timed_without_touching_the_model_or_the_generator(dtype):
     parameters = [torch.nn.Parameter(torch.randn(shape, dtype=dtype)) for shape in ((40, 30), (40,), (8, 4, 3, 3), ())]
-    before, state = [each.clone() for each in parameters], torch.get_rng_state()
+    before, state = [each.clone() for each in parameters], rng_state()
     timed = device_timing.measure_codecs(Config(), parameters, CANDIDATES, SingleProcess())
     assert {key.split()[1] for key in timed} == {each.compress for each in CANDIDATES} - {"none"}
     assert timed.keys() <= CODEC_S.keys()
     assert min(*timed.values(), device_timing.measure_optimizer(parameters, adaptive=True)) > 0
     assert all(each.grad is None and torch.equal(each, old) for each, old in zip(parameters, before, strict=True))
-    assert torch.equal(state, torch.get_rng_state())
+    assert all(map(torch.equal, state, rng_state()))
 
 
 def test_a_large_model_has_a_bounded_sample():
     shapes = [(50_000, 4096), *[(4096, 4096), (4096,)] * 50]
     sample, scale = device_timing._stand_ins([torch.zeros(()).expand(shape) for shape in shapes])
     size = sum(each.numel() for each in sample)
-    assert size <= 2**20
+    assert size <= (2**25 if ON_CUDA else 2**20)
     assert size * scale == pytest.approx(50_000 * 4096 + 50 * 4096 * 4097)
 
 

@@ -2,10 +2,13 @@
 
 import pytest
 import torch
+from devices import ON_CUDA
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from structlearn.hpc.comm.flat_buffer import FlatBuffer
+
+pytestmark = pytest.mark.placed
 
 FLOATS = [torch.float32, torch.float64, torch.float16, torch.bfloat16]
 
@@ -100,7 +103,7 @@ def test_no_tensors_at_all_are_an_empty_message():
     buffer.unpack([])
 
 
-@pytest.mark.parametrize(("direct", "copies"), [(None, 0), (True, 0), (False, 1)])
+@pytest.mark.parametrize(("direct", "copies"), [(None, int(ON_CUDA)), (True, 0), (False, 1)])
 def test_what_travels_is_where_the_tensors_are_gathered_or_a_copy_of_it(direct, copies):
     """On the CPU as on a device."""
     tensors = [noise((3, 4), torch.float32), noise((15,), torch.float64)]
@@ -115,7 +118,6 @@ def test_what_travels_is_where_the_tensors_are_gathered_or_a_copy_of_it(direct, 
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
 def test_tensors_of_a_device_that_mpi_takes_stay_there():
     tensors = [noise((300, 400), torch.float32).cuda(), noise((5,), torch.float32, 1).cuda()]
     buffer = FlatBuffer(tensors, direct=True)
@@ -130,7 +132,6 @@ def test_tensors_of_a_device_that_mpi_takes_stay_there():
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
 def test_tensors_of_a_device_come_back_exactly_over_pinned_memory():
     tensors = [noise((3, 4), torch.float32).cuda(), noise((5,), torch.float32, 1).cuda()]
     buffer = FlatBuffer(tensors)

@@ -292,9 +292,7 @@ def test_the_consensus_model_is_the_center_and_the_state_holds_it():
 )
 def test_what_does_not_go_together_is_said_before_a_rank_starts(ranks, exchange, message, tmp_path):
     tau = {} if exchange["name"] == "sync" else {"tau": 4}
-    config = validate_config(
-        {"run_dir": str(tmp_path / "run"), "compute": {"device": "cpu"}, "exchange": {**exchange, **tau}}
-    )
+    config = validate_config({"run_dir": str(tmp_path / "run"), "exchange": {**exchange, **tau}})
     if message is None:
         check_config(config, ranks, ranks)
     else:

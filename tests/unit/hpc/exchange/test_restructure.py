@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from devices import ON_CUDA
 from torch import nn
 
 import structlearn
@@ -259,6 +260,12 @@ class Pushing(Rank):
     def follow(self, plan):
         self.cutting.apply_decision(Decision(plan), self.exchange, self.optimizer)
 
+    def step(self):
+        super().step()
+        if ON_CUDA and self.inline:  # the message has to leave the device first, so only the next step would send it
+            torch.cuda.synchronize()
+            self.exchange._transport.progress()
+
     def finish(self, slices):
         """Stop on all ranks, quiesce, and check that no push-sum weight was lost."""
         while self.exchange.check_pause(self.taken, requested=True) is None:
@@ -400,7 +407,7 @@ def test_ranks_that_would_cut_differently_do_what_rank_0_has_decided():
 
     def body(comm):
         rank = Rank(comm, models[comm.rank], pruners[comm.rank], PerSyn(tau=5))
-        rank.cutting = StructuredPruning(pruners[comm.rank], 1, lambda: torch.ones(4, 6, dtype=torch.float64))
+        rank.cutting = StructuredPruning(pruners[comm.rank], 1, lambda: EXAMPLE.new_ones(4, 6))
         rank.until_pause()
         with torch.no_grad():  # the unit that goes says a constant
             models[comm.rank][0].weight[0], models[comm.rank][3].weight[:, 0] = 0.0, 1e-3

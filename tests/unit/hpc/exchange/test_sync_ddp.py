@@ -295,7 +295,6 @@ def test_gradients_that_mpi_takes_are_not_copied_for_it_and_the_bits_are_the_sam
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
 @pytest.mark.usefixtures("small_alone")
 @pytest.mark.parametrize("direct", [True, False])
 @pytest.mark.parametrize("payload", ["float32", "bfloat16"])

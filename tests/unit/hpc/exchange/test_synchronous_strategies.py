@@ -239,6 +239,7 @@ def test_inside_consensus_every_rank_holds_one_network_and_after_it_its_own_bits
         assert_bits(values(models[rank]), before[rank])
 
 
+@pytest.mark.cpu("the tensors of a device are always packed")
 @pytest.mark.parametrize("section", [PerSyn(tau=1), PerSyn(tau=1, momentum="mix"), Easgd(tau=1, mode="sync")])
 def test_tensors_that_are_not_packed_change_no_bit_and_no_count(section, monkeypatch):
     def body(comm: Rank) -> tuple[dict[str, torch.Tensor], int, int]:

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from devices import ON_CUDA
 from torch import nn
 
 from structlearn.hpc.config.loading import validate_config
@@ -58,6 +59,9 @@ class Ranks:
                     self.models[rank][0].detach().add_(change)
                     self.steps[rank] += 1
                     self.exchanges[rank].after_step(self.steps[rank])
+                    if ON_CUDA:  # its thread would send the message as soon as that has left the device
+                        torch.cuda.synchronize()
+                        self.exchanges[rank]._transport.progress()
                 else:
                     self.exchanges[rank]._transport.progress()  # as its thread would
         return made

@@ -19,7 +19,7 @@ def drawn(sizes, seed, scale=1.0):
 def sketched(values, seed=0, step=1):
     sketch = CountSketch(values, seed)
     sketch.compute()
-    assert sketch.ready()
+    assert sketch.ready(wait=True)
     return sketch.summand(step)
 
 
@@ -85,8 +85,10 @@ def test_it_holds_what_the_values_were_when_it_was_taken():
     values = drawn([3000], 0)
     sketch = CountSketch(values, 0)
     sketch.compute()
+    assert sketch.ready(wait=True)
     taken = sketch.summand(1)
     values[0].mul_(2)
     assert (sketch.summand(1) == taken).all()
     sketch.compute()
+    assert sketch.ready(wait=True)
     np.testing.assert_allclose(sketch.summand(1)[:-2], 2 * taken[:-2], rtol=1e-6, atol=1e-6)
