@@ -57,11 +57,13 @@ class FeatureRows:
 
     def __iter__(self) -> Iterator[Tensor]:
         devices = {each.device.index for each in self.network.parameters() if each.is_cuda}
+        if not devices and torch.cuda.is_initialized():  # a model without parameters draws where its inputs are
+            devices.add(torch.cuda.current_device())
         generators = [torch.default_generator, *(torch.cuda.default_generators[each] for each in devices)]
         blocks = self._all()
         for index in count():
             # Seed each block, so that the model and the loader draw the same in each pass; keep the caller's RNG.
-            with preserve_rng_state(self.network):
+            with torch.random.fork_rng(devices):
                 for each in generators:
                     each.manual_seed(seed_for(0, "spectrum", 3, index))
                 block = next(blocks, None)

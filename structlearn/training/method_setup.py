@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-import torch
 from torch import distributed
 
 from structlearn.alrao import Alrao
@@ -20,7 +19,7 @@ from structlearn.schedule_free import AutoRate
 from structlearn.seeding import seed_for
 from structlearn.step_hook import StepHook
 from structlearn.torch_utils.example_inputs import call_on_copy, example_arguments, runs_on_copy
-from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators
 from structlearn.training.compatibility import attribute_errors_to
 
 if TYPE_CHECKING:
@@ -79,7 +78,7 @@ def _fork_method_rng(method: Method, model: nn.Module, seed: int | None) -> Iter
         yield
         return
     with preserve_rng_state(model):
-        torch.manual_seed(seed_for(seed, method.stream))
+        seed_generators(model, seed_for(seed, method.stream))
         yield
 
 

@@ -103,6 +103,14 @@ def test_a_method_takes_its_example_and_batches_from_the_cpu(name, trained):
     assert run.export_model()(batch[0]).isfinite().all()
 
 
+@pytest.mark.gpu
+def test_a_seed_leaves_the_generator_of_the_device_to_which_the_model_moves_later():
+    model = network().cpu()
+    before = torch.cuda.get_rng_state()
+    structlearn.prepare(model, methods.alrao(), seed=1)
+    assert torch.cuda.get_rng_state().equal(before)
+
+
 def test_only_layers_create_tensors_on_the_default_device():
     package, found = Path(structlearn.__file__).parent, []
     for path in package.rglob("*.py"):
