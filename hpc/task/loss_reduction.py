@@ -6,15 +6,17 @@ losses of the pieces combine into the loss of the whole.
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils._python_dispatch import TorchDispatchMode
 
+from structlearn.hpc.data.batch_tree import map_tensors
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.task.custom_loss import CustomLoss
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
@@ -178,16 +180,23 @@ def _trial_batches(loss: LossFunction, output: Tensor, targets: Tensor) -> Itera
 
 
 def _signed_trial(loss: LossFunction, trial: _Trial) -> list[_Trial]:
-    """Return a trial with outputs of either sign, if the loss takes them: a threshold may leave easy samples out.
-
-    Not on a GPU, where a loss that needs probabilities would end the process with an assertion.
-    """
-    if trial.outputs.is_cpu:
-        with suppress(RunError, RuntimeError):
+    """Return a trial with outputs of either sign, if the loss takes them: a threshold may leave easy samples out."""
+    with suppress(RunError, RuntimeError):
+        with nullcontext() if trial.outputs.is_cpu else _TryOnHostFirst():
             wide = _run_trial(loss, 8 * trial.outputs - 4, trial.targets)
-            if wide.loss.isfinite() and wide.gradient.isfinite().all():
-                return [wide]
+        if wide.loss.isfinite() and wide.gradient.isfinite().all():
+            return [wide]
     return []
+
+
+class _TryOnHostFirst(TorchDispatchMode):
+    """Try each operator on copies on the host. For values out of range that raises an error; a GPU ends the process."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        options = kwargs or {}
+        host_args, host_options = map_tensors(lambda tensor: tensor.to("cpu", copy=True), (args, options))
+        func(*host_args, **host_options)
+        return func(*args, **options)
 
 
 def _run_trial(loss: LossFunction, outputs: Tensor, targets: Tensor) -> _Trial:

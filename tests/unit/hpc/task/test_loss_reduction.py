@@ -6,8 +6,10 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE, rng_state
 from torch import nn
 from torch.nn import functional
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import structlearn
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -25,8 +27,9 @@ from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.trained.score_samples import evaluate as evaluate_run
 from structlearn.regularizers import LabelSmoothing, Regularizers
 
-CPU = torch.device("cpu")
-WEIGHTS = torch.tensor([1.0, 0.2, 30.0])
+pytestmark = pytest.mark.placed
+
+WEIGHTS = torch.tensor([1.0, 0.2, 30.0], device=DEVICE)
 
 
 def focal(outputs, targets):
@@ -82,7 +85,7 @@ def problem(task, samples=96):
 
 def objective_for(task, loss, targets):
     reduction = detect_reduction(loss, torch.empty(3), trial_targets(targets, 3))
-    return SupervisedTask(task, CPU, torch.float32, 3, criterion=loss, reduction=reduction)
+    return SupervisedTask(task, DEVICE, torch.float32, 3, criterion=loss, reduction=reduction)
 
 
 def accumulated(objective, model, inputs, targets, size):
@@ -97,16 +100,32 @@ def accumulated(objective, model, inputs, targets, size):
 @pytest.mark.parametrize("name", LOSSES)
 def test_the_reduction_is_detected_and_the_random_state_is_kept(name):
     task, loss, kind = LOSSES[name]
-    targets, before = problem(task)[2], torch.get_rng_state()
+    targets, before = problem(task)[2], rng_state()
     found = objective_for(task, loss, targets).reduction
     assert (found.kind, found.ignored_class) == (kind, 0 if name == "ignore_index" else None)
-    assert torch.equal(torch.get_rng_state(), before)
+    assert all(map(torch.equal, rng_state(), before))
 
 
 @pytest.mark.parametrize(("name", "kind"), [("focal", "mean"), ("class weights", "weighted")])
 def test_the_reduction_is_detected_for_outputs_in_16_bits(name, kind):
     output, targets = torch.empty(3, dtype=torch.bfloat16), trial_targets(problem("classification")[2], 3)
     assert detect_reduction(lambda x, y: LOSSES[name][1](x.float(), y), output, targets).kind == kind
+
+
+@pytest.mark.gpu
+def test_a_loss_of_probabilities_gets_no_other_values_on_a_gpu():
+    """Its kernel would fail an assertion, after which the process cannot use the GPU."""
+    lowest = []
+
+    class Watch(TorchDispatchMode):
+        def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+            if func is torch.ops.aten.binary_cross_entropy.default and args[0].is_cuda:
+                lowest.append(args[0].min().item())
+            return func(*args, **(kwargs or {}))
+
+    with Watch():
+        assert detect_reduction(nn.BCELoss(), torch.empty(3), torch.rand(20, 3)).kind == "mean"
+    assert min(lowest) >= 0
 
 
 def test_the_trials_leave_the_state_of_a_plain_object():
@@ -152,7 +171,7 @@ def test_targets_of_minus_100_count_in_no_step_and_no_score(smoothing):
     model, inputs, targets = problem("classification")
     targets[:8] = targets[50:53] = -100
     regularizers = Regularizers([LabelSmoothing(model, smoothing, classes=3)])
-    objective = SupervisedTask("classification", CPU, torch.float32, 3, regularizers=regularizers, padded=True)
+    objective = SupervisedTask("classification", DEVICE, torch.float32, 3, regularizers=regularizers, padded=True)
     outputs, labels = model(inputs)[targets >= 0], targets[targets >= 0]
     whole = functional.cross_entropy(outputs, labels, label_smoothing=smoothing)
     value, gradient = accumulated(objective, model, inputs, targets, 4)
@@ -165,10 +184,10 @@ def test_targets_of_minus_100_count_in_no_step_and_no_score(smoothing):
 
 def test_a_step_without_any_label_has_no_gradient_and_is_in_no_mean():
     model, inputs, _ = problem("classification")
-    objective = SupervisedTask("classification", CPU, torch.float32, 3, padded=True)
+    objective = SupervisedTask("classification", DEVICE, torch.float32, 3, padded=True)
     value, gradient = accumulated(objective, model, inputs, torch.full((96,), -100), 48)
     assert (value, gradient.abs().max()) == (NO_LOSS, 0)
-    losses = LossBuffer(3, CPU)
+    losses = LossBuffer(3, DEVICE)
     for each in (torch.tensor(1.0), value, torch.tensor(2.0)):
         losses.add(each)
     assert losses.reduce_and_reset(SingleProcess(), 3) == (1.5, [1.5])
@@ -179,7 +198,7 @@ def test_the_evaluated_loss_is_that_of_all_samples_for_any_batch_size(name):
     task, loss, _ = LOSSES[name]
     model, inputs, targets = problem(task)
     for size in (2, 7, 96):
-        objective = SupervisedTask(task, CPU, torch.float32, 3, criterion=loss)
+        objective = SupervisedTask(task, DEVICE, torch.float32, 3, criterion=loss)
         score = evaluate_model(
             model, zip(inputs.split(size), targets.split(size), strict=True), objective, SingleProcess(), "x"
         )
@@ -199,7 +218,9 @@ def test_a_joint_loss_of_many_samples_is_averaged_over_the_same_groups_for_any_b
 
 @pytest.mark.parametrize("name", ["torch.nn:CrossEntropyLoss", "torch.nn.functional:cross_entropy"])
 def test_torch_gets_class_weights_as_a_tensor_and_the_positions_of_a_sequence_as_samples(name):
-    loss = build_custom_loss(resolve_config({"loss": {"name": name, "weight": WEIGHTS.tolist()}}).loss, CPU, "sequence")
+    loss = build_custom_loss(
+        resolve_config({"loss": {"name": name, "weight": WEIGHTS.tolist()}}).loss, DEVICE, "sequence"
+    )
     outputs, targets = torch.randn(5, 3, 3, requires_grad=True), torch.randint(3, (5, 3))
     torch.testing.assert_close(loss(outputs, targets), functional.cross_entropy(outputs.mT, targets, WEIGHTS))
 
