@@ -88,7 +88,7 @@ class ScriptObjects:
                         note["same_as"] = tensor_paths[id(entry)]
                 if note:
                     notes[path] = note
-        return {name: _get_state(item) for name, item in objects.items()}, notes
+        return {name: _get_state(item, name, notes) for name, item in objects.items()}, notes
 
 
 class _InitialEntry:
@@ -158,7 +158,7 @@ class _Restorer:
     def load_owners(self, item: Any, state: Any, path: str) -> None:
         """Load the models, optimizers and generators in an item. Each gets its state whole."""
         if _is_owner(item):
-            _set_state(item, state)
+            _set_state(item, self._to_saved_devices(state, f"{path}.state_dict()"))
             self._written.add(_address(item))
             if isinstance(item, torch.nn.Module):
                 self._written.update(map(_address, (*item.parameters(), *item.buffers())))
@@ -231,8 +231,22 @@ class _Restorer:
             raise RunError(f"job.load: the checkpoint has a {note['owner']} as {path}, but the script has none there")
         if note.get("replaced"):
             entry = copy.deepcopy(entry) if _address(entry) in self._written else entry
-            _set_state(entry, state)
+            _set_state(entry, self._to_saved_devices(state, f"{path}.state_dict()"))
         return entry
+
+    def _to_saved_devices(self, state: Any, path: str) -> Any:
+        """Return an owner's state with its tensors where they were. Its dicts and lists are changed in place."""
+        if isinstance(state, torch.Tensor):
+            return state.to(_choose_device(state, self._notes.get(path, {})))
+        for key, child in _children(state).items():
+            moved = self._to_saved_devices(child, f"{path}[{key!r}]")
+            if moved is child:
+                continue
+            if isinstance(state, tuple):
+                state = (*state[:key], moved, *state[key + 1 :])
+            else:
+                state[key] = moved
+        return state
 
     def _restore_tensor(self, entry: Any, state: Any, note: Note) -> Any:
         if note.get("same_as") in self._tensors and (entry is None or note.get("replaced")):
@@ -252,16 +266,22 @@ def _is_owner(item: Any) -> bool:
     return hasattr(item, "load_state_dict") or isinstance(item, tuple(_GENERATORS))
 
 
-def _get_state(item: Any) -> Any:
-    """Return an item with every owner in it replaced by its state."""
+def _get_state(item: Any, path: str, notes: dict[str, Note]) -> Any:
+    """Return an item with every owner in it replaced by its state, and add the devices in such states to `notes`."""
     if hasattr(item, "state_dict"):
-        return item.state_dict()
+        state, root = item.state_dict(), f"{path}.state_dict()"
+        # Models and optimizers move what they load. A hand-written class may just keep it.
+        if not isinstance(item, torch.nn.Module | torch.optim.Optimizer):
+            for entry_path, entry in ((root, state), *_nested_entries(state, root)):
+                if isinstance(entry, torch.Tensor) and not entry.is_cpu:
+                    notes[entry_path] = {"device": str(entry.device)}
+        return state
     for kind, (get_state, _) in _GENERATORS.items():
         if isinstance(item, kind):
             return get_state(item)
     if not any(_is_owner(entry) for _, entry in _nested_entries(item, "")):
         return item
-    states = {key: _get_state(child) for key, child in _children(item).items()}
+    states = {key: _get_state(child, f"{path}[{key!r}]", notes) for key, child in _children(item).items()}
     if isinstance(item, deque):
         return deque(states.values(), item.maxlen)
     if isinstance(item, Mapping):

@@ -9,10 +9,12 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from script_attempts import attempt
 from torch import nn
 
 import structlearn
+from structlearn.hpc.data.batch_tree import map_tensors
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.script.script_objects import ScriptObjects, restore
 
@@ -40,7 +42,10 @@ def test_parameters_models_and_optimizers_in_containers_train_on(tmp_path):
         nets = {"first": nn.Linear(3, 3), "rest": [nn.Sequential(nn.BatchNorm1d(3), nn.Linear(3, 1))]}
         scale, shift = nn.Parameter(torch.ones(1)), torch.zeros(1, requires_grad=True)
         optimizer = torch.optim.Adam([*nets["first"].parameters(), *nets["rest"][0].parameters(), scale, shift], 0.1)
-        scheduler, scaler = torch.optim.lr_scheduler.StepLR(optimizer, 1), torch.amp.GradScaler("cpu", 4, 2, 0.5, 1)
+        scheduler, scaler = (
+            torch.optim.lr_scheduler.StepLR(optimizer, 1),
+            torch.amp.GradScaler(DEVICE.type, 4, 2, 0.5, 1),
+        )
         generator, noise, total, counts = (
             torch.Generator().manual_seed(1),
             random.Random(1),
@@ -117,7 +122,7 @@ def test_without_notes_entries_are_restored_in_place_unless_that_overwrites_anot
         "others": [torch.ones(1), torch.ones(1), torch.ones(1)],
         "model": {"weight": torch.tensor([[2.0]])},
     }
-    restore(objects, states, {})
+    restore(objects, map_tensors(torch.Tensor.cpu, states), {})  # as a checkpoint gives them
     assert (model.weight.item(), objects["best"]["weights"]["weight"].item(), extra.item()) == (2, 1, 1)
     assert list(map(id, objects["others"])) == [id(shared), id(shared), id(extra)]
 
