@@ -109,13 +109,20 @@ class StreamingLoader(BatchLoader):
             yield from reads
             return
         before: tuple[RawBatch, torch.cuda.Event] | None = None
-        for read in reads:
-            with torch.cuda.stream(self._copy_stream):
-                on_device = [None if each is None else each.to(self._format.device, non_blocking=True) for each in read]
-                copied = RawBatch(*on_device), self._copy_stream.record_event()  # type: ignore[arg-type]
-            if before is not None:
+        try:
+            for read in reads:
+                with torch.cuda.stream(self._copy_stream):
+                    on_device = [
+                        None if each is None else each.to(self._format.device, non_blocking=True) for each in read
+                    ]
+                    copied = RawBatch(*on_device), self._copy_stream.record_event()  # type: ignore[arg-type]
+                if before is not None:
+                    yield _wait_for_copy(*before)
+                before = copied
+        except Exception:
+            if before is not None:  # the error belongs to the batch after it
                 yield _wait_for_copy(*before)
-            before = copied
+            raise
         if before is not None:
             yield _wait_for_copy(*before)
 

@@ -8,6 +8,7 @@ from itertools import islice
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 
 from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.lazy_samples import PendingBatch, RawBatch
@@ -40,7 +41,7 @@ class Numbers:
         return [float(number), -1.0 if epoch is None else float(epoch)]
 
     def start_batch(self, index, epoch, threads: Executor, to):
-        assert to.device.type == "cpu"
+        assert to.device == DEVICE
         numbers = self.numbers[torch.from_numpy(index)].tolist()
         tasks = [threads.submit(self.one, number, epoch) for number in numbers]
         return PendingBatch(
@@ -55,7 +56,7 @@ class Numbers:
 def stream(train=range(23), valid=range(100, 703), rank=0, ranks=1, broken=None, **more):
     parts = (Numbers(list(train), broken), Numbers(list(valid)), Numbers([]))
     data = DataSet("numbers", "regression", *parts, (2,), 1, torch.tensor(1.0), torch.tensor(2.0), ("y",))
-    return StreamingLoader(data, 4, torch.device("cpu"), seed=3, rank=rank, world_size=ranks, threads=3, **more)
+    return StreamingLoader(data, 4, DEVICE, seed=3, rank=rank, world_size=ranks, threads=3, **more)
 
 
 def readers():
@@ -69,7 +70,7 @@ def test_batches_come_in_the_order_of_samples_in_memory(ahead):
         order = rank_batches(23, 4, seed=3, epoch=epoch, rank=1, world_size=2)
         batches = list(feed.epoch_batches(epoch))
         assert [targets.tolist() for _, targets in batches] == order.tolist()
-        assert all((inputs == torch.stack([2 * y, torch.full((4,), 2 * epoch)], 1)).all() for inputs, y in batches)
+        assert all((inputs == torch.stack([2 * y, y.new_full((4,), 2 * epoch)], 1)).all() for inputs, y in batches)
 
 
 def test_an_epoch_goes_on_from_any_step_and_into_the_next():
