@@ -45,7 +45,7 @@ class RowCount:
 
     def update(self, outputs, targets):
         assert outputs.shape[1] == self.classes
-        self.rows += len(targets)
+        self.rows += len(torch.rand_like(outputs))  # a draw, which must not change the training's
 
     def compute(self):
         return self.rows

@@ -85,7 +85,7 @@ class Denoising:
 
     def predict(self, model, batch):
         pixels = batch[0].flatten(1)
-        return {"restored": model(pixels, torch.ones(len(pixels))) if self.whole else model.layer(pixels)}
+        return {"restored": model(pixels, pixels.new_ones(len(pixels))) if self.whole else model.layer(pixels)}
 
     def loss(self, model, batch):
         return nn.functional.mse_loss(self.predict(model, batch)["restored"], batch[0].flatten(1))

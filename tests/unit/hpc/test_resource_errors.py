@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.errors import RunError
@@ -52,7 +53,7 @@ def failure(allocate):
 @pytest.mark.parametrize(
     ("error", "words"),
     [
-        (lambda: failure(lambda: torch.empty(2**40, 2**40)), "out of memory; "),
+        (lambda: failure(lambda: torch.empty(0, device=DEVICE).new_empty(2**40, 2**40)), "out of memory; "),
         (lambda: failure(lambda: np.empty(2**60, np.uint8)), "1.00 EiB could not be allocated"),
         (lambda: failure(lambda: np.empty((2**40, 2**40))), "out of memory; "),
         (MemoryError, "resources.mem_gb"),

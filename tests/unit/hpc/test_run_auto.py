@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import schedulefree
 import torch
+from devices import DEVICE
 from safetensors.torch import load_file, save_file
 from torch.nn.functional import cross_entropy
 from torch.nn.utils import fuse_linear_bn_eval
@@ -95,7 +96,7 @@ def test_export_and_evaluate_use_the_average_with_its_own_statistics(run, tmp_pa
     assert torch.equal(answer.features[1].weight, trained - done.parts.optimizer.lead(trained))
     assert not torch.equal(answer.features[1].weight, trained)
     with torch.no_grad():
-        variances = [answer.features[:2](x).var(0) for x, _ in islice(done.parts.loader.epoch_batches(0), 64)]
+        variances = [answer.features[:2](x.cpu()).var(0) for x, _ in islice(done.parts.loader.epoch_batches(0), 64)]
     torch.testing.assert_close(answer.features[2].running_var, torch.stack(variances).mean(0))
     for arguments in (("export", "--out", str(tmp_path / "net.safetensors")), ("evaluate", "--json")):
         capsys.readouterr()
@@ -111,7 +112,8 @@ def test_export_and_evaluate_use_the_average_with_its_own_statistics(run, tmp_pa
 
 def test_a_resumed_run_remembers_which_layers_are_new(run, tmp_path):
     weights = run(tmp_path / "source", optimizer={"name": "sgd"}).parts.model.state_dict()
-    weights["features.1.weight"] += 0.3 * torch.outer(torch.linspace(-1, 1, 24), torch.linspace(-1, 1, 64)).sign()
+    pattern = torch.outer(torch.linspace(-1, 1, 24), torch.linspace(-1, 1, 64)).sign()
+    weights["features.1.weight"] += 0.3 * pattern.to(DEVICE)
     save_file(weights, tmp_path / "weights.safetensors")
     model = {"name": "mlp", "widths": [24], "weights": str(tmp_path / "weights.safetensors")}
     whole = run(tmp_path / "whole", epochs=1, model=model).train()

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 
 from structlearn.hpc.config.sections.data import Augment, Digits, ImageFiles, Tabular, TextFiles
 from structlearn.hpc.data import InMemoryLoader, TensorSamples, load_dataset
@@ -74,7 +75,7 @@ def test_no_validation(mnist: ImageFiles) -> None:
     config = dataclasses.replace(mnist, validation=0.0)
     dataset = load_dataset(config, 1)
     assert (len(dataset.train), len(dataset.valid)) == (100, 0)
-    feed = InMemoryLoader(dataset, config, torch.device("cpu"), seed=0, rank=0, world_size=1)
+    feed = InMemoryLoader(dataset, config, DEVICE, seed=0, rank=0, world_size=1)
     assert not list(feed.evaluation_batches("valid"))
 
 

@@ -6,6 +6,7 @@ import cv2
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 
 from structlearn.hpc.config.sections.data_images import CustomImages, Growth, ImageAugment, ImageNet
 from structlearn.hpc.data import build_loader, load_dataset
@@ -13,7 +14,6 @@ from structlearn.hpc.data.image_dataset import image_size_at
 from structlearn.hpc.errors import RunError
 
 CHANCE = np.random.default_rng(3)
-CPU = torch.device("cpu")
 EVERYTHING = ImageAugment(crop=0.3, trivial=True, jitter=0.2, erase=0.2, mixup=0.2, cutmix=1.0)
 
 
@@ -38,7 +38,9 @@ def config(root, **keys):
 
 
 def feed(settings, rank=0, ranks=1, **keys):
-    return build_loader(load_dataset(settings, 5), settings, CPU, seed=5, rank=rank, world_size=ranks, cores=3, **keys)
+    return build_loader(
+        load_dataset(settings, 5), settings, DEVICE, seed=5, rank=rank, world_size=ranks, cores=3, **keys
+    )
 
 
 def alike(left, right):

@@ -12,7 +12,7 @@ import cv2
 import numpy as np
 import pandas as pd
 import pytest
-import torch
+from devices import DEVICE
 from typer.testing import CliRunner
 
 from structlearn.hpc.config.data_files.locate import locate_data_files
@@ -75,7 +75,7 @@ def content(root, **columns):
     config = settings(root, **columns)
     locate_data_files(config)
     dataset = load_dataset(config, 1)
-    loader = build_loader(dataset, config, torch.device("cpu"), seed=1, rank=0, world_size=1)
+    loader = build_loader(dataset, config, DEVICE, seed=1, rank=0, world_size=1)
     parts = (loader.epoch_batches(1, 1), loader.evaluation_batches("valid"), loader.evaluation_batches("test"))
     return dataset.labels, dataset.content, [(x.tolist(), y.tolist()) for part in parts for x, y in part]
 

@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 from torch.utils.data import Dataset, random_split
 
@@ -473,5 +474,5 @@ def test_characters_keep_their_embeddings_and_outputs(fit, tmp_path):
     for run in ("first", "second"):
         trained = TrainedModel(tmp_path / run)
         tokens = [trained.about["labels"].index(character) for character in "bed c"]
-        logits.append(trained.model(torch.tensor([tokens]))[..., tokens])
+        logits.append(trained.model(torch.tensor([tokens], device=DEVICE))[..., tokens])
     torch.testing.assert_close(*logits)

@@ -4,6 +4,7 @@ import cv2
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 
 from structlearn.hpc import data
 from structlearn.hpc.config.loading import load_config
@@ -14,7 +15,7 @@ from structlearn.hpc.errors import ConfigError
 
 def first_sample(normalize, *keys):
     config = load_config(None, [*keys, "--data.normalize", normalize, "--data.batch_size", "2"]).data
-    feed = data.build_loader(data.load_dataset(config, 0), config, torch.device("cpu"), seed=0, rank=0, world_size=1)
+    feed = data.build_loader(data.load_dataset(config, 0), config, DEVICE, seed=0, rank=0, world_size=1)
     return next(iter(feed.evaluation_batches("test")))[0][0]
 
 

@@ -6,6 +6,7 @@ import cv2
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from PIL import Image, ImageOps
 
 from structlearn.hpc import data
@@ -37,9 +38,7 @@ def settings(root, size=8, **keys):
 
 def batches(config, *, channels_last=False):
     dataset = data.load_dataset(config, 0)
-    return data.build_loader(
-        dataset, config, torch.device("cpu"), seed=0, rank=0, world_size=1, channels_last=channels_last
-    )
+    return data.build_loader(dataset, config, DEVICE, seed=0, rank=0, world_size=1, channels_last=channels_last)
 
 
 def first_image(config, **keys):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from devices import DEVICE
 from torch.utils.flop_counter import FlopCounterMode
 
 from structlearn.hpc.config.checks.all_checks import check_config
@@ -128,7 +129,7 @@ def test_flops_are_met_by_torchs_count_and_the_model_can_start_another_run(runs,
     model = {"weights": first["run_dir"]}
     second = runs.BudgetRun(tmp_path / "second", model=model, epochs=1)
     inputs = torch.randn(4, 1, 8, 8)
-    torch.testing.assert_close(second.parts.model(inputs), pruned(inputs))
+    torch.testing.assert_close(second.parts.model(inputs.to(DEVICE)), pruned(inputs))
     second.train(stop_after=3)
     shutil.rmtree(tmp_path / "first")
     second = runs.BudgetRun(tmp_path / "second", model=model, epochs=1).train()
@@ -158,7 +159,7 @@ def test_a_model_without_some_blocks_heads_and_channels_starts_another_run(runs,
     model = runs.DEEP["model"] | {"weights": first["run_dir"]}
     second = runs.BudgetRun(tmp_path / "second", **runs.DEEP | {"model": model}, pruning={"parameters": 0.7}, epochs=1)
     inputs, pruned = torch.randn(4, 1, 8, 8), load_finished_run(tmp_path / "first").model
-    torch.testing.assert_close(second.parts.model(inputs), pruned(inputs))
+    torch.testing.assert_close(second.parts.model(inputs.to(DEVICE)), pruned(inputs))
     assert runs.count_parameters(second.train().answer) <= 0.7 * runs.count_parameters(pruned)
 
 
@@ -234,7 +235,9 @@ def test_a_model_to_which_scalp_has_added_batch_norms_passes_its_widths_on(runs,
     assert run_rank(validate_config(first), StopRequest(), progress="none") == 0
     second = runs.BudgetRun(tmp_path / "second", model={"weights": first["run_dir"]}, epochs=1)
     inputs = torch.randn(4, 1, 8, 8)
-    torch.testing.assert_close(second.parts.model(inputs), load_finished_run(tmp_path / "first").model(inputs))
+    torch.testing.assert_close(
+        second.parts.model(inputs.to(DEVICE)), load_finished_run(tmp_path / "first").model(inputs)
+    )
 
 
 def test_a_budget_above_the_uncut_model_cuts_nothing_and_says_so(runs, tmp_path):
@@ -256,6 +259,7 @@ def test_the_model_is_compiled_only_at_its_final_size(runs, tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("compiles", [False, True])
+@pytest.mark.cpu("the fault is in a kernel of the CPU")
 def test_a_narrow_strided_convolution_is_neither_channels_last_nor_compiled(runs, compiles, tmp_path, monkeypatch):
     """The backward pass of torch 2.13 would corrupt the heap."""
     monkeypatch.setattr(torch, "compile", lambda _: None)

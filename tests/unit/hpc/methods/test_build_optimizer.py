@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 from torch.optim import Optimizer
 
@@ -14,6 +15,8 @@ from structlearn.hpc.config.sections.optimizer import Adagrad, Adam, Alrao, Alra
 from structlearn.hpc.methods.build_optimizer import build_optimizer
 from structlearn.hpc.methods.build_training import configured_methods
 from structlearn.hpc.methods.restructuring import Restructuring
+
+pytestmark = pytest.mark.placed
 
 PLAIN: dict[str, Any] = {"foreach": False, "fused": False}
 CASES: dict[str, tuple[OptimizerConfig, Callable[..., Optimizer]]] = {
@@ -172,7 +175,7 @@ class Feed:
     steps_per_epoch = 1
 
     def training_batches(self, step: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        yield torch.full((2, 6), 3.0), torch.full((2, 3), 100.0)
+        yield torch.full((2, 6), 3.0, device=DEVICE), torch.full((2, 3), 100.0, device=DEVICE)
 
     def evaluation_batches(self, part: str, **_: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         yield from ()
@@ -202,7 +205,7 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     from structlearn.training import Training
 
     config = Config(epochs=1, optimizer=Sgd(lr=1.0, momentum=0.0, clip_norm=clip_norm))
-    model, comm, device = network(torch.float64), SingleProcess(), torch.device("cpu")
+    model, comm, device = network(torch.float64), SingleProcess(), DEVICE
     before = torch.cat([parameter.detach().flatten().clone() for parameter in model.parameters()])
     (tmp_path / "logs").mkdir(exist_ok=True)
 
@@ -235,6 +238,7 @@ def test_a_long_gradient_is_clipped_over_all_parameters_together(tmp_path):
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.cpu("the fault is in a kernel of the CPU")
 def test_sgd_updates_all_weights_of_16_bits(dtype: torch.dtype) -> None:
     model = nn.Linear(70, 1, bias=False, dtype=dtype)
     nn.init.ones_(model.weight)

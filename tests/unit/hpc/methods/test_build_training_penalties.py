@@ -4,6 +4,7 @@ import math
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 
 from structlearn.hpc import data
@@ -27,7 +28,6 @@ DIGITS = {
     "data": {"name": "digits"},
     "record": {"every_steps": 1},
 }
-CPU = torch.device("cpu")
 NORM = {"name": "norm", "threshold": 0.7, "strength": 0.02}
 RUNS = {
     "two of them": {"penalties": [{"name": "l2"}, {"name": "reversed_group_lasso", "factors": "usual"}]},
@@ -67,10 +67,10 @@ def by_hand(regularise, **sections):
     config = validate_config({**DIGITS, **sections})
     torch.set_num_threads(config.compute.threads or torch.get_num_threads())
     dataset = data.load_dataset(config.data, config.seed)
-    model = build_model.build_model(config.model, dataset, config.seed)
+    model = build_model.build_model(config.model, dataset, config.seed).to(DEVICE)
     stepper = build_optimizer.build_optimizer(config.optimizer, model)
-    objective = SupervisedTask(dataset.task, CPU, torch.float32)
-    feed = InMemoryLoader(dataset, config.data, CPU, seed=config.seed, rank=0, world_size=1)
+    objective = SupervisedTask(dataset.task, DEVICE, torch.float32)
+    feed = InMemoryLoader(dataset, config.data, DEVICE, seed=config.seed, rank=0, world_size=1)
     seen = []
     for epoch in range(config.epochs):
         for inputs, targets in feed.epoch_batches(epoch):

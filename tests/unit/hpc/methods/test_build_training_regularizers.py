@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 import torch
+from devices import DEVICE
 
 from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -30,7 +31,6 @@ DIGITS = {
     "record": {"every_steps": 1},
 }
 FEW = {"name": "digits", "train_size": 320}
-CPU = torch.device("cpu")
 WARM_UP = """
 from structlearn.step_hook import Acting
 from structlearn.methods.method import Method
@@ -167,11 +167,11 @@ def test_a_run_does_bit_for_bit_what_a_loop_by_hand_does_and_records_the_tasks_l
     config = validate_config({**DIGITS, **sections})
     torch.set_num_threads(config.compute.threads or torch.get_num_threads())
     dataset = data.load_dataset(config.data, config.seed)
-    model = build_model.build_model(config.model, dataset, config.seed)
-    shade = Shade(model, torch.zeros(2, *dataset.input_shape), strength=0.01)
+    model = build_model.build_model(config.model, dataset, config.seed).to(DEVICE)
+    shade = Shade(model, torch.zeros(2, *dataset.input_shape, device=DEVICE), strength=0.01)
     stepper = build_optimizer.build_optimizer(config.optimizer, model)
-    objective = SupervisedTask(dataset.task, CPU, torch.float32)
-    feed = InMemoryLoader(dataset, config.data, CPU, seed=config.seed, rank=0, world_size=1)
+    objective = SupervisedTask(dataset.task, DEVICE, torch.float32)
+    feed = InMemoryLoader(dataset, config.data, DEVICE, seed=config.seed, rank=0, world_size=1)
     seen, added = [], []
     for epoch in range(config.epochs):
         for inputs, targets in feed.epoch_batches(epoch):
@@ -233,7 +233,7 @@ def test_what_is_exported_of_a_run_with_shade_is_what_was_evaluated(whole):
     engine, run_dir = whole("shade")
     answer = export_model.load_exportable(run_dir)
     inputs = next(engine.components.loader.evaluation_batches("test"))[0]
-    torch.testing.assert_close(answer.model(inputs), engine.components.model.eval()(inputs))
+    torch.testing.assert_close(answer.model(inputs.cpu()), engine.components.model.eval()(inputs))
 
 
 def test_shade_of_strength_zero_changes_nothing(tmp_path):

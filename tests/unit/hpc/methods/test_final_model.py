@@ -10,6 +10,7 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config, resolve_run_config
@@ -77,7 +78,7 @@ def measured(model, run):
     model.eval()
     with torch.no_grad():
         for inputs, targets in run.components.loader.evaluation_batches("valid"):
-            outputs = model(inputs)
+            outputs = model(inputs.cpu()).to(DEVICE)
             losses += float(torch.nn.functional.cross_entropy(outputs, targets, reduction="sum"))
             hits, count = hits + int((outputs.argmax(1) == targets).sum()), count + len(targets)
     return losses / count, hits / count

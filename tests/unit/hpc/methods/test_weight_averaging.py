@@ -5,6 +5,7 @@ import json
 import h5py
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -72,7 +73,7 @@ def test_the_average_is_what_is_scored_and_exported(tmp_path, capsys):
     assert run_rank(config, StopRequest(), progress="none", as_json=True) == 0
     summary = json.loads(capsys.readouterr().out.splitlines()[-1])
     run = engine(tmp_path / "again", **values)
-    model, hits, count = load_finished_run(tmp_path / "run").model, 0, 0
+    model, hits, count = load_finished_run(tmp_path / "run").model.to(DEVICE), 0, 0
     with torch.no_grad():
         for inputs, targets in run.components.loader.evaluation_batches("test"):
             hits, count = hits + int((model(inputs).argmax(1) == targets).sum()), count + len(targets)

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from devices import DEVICE
 from torch.optim.swa_utils import update_bn
 
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -56,7 +57,7 @@ def test_the_run_ends_with_the_mean_of_its_last_quarter_and_its_statistics(tmp_p
     model = load_finished_run(tmp_path / "run").model
     torch.testing.assert_close(model.features[1].weight, seen[15:].mean(0))
     found = model.features[2].running_var.clone()
-    update_bn(list(run.components.loader.epoch_batches(0))[:4], model)
+    update_bn(list(run.components.loader.epoch_batches(0))[:4], model.to(DEVICE))
     torch.testing.assert_close(found, model.features[2].running_var)
 
 

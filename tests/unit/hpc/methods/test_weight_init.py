@@ -6,6 +6,7 @@ from typing import get_args
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 
 from structlearn import models
@@ -136,7 +137,7 @@ def test_trained_weights_give_the_same_network_under_any_scale(tmp_path):
     for scale, given in (("stable", run), ("none", run), ("decreasing", file)):
         model = begun(tmp_path / scale, model={**RESNET, "residual_scale": scale, "weights": str(given)}).model
         torch.testing.assert_close(
-            model.eval()(SAMPLES), load_finished_run(run, plain=False).model(SAMPLES), rtol=1e-3, atol=1e-4
+            model.eval()(SAMPLES.to(DEVICE)), load_finished_run(run, plain=False).model(SAMPLES), rtol=1e-3, atol=1e-4
         )
 
 

@@ -25,6 +25,8 @@ from structlearn.hpc.run_state import RunProgress
 from structlearn.hpc.task.recurrent_state import RecurrentState
 from structlearn.methods.ema import MovingAverage
 
+pytestmark = pytest.mark.placed
+
 RANKS = 3
 STRATEGIES = {
     "none": NoExchange(),

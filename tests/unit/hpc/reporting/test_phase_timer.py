@@ -4,6 +4,7 @@ import time
 
 import pytest
 import torch
+from devices import SIMULATED
 
 from structlearn.hpc.files.record import COLUMNS
 from structlearn.hpc.reporting import phase_timer as module
@@ -214,10 +215,10 @@ def test_an_epoch_of_any_length_needs_a_limited_number_of_events(clock, device, 
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
 def test_the_phases_of_a_real_device_are_no_longer_than_the_time_that_went_by():
     clock = PhaseTimer(torch.device("cuda"))
-    matrix = torch.randn(4096, 4096, device="cuda")
+    size = 64 if SIMULATED else 4096
+    matrix = torch.randn(size, size, device="cuda")
     torch.cuda.synchronize()
     for _ in range(2):
         start = time.perf_counter()

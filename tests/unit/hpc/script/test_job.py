@@ -12,6 +12,7 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from script_attempts import attempt, interrupt, make_run, tables
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -37,7 +38,7 @@ def train(interruptions=None):
     model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(0.3), nn.Linear(8, 1))
     optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
     scheduler = torch.optim.lr_scheduler.MultiStepLR(optimizer, [2, 4])
-    scaler, history = torch.amp.GradScaler("cpu", growth_interval=2), []
+    scaler, history = torch.amp.GradScaler(DEVICE.type, growth_interval=2), []
     job = structlearn.job()
     state = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "scaler": scaler}
     for epoch in job.epochs(5, **state, own=own, history=history):
@@ -195,6 +196,7 @@ def test_a_variable_that_names_no_run_is_an_error(tmp_path):
         structlearn.Job(tmp_path)
 
 
+@pytest.mark.cpu("the example is a script for the CPU")
 def test_the_example_has_four_added_lines_and_resumes(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["plain.py", "--epochs", "3"])
     assert (EXAMPLES / "plain.py").read_text().count("# added") == 4

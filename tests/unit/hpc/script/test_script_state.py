@@ -26,7 +26,12 @@ def test_plain_values_keep_their_types(tmp_path):
         "keys": {1: "a", "1": "b", 0.5: (), (1, "x"): None, None: {}},
         "containers": (Counter({3: 2}), {1}, frozenset("a"), deque([1], 3), torch.Size([2]), ("tuple", [1])),
         "numpy": [np.float32(0.1), np.float64(2), np.bool_(True), np.arange(6).reshape(2, 3).T, np.zeros((0, 2))],
-        "torch": [torch.ones(2, dtype=torch.bfloat16), torch.tensor(True), torch.float16, torch.device("cpu")],
+        "torch": [
+            torch.ones(2, dtype=torch.bfloat16).cpu(),
+            torch.tensor(True).cpu(),
+            torch.float16,
+            torch.device("cpu"),
+        ],
         "other": [Path("a/b"), np.array(["ab", "c"])],
     }
     assert repr(round_trip(tmp_path, values, {})) == repr(values)

@@ -5,6 +5,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 from torch.nn import functional
 
@@ -43,6 +44,7 @@ class Run:
     def train(self, *arguments, **keywords):
         engine = Engine(self.build(*arguments, **keywords))
         engine.run(SilentDisplay())
+        engine.components.model.cpu()  # the tests call it on their own samples
         return engine.state.record["epochs"].last()
 
 
@@ -192,7 +194,7 @@ class SecondRank(SingleProcess):
 
 def test_all_ranks_weigh_batches_in_the_unit_of_the_first(run):
     components = run.build((X, Y), nn.Linear(4, 1), task=Counted(), comm=SecondRank())
-    assert components.task.batch_loss(components.model, (X, Y)).weight == 4
+    assert components.task.batch_loss(components.model, (X.to(DEVICE), Y.to(DEVICE))).weight == 4
 
 
 @pytest.mark.parametrize(

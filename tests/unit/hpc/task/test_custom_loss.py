@@ -7,6 +7,7 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from torch.nn.functional import cross_entropy, one_hot
 
 from structlearn.hpc.config.checks.all_checks import check_config
@@ -19,7 +20,8 @@ from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.loss_reduction import Reduction
 from structlearn.hpc.task.supervised import SupervisedTask
 
-CPU = torch.device("cpu")
+pytestmark = pytest.mark.placed
+
 DIGITS = {"epochs": 2, "model": {"name": "mlp", "widths": [16]}, "data": {"name": "digits", "train_size": 320}}
 MINE = """
 import torch
@@ -55,7 +57,7 @@ def _mine(tmp_path, monkeypatch):
 
 
 def made(**section):
-    return build_custom_loss(validate_config({"loss": section}).loss, CPU)
+    return build_custom_loss(validate_config({"loss": section}).loss, DEVICE)
 
 
 def batch():
@@ -130,7 +132,7 @@ def test_a_score_is_the_mean_over_answers_and_sees_their_shape(task):
         seen.append((tuple(answers.shape), tuple(targets.shape)))
         return answers.mean()
 
-    objective = SupervisedTask(task, CPU, torch.float32, criterion=loss, reduction=Reduction("mean"))
+    objective = SupervisedTask(task, DEVICE, torch.float32, criterion=loss, reduction=Reduction("mean"))
     with torch.no_grad():
         score = objective.score_from_sums(objective.score_outputs(iter([(answer, targets)])).tolist())
     assert score.loss == pytest.approx(answer.mean().item(), rel=1e-5)

@@ -4,6 +4,7 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from devices import rng_state
 
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
@@ -70,7 +71,7 @@ def test_a_run_stopped_within_an_epoch_ends_with_the_same_bits(tmp_path):
     }
     went_on = Engine(made(tmp_path, checkpoint={"every_steps": 3}, **values))
     kept = []
-    went_on._save_checkpoint, save = lambda **_: (save(), kept.append(torch.get_rng_state())), went_on._save_checkpoint
+    went_on._save_checkpoint, save = lambda **_: (save(), kept.append(rng_state())), went_on._save_checkpoint
     went_on._train_epoch()
     assert len(kept) == 3
     resumed = Engine(made(tmp_path, checkpoint={"every_steps": 3}, **values))
@@ -78,7 +79,7 @@ def test_a_run_stopped_within_an_epoch_ends_with_the_same_bits(tmp_path):
     assert loaded is not None
     restore_checkpoint(resumed, loaded)
     assert (resumed.state.local_steps, resumed.state.progress.step) == (9, 9)
-    assert torch.equal(torch.get_rng_state(), kept[-1])
+    assert all(map(torch.equal, rng_state(), kept[-1]))
     resumed._train_epoch()
     one, other = (engine.components.model.state_dict() for engine in (went_on, resumed))
     assert all(torch.equal(one[name], other[name]) for name in one)

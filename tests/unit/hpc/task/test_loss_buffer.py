@@ -2,11 +2,14 @@
 
 import pytest
 import torch
+from devices import DEVICE
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.task.loss_buffer import LossBuffer
+
+pytestmark = pytest.mark.placed
 
 
 class Others(SingleProcess):
@@ -20,7 +23,7 @@ class Others(SingleProcess):
 
 
 def filled(values, steps=3):
-    losses = LossBuffer(steps, torch.device("cpu"))
+    losses = LossBuffer(steps, DEVICE)
     for value in values:
         losses.add(torch.tensor(value))
     return losses

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from devices import DEVICE, rng_state
 from pydantic import TypeAdapter
 from scipy import stats
 from sklearn import metrics as sk
@@ -23,7 +24,8 @@ from structlearn.hpc.task.metrics.entries import configured_entry, task_entries
 from structlearn.hpc.task.metrics.metric_set import MetricError, MetricSet
 from structlearn.hpc.task.score import Score
 
-CPU = torch.device("cpu")
+pytestmark = pytest.mark.placed
+
 SECTION = TypeAdapter(MetricConfig)
 MINE = "custom_metrics"
 
@@ -35,8 +37,8 @@ def _support(monkeypatch):
 
 def build(entries, kind, scaler=None, objects=None):
     sections = map(SECTION.validate_python, entries)
-    made = [configured_entry(f"metrics.{index}", each, CPU) for index, each in enumerate(sections)]
-    return MetricSet([*made, *task_entries(objects, CPU)], kind, scaler)
+    made = [configured_entry(f"metrics.{index}", each, DEVICE) for index, each in enumerate(sections)]
+    return MetricSet([*made, *task_entries(objects, DEVICE)], kind, scaler)
 
 
 def evaluate(metrics, outputs, targets, comm=None, loss=1.0):
@@ -133,7 +135,7 @@ def test_custom_metrics_get_their_names_options_and_directions_and_start_afresh(
         {"name": f"{MINE}:brier", "scale": 2, "mode": "min"}, f"{MINE}:RowCount", f"{MINE}:several",
         {"name": f"{MINE}:several", "alias": "whole", "flatten": False}, "torchmetrics.text:Perplexity",
     ]  # fmt: skip
-    metrics, state = build(entries, "sequence"), torch.get_rng_state()
+    metrics, state = build(entries, "sequence"), rng_state()
     found = evaluate(metrics, outputs, targets)
     assert found == pytest.approx({
         "brier": 2 * sk.brier_score_loss(torch.eye(4)[true].flatten(), logits.softmax(1).flatten()) * 4,
@@ -143,7 +145,7 @@ def test_custom_metrics_get_their_names_options_and_directions_and_start_afresh(
     }, rel=1e-5)  # fmt: skip
     assert evaluate(metrics, outputs, targets) == found
     assert [metrics.mode(name) for name in ("brier", "row_count", "rows", "perplexity")] == ["min", "max", None, "min"]
-    assert torch.equal(torch.get_rng_state(), state)
+    assert all(map(torch.equal, rng_state(), state))
 
 
 def test_segmentation_metrics_of_torchmetrics_get_masks():

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from devices import DEVICE
 
 from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -19,7 +20,6 @@ from structlearn.hpc.run import build_components
 from structlearn.hpc.task.recurrent_state import RecurrentState
 
 TEXT = "".join("abcdefgh"[(i * i // 7 + i // 3) % 8] for i in range(4000))
-CPU = torch.device("cpu")
 
 
 def values(folder, **sections):
@@ -29,7 +29,7 @@ def values(folder, **sections):
     return {
         "data": {"name": "text", "root": str(folder), "length": 9, "batch_size": 5}, "run_dir": str(folder / "run"),
         "model": {"name": "lstm", "hidden": 8, "embedding": 6}, "epochs": 2, "record": {"every_steps": 1},
-        "compute": {"device": "cpu", "threads": 1}, "optimizer": {"name": "adam"}, **sections,
+        "compute": {"device": DEVICE.type, "threads": 1}, "optimizer": {"name": "adam"}, **sections,
     }  # fmt: skip
 
 
@@ -65,7 +65,7 @@ def test_the_score_is_that_of_long_passes(tmp_path):
     assert 2 * 64 <= count < 3 * 64, "two stretches"
     total = 0.0
     for part in (slice(half), slice(half, count)):
-        x, y = dataset.valid.inputs[part].flatten(), dataset.valid.targets[part].flatten()
+        x, y = dataset.valid.inputs[part].flatten().to(DEVICE), dataset.valid.targets[part].flatten().to(DEVICE)
         total += torch.nn.functional.cross_entropy(model(x[None])[0], y, reduction="sum").item()
     assert engine._evaluate("valid").loss == pytest.approx(total / dataset.valid.targets.numel(), rel=1e-5)
 
@@ -74,7 +74,7 @@ def test_the_score_is_that_of_long_passes(tmp_path):
     "sections",
     [
         {},
-        {"accumulate": 2, "compute": {"device": "cpu", "threads": 1, "precision": "bfloat16"}},
+        {"accumulate": 2, "compute": {"device": DEVICE.type, "threads": 1, "precision": "bfloat16"}},
         {"optimizer": {"name": "alrao", "heads": 3}},
         {"pruning": {"name": "norm", "threshold": 1.0}},
     ],

@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.nn.functional import one_hot
@@ -14,7 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.task.supervised import SupervisedTask
 
-CPU = torch.device("cpu")
+pytestmark = pytest.mark.placed
 
 
 def score_of(task: SupervisedTask, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -23,7 +24,7 @@ def score_of(task: SupervisedTask, outputs: torch.Tensor, targets: torch.Tensor)
 
 
 def objective(task: str, precision: torch.dtype = torch.float32) -> SupervisedTask:
-    return SupervisedTask(task, CPU, precision)
+    return SupervisedTask(task, DEVICE, precision)
 
 
 def cross_entropies(answer: torch.Tensor, targets: torch.Tensor) -> np.ndarray:
@@ -108,19 +109,19 @@ def test_the_top_5_accuracy_counts_right_classes_among_the_five_likeliest():
     answer[range(100), targets[:100]] += 3
     likeliest = np.argsort(-answer.numpy(), axis=1)[:, :5]
     expected = sum(target in row for row, target in zip(likeliest, targets.tolist(), strict=True))
-    score = score_of(SupervisedTask("classification", CPU, torch.float32, 30), answer, targets)
+    score = score_of(SupervisedTask("classification", DEVICE, torch.float32, 30), answer, targets)
     assert score[1] < score[3].item() == expected < 200
 
 
 def test_answers_that_say_nothing_are_no_top_5_accuracy():
-    objective, targets = SupervisedTask("classification", CPU, torch.float32, 20), torch.arange(20)
+    objective, targets = SupervisedTask("classification", DEVICE, torch.float32, 20), torch.arange(20)
     assert score_of(objective, torch.zeros(20, 20), targets)[3] == 5
     assert score_of(objective, torch.full((20, 20), math.nan), targets)[3] == 0
 
 
 @pytest.mark.parametrize(("task", "outputs"), [("classification", 5), ("sequence", 30), ("regression", 30)])
 def test_there_is_no_top_5_accuracy_of_five_classes_a_sequence_or_a_regression(task, outputs):
-    assert score_of(SupervisedTask(task, CPU, torch.float32, outputs), *batch(task))[3].isnan()
+    assert score_of(SupervisedTask(task, DEVICE, torch.float32, outputs), *batch(task))[3].isnan()
 
 
 @pytest.mark.parametrize("task", TASKS)
@@ -153,6 +154,7 @@ class Devices(TorchDispatchMode):
 
 
 @pytest.mark.parametrize("task", TASKS)
+@pytest.mark.cpu("mocks CUDA with fake tensors")
 def test_a_score_needs_no_copy_from_the_host(task):
     """A copy waits for the device. Fake tensors take the same way through torch without a device."""
     with FakeTensorMode() as fake, Devices() as devices:
@@ -170,7 +172,6 @@ def test_a_top_5_accuracy_needs_no_value_on_the_host():
 
 
 @pytest.mark.gpu
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device here")
 @pytest.mark.parametrize("task", TASKS)
 def test_a_score_does_not_wait_for_the_device(task):
     cuda = torch.device("cuda")

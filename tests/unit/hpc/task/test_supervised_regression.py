@@ -7,6 +7,7 @@ from types import ModuleType, SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 
 from structlearn.hpc import data
@@ -35,7 +36,7 @@ def values(folder, y=Y, *, more=None, **sections):
     return {
         "data": {"name": "tabular", "root": str(folder / "rows.npz"), "task": "regression", **(more or {})},
         "run_dir": str(folder / "run"), "model": {"name": "mlp", "widths": [12]}, "epochs": 3,
-        "record": {"every_steps": 1}, "compute": {"device": "cpu", "threads": 1}, **sections,
+        "record": {"every_steps": 1}, "compute": {"device": DEVICE.type, "threads": 1}, **sections,
     }  # fmt: skip
 
 
@@ -85,9 +86,8 @@ def test_losses_are_mean_squared_errors_over_columns_each_in_its_own_units(tmp_p
             each.zero_()
     dataset = data.load_dataset(engine.components.config.data, 0)
     found = engine.components.task
-    _, loss = found.total_loss(
-        engine.components.model, (torch.zeros(len(dataset.train), 4), dataset.scaler.apply(dataset.train.targets))
-    )
+    targets = dataset.scaler.apply(dataset.train.targets).to(DEVICE)
+    _, loss = found.total_loss(engine.components.model, (torch.zeros(len(dataset.train), 4, device=DEVICE), targets))
     expected = dataset.train.targets.var(0, correction=0).mean()
     assert dataset.scaler.std[2] == 1
     assert float(loss) == pytest.approx(float(expected), rel=1e-5)

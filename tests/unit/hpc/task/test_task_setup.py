@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from devices import rng_state
 from torch.nn import functional
 
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -161,10 +162,10 @@ def test_a_task_with_state_and_random_numbers_resumes_with_the_same_bits(capsys)
 
 def test_the_trial_leaves_a_task_and_the_random_numbers_as_they_were():
     components = build(data=DIGITS, model={"name": "tasks:Vae"}, task={"name": "tasks:Elbo"})
-    after_task = torch.get_rng_state()
+    after_task = rng_state()
     build("plain", data=DIGITS)
     assert components.task.user.steps == 0
-    assert torch.equal(after_task, torch.get_rng_state())
+    assert all(map(torch.equal, after_task, rng_state()))
 
 
 def faulty(mistake):

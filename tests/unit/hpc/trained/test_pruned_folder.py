@@ -7,16 +7,19 @@ from pathlib import Path
 
 import onnxruntime
 import pytest
+import tiny_transformers
 import torch
+from devices import DEVICE, rng_state
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
-from tiny_transformers import FAMILIES, SIZES, TEXT, TEXT_SIZES, TOKENS, Layer, count, logits, stack, transformer
+from tiny_transformers import FAMILIES, SIZES, TEXT_SIZES, Layer, count, logits, stack
 from torch import nn
 
 import structlearn
 from structlearn import load_pruned, methods, save_pruned
 from structlearn.budget.shapes import Shapes
 from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.data.batch_tree import map_tensors
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained.load_weights import read_pretrained
@@ -27,7 +30,11 @@ from structlearn.hpc.trained.pruned_folder import PRUNED_FILE, PRUNED_KEY
 from structlearn.structure import Plan, Structure
 from structlearn.structure.residual_blocks import is_removed
 
+pytestmark = pytest.mark.placed
+
 transformers = pytest.importorskip("transformers")
+TEXT = {key: values.to(DEVICE) for key, values in tiny_transformers.TEXT.items()}
+TOKENS = TEXT["input_ids"]
 GROUPED = TEXT_SIZES | {"num_key_value_heads": 2}
 STACK = {"layers": 2, "attention_heads": 4, "ffn_dim": 128}
 OTHERS = {
@@ -52,13 +59,22 @@ OTHERS = {
 }
 
 
+def on_device(example):
+    return map_tensors(lambda tensor: tensor.to(DEVICE), example)
+
+
+def transformer(name):
+    model, example = tiny_transformers.transformer(name)
+    return model, on_device(example)
+
+
 def build(name):
     if name not in OTHERS:
         return transformer(name)
     torch.manual_seed(0)
     class_name, sizes, example = OTHERS[name]
     kind = getattr(transformers, class_name)
-    return kind(kind.config_class(**sizes)).eval(), example
+    return kind(kind.config_class(**sizes)).eval(), on_device(example)
 
 
 def pruned(name, *, uniform=True):
@@ -83,7 +99,7 @@ def generated(model, *, cache):
 
 
 def assert_same_outputs(loaded, model, example, **tolerance):
-    torch.testing.assert_close(logits(loaded, example), logits(model, example), **tolerance)
+    torch.testing.assert_close(logits(loaded.to(DEVICE), example), logits(model, example), **tolerance)
     if isinstance(model, transformers.PreTrainedModel) and model.can_generate() and "input_ids" in example:
         torch.testing.assert_close(generated(loaded, cache=True).logits, generated(model, cache=False).logits)
 
@@ -91,9 +107,9 @@ def assert_same_outputs(loaded, model, example, **tolerance):
 @pytest.mark.parametrize("name", ["bert", "gpt2", "llama", "one key", "t5", "vit", "swin", *OTHERS])
 def test_a_uniform_model_loads_by_from_pretrained(name, tmp_path):
     model, example = pruned(name)
-    before, random = {key: each.clone() for key, each in model.state_dict().items()}, torch.get_rng_state()
+    before, random = {key: each.clone() for key, each in model.state_dict().items()}, rng_state()
     assert save_pruned(model, tmp_path)
-    assert torch.equal(random, torch.get_rng_state())
+    assert all(map(torch.equal, random, rng_state()))
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
     loaded = type(model).from_pretrained(tmp_path)
     assert count(loaded) <= count(model) < count(build(name)[0]) / 2
@@ -123,7 +139,7 @@ def test_bfloat16_is_kept_and_gets_no_rounded_scales(name, is_stock, tmp_path):
     assert save_pruned(model.bfloat16(), tmp_path) is is_stock
     loaded = load_pruned(tmp_path)
     assert loaded.dtype == torch.bfloat16
-    torch.testing.assert_close(logits(loaded, example), logits(model, example), rtol=0, atol=0.01 * is_stock)
+    torch.testing.assert_close(logits(loaded.to(DEVICE), example), logits(model, example), rtol=0, atol=0.01 * is_stock)
 
 
 def test_a_constant_that_depends_on_the_layers_number_is_noticed(tmp_path, caplog):
@@ -184,7 +200,7 @@ def test_an_export_has_no_empty_blocks_and_each_size_loads(tmp_path):
         model = run.export_model(size)
         assert not any(map(is_removed, model.modules()))
         save_pruned(run if size == 0.2 else model, tmp_path, overwrite=True)
-        assert torch.equal(load_pruned(tmp_path, make)(TOKENS), model(TOKENS))
+        assert torch.equal(load_pruned(tmp_path, make).to(DEVICE)(TOKENS), model.to(DEVICE)(TOKENS))
 
 
 STOCK_ONLY = """
@@ -282,7 +298,7 @@ def test_a_pruned_run_exports_in_all_formats(uniform, tmp_path, monkeypatch):
         "optimizer": {"name": "sgd", "lr": 0.01},
     }
     run_rank(resolve_config(keys | {"epochs": 2, "run_dir": str(run)}), StopRequest())
-    model, inputs = load_finished_run(run).model, {key: each % 11 for key, each in TEXT.items()}
+    model, inputs = load_finished_run(run).model, {key: each.cpu() % 11 for key, each in TEXT.items()}
     expected, notes = model(**inputs).logits.detach(), export_run(run, "safetensors", out).notes
     assert out.with_name("config.json").exists() is uniform
     torch.testing.assert_close(load_pruned(out.parent)(**inputs).logits, expected)

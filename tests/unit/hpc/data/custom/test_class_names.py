@@ -7,6 +7,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from devices import DEVICE
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData
@@ -56,9 +57,7 @@ def tensors(classes: str) -> TensorDataset:
 
 
 def samples(dataset: DataSet) -> list[tuple[Any, Any]]:
-    feed = build_loader(
-        dataset, CustomData(name="mine:load", batch_size=1), torch.device("cpu"), seed=0, rank=0, world_size=1
-    )
+    feed = build_loader(dataset, CustomData(name="mine:load", batch_size=1), DEVICE, seed=0, rank=0, world_size=1)
     batches = [*feed.epoch_batches(0), *feed.evaluation_batches("valid"), *feed.evaluation_batches("test")]
     return [pair for inputs, targets in batches for pair in zip(inputs.tolist(), targets.tolist(), strict=True)]
 

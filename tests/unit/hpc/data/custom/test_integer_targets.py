@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from devices import DEVICE
 from torch.utils.data import IterableDataset, TensorDataset
 
 from structlearn.hpc.config.loading import resolve_config
@@ -57,10 +58,10 @@ def test_each_distinct_number_is_one_class(load_custom, form, values):
     dataset = load_custom(FORMS[form](targets))
     assert dataset.labels == tuple(map(str, values))
     assert ("look like quantities" in "".join(dataset.notes)) == (values[0] == 1990)
-    loader = build_loader(dataset, CustomData(name="mine:load"), torch.device("cpu"), seed=0, rank=0, world_size=1)
+    loader = build_loader(dataset, CustomData(name="mine:load"), DEVICE, seed=0, rank=0, world_size=1)
     for batch in (next(loader.training_batches(0)), next(loader.evaluation_batches("test"))):
         rows, classes = next(iter_tensors(batch))[:, 0].long(), split_batch(batch)[1]
-        assert torch.equal(torch.tensor(values)[classes], targets[rows])
+        assert torch.equal(torch.tensor(values)[classes.cpu()], targets[rows.cpu()])
 
 
 def test_declared_classes_tokens_and_numbered_classes_keep_their_numbers(load_custom):

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from torch.utils.data import Subset, TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData
@@ -18,7 +19,6 @@ from structlearn.hpc.errors import RunError
 N = 60
 IMAGES = torch.arange(N * 2 * 3 * 4).view(N, 2, 3, 4) % 256
 CLASSES = np.arange(N) % 3
-CPU = torch.device("cpu")
 
 Loaded = Callable[..., DataSet]
 
@@ -44,7 +44,7 @@ def plain(number: int) -> Any:
 
 def batches(dataset: DataSet, epoch: int = 0, **keys: Any) -> list[tuple[torch.Tensor, torch.Tensor]]:
     config = CustomData(name="mine:load", batch_size=8, **keys)
-    return list(build_loader(dataset, config, CPU, seed=0, rank=0, world_size=1).epoch_batches(epoch))
+    return list(build_loader(dataset, config, DEVICE, seed=0, rank=0, world_size=1).epoch_batches(epoch))
 
 
 def test_an_object_gives_the_batches_that_arrays_give(load_custom: Loaded) -> None:

@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from devices import DEVICE
 from PIL import Image
 from sklearn.metrics import log_loss
 
@@ -41,9 +42,7 @@ class Pairs:
 
 
 def training_targets(dataset: DataSet) -> torch.Tensor:
-    loader = build_loader(
-        dataset, CustomData(name="m:f", batch_size=4), torch.device("cpu"), seed=0, rank=0, world_size=1
-    )
+    loader = build_loader(dataset, CustomData(name="m:f", batch_size=4), DEVICE, seed=0, rank=0, world_size=1)
     return next(loader.indexed_batches([np.arange(len(dataset.train))]))[1]
 
 

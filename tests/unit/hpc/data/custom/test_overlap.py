@@ -6,6 +6,7 @@ from itertools import islice
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from torch.utils.data import IterableDataset, Subset, random_split
 
 from structlearn.hpc.config.sections.data import CustomData
@@ -19,7 +20,7 @@ X, Y = torch.arange(float(N))[:, None], torch.arange(N) % 2
 
 def loader(dataset, batch_size=10, rank=0, world_size=1):
     config = CustomData(name="mine:load", batch_size=batch_size)
-    return build_loader(dataset, config, torch.device("cpu"), seed=0, rank=rank, world_size=world_size)
+    return build_loader(dataset, config, DEVICE, seed=0, rank=rank, world_size=world_size)
 
 
 def numbers(batches, limit=None):

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from torch.utils.data import IterableDataset, default_collate
 
 from structlearn.hpc.config.sections.data import CustomData
@@ -55,7 +56,7 @@ def load_stream(user_module: Any) -> Loaded:
 
 def loader(dataset: DataSet, batch_size: int, rank: int = 0, world_size: int = 1, accumulate: int = 1) -> Any:
     config = CustomData(name="mine:load", batch_size=batch_size)
-    found = build_loader(dataset, config, torch.device("cpu"), seed=0, rank=rank, world_size=world_size)
+    found = build_loader(dataset, config, DEVICE, seed=0, rank=rank, world_size=world_size)
     return found.with_accumulation(accumulate)
 
 

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -50,7 +51,7 @@ def trained(tmp_path: Path, user_module: Any) -> Any:
 
     def started(x: Any, y: Any, model: str, **more: Any) -> Path:
         user_module.load = lambda: (x, y)
-        values = {"run_dir": str(tmp_path / "run"), "epochs": 1, "compute": {"device": "cpu"}, **more}
+        values = {"run_dir": str(tmp_path / "run"), "epochs": 1, "compute": {"device": DEVICE.type}, **more}
         network = {"name": model, **SMALL.get(model, {})}
         config = validate_config({"data": {"name": "mine:load", "batch_size": 8}, "model": network, **values})
         with StopRequest() as stop:
@@ -103,7 +104,7 @@ def test_networks_are_trained_and_exported(trained: Any, x: Any, y: Any, model: 
             LINES,
             CLASSES,
             "mlp",
-            {"compute": {"channels_last": True, "device": "cpu"}},
+            {"compute": {"channels_last": True, "device": DEVICE.type}},
             "compute.channels_last: only im",
         ),
         (TOKENS, TOKENS, "lstm", {"regularizers": [{"name": "input_noise"}]}, "regularizers.0.name: .*given tokens"),

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
@@ -28,8 +29,8 @@ def slowly(images: Tensor, pad: int, changes: Tensor) -> Tensor:
 )
 def test_the_same_as_one_by_one(shape: tuple[int, ...], pad: int, flip: bool, dtype: torch.dtype) -> None:
     chance = np.random.default_rng(0)
-    images = torch.from_numpy(chance.integers(1, 256, shape)).to(dtype)
-    changes = torch.from_numpy(draw_crops_and_flips(shape[0], pad, flip, chance))
+    images = torch.from_numpy(chance.integers(1, 256, shape)).to(DEVICE, dtype)
+    changes = torch.from_numpy(draw_crops_and_flips(shape[0], pad, flip, chance)).to(DEVICE)
     changed = crop_and_flip(images, pad, changes)
     assert changed.dtype == dtype
     assert torch.equal(changed, slowly(images, pad, changes))

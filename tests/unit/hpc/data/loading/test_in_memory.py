@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from devices import DEVICE
 
 from structlearn.hpc.config.sections.data import Augment, DataConfig, ImageFiles, Tabular, TextFiles
 from structlearn.hpc.data.dataset import DataSet, TensorSamples
@@ -17,7 +18,6 @@ from structlearn.hpc.data.loading.sample_order import rank_batches
 from structlearn.hpc.errors import RunError
 from structlearn.seeding import make_generator
 
-CPU = torch.device("cpu")
 NOISE = torch.Generator().manual_seed(0)
 
 
@@ -54,7 +54,7 @@ def feed(
     dataset: DataSet = IMAGES,
     **keys: Any,
 ) -> InMemoryLoader:
-    return InMemoryLoader(dataset, settings or config(), CPU, seed=5, rank=rank, world_size=world_size, **keys)
+    return InMemoryLoader(dataset, settings or config(), DEVICE, seed=5, rank=rank, world_size=world_size, **keys)
 
 
 def same(left: Iterable[Batch], right: Iterable[Batch]) -> None:
@@ -154,6 +154,7 @@ def test_evaluation_covers_a_part_once_in_order_unchanged(placement: str) -> Non
     assert not list(feed(settings, 0, 4).evaluation_batches("test"))  # three samples on four ranks
 
 
+@pytest.mark.cpu("only the CPU keeps its evaluation batches")
 def test_batches_that_are_kept_are_those_of_each_share_and_size() -> None:
     keeping = feed(keep=True)
     assert next(keeping.evaluation_batches("valid"))[0] is next(keeping.evaluation_batches("valid"))[0]
@@ -235,8 +236,8 @@ def test_auto_keeps_what_is_too_large_for_the_device_on_the_host(monkeypatch: py
     size = sum(part.nbytes for part in (IMAGES.train, IMAGES.valid, IMAGES.test))
     monkeypatch.setattr(module.torch.cuda, "mem_get_info", lambda _: (4 * size, 10**12), raising=True)
     assert module._memory_budget(torch.device("cuda"), 8) == size
-    assert module._memory_budget(CPU, 1) <= 1 << 30
-    assert module._memory_budget(CPU, 10**9) < 1000
+    assert module._memory_budget(torch.device("cpu"), 1) <= 1 << 30
+    assert module._memory_budget(torch.device("cpu"), 10**9) < 1000
     assert feed()._resident
 
 
@@ -244,11 +245,10 @@ def test_auto_keeps_what_is_too_large_for_the_device_on_the_host(monkeypatch: py
 @pytest.mark.parametrize("placement", ["device", "host"])
 @pytest.mark.parametrize("change", [Augment(), AUGMENTED])
 def test_a_cuda_device_gets_the_same_batches(placement: str, change: Augment) -> None:
-    if not torch.cuda.is_available():
-        pytest.skip("no CUDA device")
     settings = config(placement=placement, augment=change)
     there = InMemoryLoader(IMAGES, settings, torch.device("cuda"), seed=5, rank=0, world_size=1)
-    for (x, y), (u, v) in zip(there.epoch_batches(1), feed(settings).epoch_batches(1), strict=True):
+    here = InMemoryLoader(IMAGES, settings, torch.device("cpu"), seed=5, rank=0, world_size=1)
+    for (x, y), (u, v) in zip(there.epoch_batches(1), here.epoch_batches(1), strict=True):
         assert x.is_cuda
         torch.testing.assert_close(x.cpu(), u)
         assert torch.equal(y.cpu(), v)

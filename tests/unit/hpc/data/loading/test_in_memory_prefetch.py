@@ -5,6 +5,7 @@ import time
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import Tensor
 from waiting import wait_until
 
@@ -30,7 +31,6 @@ class Slow:
         return index.clone(), index.clone()
 
 
-CPU = torch.device("cpu")
 INDICES = [torch.tensor([i]) for i in range(10)]
 
 
@@ -40,7 +40,7 @@ def workers() -> list[threading.Thread]:
 
 def test_in_order_in_another_thread() -> None:
     samples = Slow()
-    assert [inputs.item() for inputs, _ in prefetch_batches(samples, INDICES, 3, CPU)] == list(range(10))
+    assert [inputs.item() for inputs, _ in prefetch_batches(samples, INDICES, 3, DEVICE)] == list(range(10))
     assert samples.threads
     assert threading.current_thread() not in samples.threads
     assert not workers()
@@ -48,7 +48,7 @@ def test_in_order_in_another_thread() -> None:
 
 def test_works_ahead_but_not_further_than_told() -> None:
     samples = Slow()
-    batches = prefetch_batches(samples, INDICES, 3, CPU)
+    batches = prefetch_batches(samples, INDICES, 3, DEVICE)
     next(batches)
     wait_until(lambda: len(samples.asked) >= 4)
     time.sleep(0.02)
@@ -57,7 +57,7 @@ def test_works_ahead_but_not_further_than_told() -> None:
 
 
 def test_closing_early_ends_the_thread() -> None:
-    batches = prefetch_batches(Slow(), INDICES, 2, CPU)
+    batches = prefetch_batches(Slow(), INDICES, 2, DEVICE)
     next(batches)
     assert workers()
     batches.close()
@@ -66,7 +66,7 @@ def test_closing_early_ends_the_thread() -> None:
 
 def test_an_error_in_the_consumer_ends_the_thread() -> None:
     def consume() -> None:
-        for _ in prefetch_batches(Slow(), INDICES, 2, CPU):
+        for _ in prefetch_batches(Slow(), INDICES, 2, DEVICE):
             raise KeyError
 
     with pytest.raises(KeyError):
@@ -77,8 +77,8 @@ def test_an_error_in_the_consumer_ends_the_thread() -> None:
 def test_an_error_in_the_thread_comes_in_its_place() -> None:
     got = []
     with pytest.raises(OSError, match="disk failed"):
-        got.extend(inputs.item() for inputs, _ in prefetch_batches(Slow(fail_at=4), INDICES, 2, CPU))
-    batches = prefetch_batches(Slow(fail_at=4), INDICES, 2, CPU)
+        got.extend(inputs.item() for inputs, _ in prefetch_batches(Slow(fail_at=4), INDICES, 2, DEVICE))
+    batches = prefetch_batches(Slow(fail_at=4), INDICES, 2, DEVICE)
     assert [next(batches)[0].item() for _ in range(4)] == [0, 1, 2, 3]
     with pytest.raises(OSError, match="disk failed"):
         next(batches)

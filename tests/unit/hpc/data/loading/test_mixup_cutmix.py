@@ -3,14 +3,17 @@
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 from scipy.stats import kstest
 
 from structlearn.hpc.config.sections.data_images import ImageAugment
 from structlearn.hpc.data.loading.mixup_cutmix import MIXING_DRAWS, BatchMixer
 
+pytestmark = pytest.mark.placed
+
 CHANCE = np.random.default_rng(2)
-IMAGES = torch.from_numpy(CHANCE.integers(0, 256, (40, 3, 16, 16), dtype=np.uint8))
-CLASSES = torch.arange(40) % 5
+IMAGES = torch.from_numpy(CHANCE.integers(0, 256, (40, 3, 16, 16), dtype=np.uint8)).to(DEVICE)
+CLASSES = torch.arange(40, device=DEVICE) % 5
 UNIFORM = CHANCE.random((40, MIXING_DRAWS))
 
 
@@ -29,7 +32,7 @@ def test_rectangles_are_erased_with_their_probability_and_area():
     uniform = CHANCE.random((4000, MIXING_DRAWS))
     erase = mixing(erase=0.25)
     ones = torch.ones(4000, 1, 64, 64)
-    images, targets = erase.mix(ones, CLASSES, erase.draw(uniform, 64))
+    images, targets = erase.mix(ones, CLASSES, erase.draw(uniform, 64).to(DEVICE))
     assert targets is CLASSES
     gone = 1 - images.mean((1, 2, 3))
     assert abs((gone > 0).float().mean() - 0.25) < 0.02
@@ -47,7 +50,7 @@ def soft(classes):
 def test_mixup_mixes_images_and_labels_by_the_same_shares():
     mixup = mixing(mixup=0.2)
     assert mixup.soft
-    images, targets = mixup.mix(IMAGES.float(), CLASSES, mixup.draw(UNIFORM, 16))
+    images, targets = mixup.mix(IMAGES.float(), CLASSES, mixup.draw(UNIFORM, 16).to(DEVICE))
     shares = []
     for i in range(40):
         own, other = IMAGES[i].float(), IMAGES[i - 1].float()
@@ -61,7 +64,7 @@ def test_mixup_mixes_images_and_labels_by_the_same_shares():
 def test_cutmix_gives_labels_the_shares_of_their_pixels():
     cutmix = mixing(cutmix=1.0)
     places = torch.arange(40.0).view(-1, 1, 1, 1).expand(-1, 3, 16, 16)
-    images, targets = cutmix.mix(places, CLASSES, cutmix.draw(UNIFORM, 16))
+    images, targets = cutmix.mix(places, CLASSES, cutmix.draw(UNIFORM, 16).to(DEVICE))
     for i in range(40):
         own = (images[i, 0] == i).float().mean()
         assert ((images[i, 0] == i) | (images[i, 0] == (i - 1) % 40)).all()

@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 
+pytestmark = pytest.mark.placed
+
 AWKWARD = ["", ".", "..", "...", "a/b", "/", "#1", "1", "%", "%2F", "%25", "%00", "%2E", "\0", "\0a", " ", "é", "a.b"]
 DTYPES = [
     torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.complex64,

@@ -11,9 +11,12 @@ import h5py
 import numpy as np
 import pytest
 import torch
+from devices import SIMULATED
 
 from structlearn.hpc.files.checkpoints import tensorfile
 from structlearn.hpc.files.checkpoints.tensorfile import DamagedFileError, read_state, write_state
+
+pytestmark = pytest.mark.placed
 
 FLOATS = [torch.float64, torch.float32, torch.float16, torch.bfloat16]
 INTEGERS = [torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool]
@@ -178,6 +181,8 @@ def test_lazy_conjugates_and_negations_come_back_with_their_values(path):
 @pytest.mark.parametrize("layout", ["coo", "csr", "csc", "bsr", "bsc"])
 def test_a_sparse_tensor_comes_back_in_its_layout(path, layout):
     dense, kind = torch.arange(16.0).view(4, 4).triu(), getattr(torch, f"sparse_{layout}")
+    if SIMULATED and layout != "coo":
+        pytest.skip("the simulated device has no compressed sparse layouts")
     found = there_and_back(path, dense.to_sparse(layout=kind, blocksize=(2, 2) if layout[0] == "b" else None))
     assert found.layout == kind
     assert torch.equal(found.to_dense(), dense)

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from devices import DEVICE
 from prodigyopt import Prodigy
 from torch import nn, optim
 from torch.nn import functional
@@ -334,7 +335,7 @@ def test_float16_equals_a_plain_loop_with_a_scaler_and_averages_only_the_steps_t
     engine = overflowing(start(tmp_path, **sections))
     model, taken = copy.deepcopy(engine.components.model), 0
     optimizer = optim.Adam(model.parameters(), fused=True)
-    scaler = torch.amp.GradScaler("cpu", init_scale=2.0**21, growth_interval=3)
+    scaler = torch.amp.GradScaler(DEVICE.type, init_scale=2.0**21, growth_interval=3)
     for inputs, targets in batches(engine, 3 * STEPS):
         with engine.components.task.autocast():
             outputs = model(inputs)

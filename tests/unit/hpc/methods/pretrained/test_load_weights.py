@@ -7,6 +7,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 import torch
+from devices import DEVICE, rng_state, set_rng_state
 from safetensors.torch import load_file, save_file
 from torch import nn
 
@@ -90,7 +91,7 @@ def test_a_run_starts_with_the_network_that_another_has_ended_with(of, model, tr
         if not name.endswith("num_batches_tracked"):
             torch.testing.assert_close(value, expected[name], **exact)
     torch.testing.assert_close(
-        components.model.eval()(samples()), load_finished_run(run).model(samples()), rtol=1e-4, atol=1e-5
+        components.model.eval()(samples().to(DEVICE)), load_finished_run(run).model(samples()), rtol=1e-4, atol=1e-5
     )
     assert told == []
 
@@ -116,18 +117,18 @@ def test_methods_keep_what_the_network_has_learnt_and_a_resumed_run_needs_no_fil
     went_on = Engine(begun(tmp_path / "new", **sections))
     with torch.no_grad():
         torch.testing.assert_close(
-            plain(deepcopy(went_on.components.model)).eval()(samples()), expected, rtol=1e-4, atol=1e-5
+            plain(deepcopy(went_on.components.model)).eval()(samples().to(DEVICE)), expected, rtol=1e-4, atol=1e-5
         )
     went_on._train_epoch()
     went_on._save_checkpoint()
-    chance = torch.get_rng_state()
+    chance = rng_state()
     shutil.rmtree(tmp_path / "before")
     resumed = Engine(begun(tmp_path / "new", **sections))
     loaded = resumed.components.checkpoints.load()
     assert loaded is not None
     restore_checkpoint(resumed, loaded)
     for engine in (went_on, resumed):
-        torch.set_rng_state(chance)
+        set_rng_state(chance)
         engine.state.progress.epoch = 1
         engine._train_epoch()
     one, other = (engine.components.model.state_dict() for engine in (went_on, resumed))
@@ -196,7 +197,7 @@ def test_a_pruned_run_goes_on_in_a_network_of_its_size(trained, tmp_path):
         begun(tmp_path / "new", model={**MLP, "weights": str(run)})
     components = begun(tmp_path / "small", model={"name": "mlp", "widths": widths, "weights": str(run)})
     torch.testing.assert_close(
-        components.model.eval()(samples()), load_finished_run(run).model(samples()), rtol=1e-4, atol=1e-5
+        components.model.eval()(samples().to(DEVICE)), load_finished_run(run).model(samples()), rtol=1e-4, atol=1e-5
     )
 
 
@@ -227,7 +228,7 @@ def test_a_model_of_ones_own_starts_from_its_own_names(own, tmp_path):
     model = {"name": "mine:make", "hidden": 7, "weights": str(tmp_path / "own.safetensors")}
     components = begun(tmp_path / "new", model=model, optimizer={"name": "alrao", "heads": 2})
     assert isinstance(components.model, Alrao)
-    torch.testing.assert_close(plain(components.model)(samples()), before(samples()))
+    torch.testing.assert_close(plain(components.model)(samples().to(DEVICE)), before(samples()))
 
 
 def test_a_function_that_takes_weights_itself_gets_them(own):

@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from devices import DEVICE
 
 from structlearn import landscape
 from structlearn.analysis import RecordError, load
@@ -88,14 +89,12 @@ def trained(*names):
 
 def measured(out, *names, **options):
     request = LandscapeRequest(trained(*names), **{"points": 3} | options)
-    assert landscape_rank.run_landscape_rank(request, out, Compute(device="cpu"), StopRequest()) == 0
+    assert landscape_rank.run_landscape_rank(request, out, Compute(device=DEVICE.type), StopRequest()) == 0
     return landscapes.read(out)
 
 
 def subject_of(*names, **options):
-    return point_evaluator.PointEvaluator(
-        LandscapeRequest(trained(*names), **options), torch.device("cpu"), SingleProcess()
-    )
+    return point_evaluator.PointEvaluator(LandscapeRequest(trained(*names), **options), DEVICE, SingleProcess())
 
 
 @pytest.mark.parametrize("name", ["plain", "sparse", "pruned", "prices", "own", "text"])
@@ -145,7 +144,7 @@ def test_a_regression_of_another_split_answers_in_the_same_units(tmp_path, capsy
 
     found, first = measured(tmp_path, "prices", "prices-1", margin=0), TrainedModel(Path("prices"))
     inputs, targets = next(first.batches(first.data(first.config.data).train, first.config.data))
-    error = (load_finished_run(Path("prices-1")).model(inputs) - targets).square().mean()
+    error = (load_finished_run(Path("prices-1")).model.to(DEVICE)(inputs) - targets).square().mean()
     assert found.loss[-1] == pytest.approx(error.item(), rel=1e-4)
     assert "prices-1 has other samples or another split" in capsys.readouterr().err
 
@@ -166,7 +165,7 @@ def test_stopped_again_and_again_a_bent_path_ends_with_the_same_bits(tmp_path):
     options = {"bend": True, "bend_steps": 12, "points": 4}
     whole, states = measured(tmp_path / "whole", "own", "own-1", **options), []
     while landscape_rank.run_landscape_rank(
-        LandscapeRequest(("own", "own-1"), **options), tmp_path, Compute(device="cpu"), StopAfter(9)
+        LandscapeRequest(("own", "own-1"), **options), tmp_path, Compute(device=DEVICE.type), StopAfter(9)
     ):
         states.append(int(landscapes.read(tmp_path).done.sum()))
         assert len(states) < 20
@@ -216,6 +215,7 @@ def test_a_folder_that_is_held_or_has_a_damaged_file_is_left_alone(tmp_path, mon
 
 def test_samples_that_do_not_fit_are_refused(monkeypatch):
     monkeypatch.setattr(point_evaluator, "_physical_memory", lambda: 4 * 100 * 64 * 4)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (0, 0))
     with pytest.raises(ConfigError, match="give 100 at most"):
         subject_of("plain")
 
