@@ -182,7 +182,7 @@ def _trial_batches(loss: LossFunction, output: Tensor, targets: Tensor) -> Itera
 def _signed_trial(loss: LossFunction, trial: _Trial) -> list[_Trial]:
     """Return a trial with outputs of either sign, if the loss takes them: a threshold may leave easy samples out."""
     with suppress(RunError, RuntimeError):
-        with nullcontext() if trial.outputs.is_cpu else _TryOnHostFirst():
+        with nullcontext() if trial.outputs.is_cpu else _TryOnHostFirst():  # type: ignore[no-untyped-call]
             wide = _run_trial(loss, 8 * trial.outputs - 4, trial.targets)
         if wide.loss.isfinite() and wide.gradient.isfinite().all():
             return [wide]

@@ -38,15 +38,15 @@ enabled = False
 
 def install():
     """Wrap torch's functions."""
-    # `with torch.device(...)` and torch.compile recognize the originals by tables, which must be filled by now.
+    for name in _DRAWS_IN_PLACE:
+        setattr(torch.Tensor, name, _drawing_on_host(getattr(torch.Tensor, name)))
+    # `with torch.device(...)` and torch.compile recognize the factories by tables, which must be filled by now.
     _device._device_constructors()
     importlib.import_module("structlearn.hpc.data.custom.rng")  # it has such a table, too
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         importlib.import_module("torch.utils.mkldnn")  # with CUDA, torch.compiler.reset() would, and it warns
     for name in _FACTORIES:
         setattr(torch, name, _placing(getattr(torch, name)))
-    for name in _DRAWS_IN_PLACE:
-        setattr(torch.Tensor, name, _drawing_on_host(getattr(torch.Tensor, name)))
     for owner, name in _READERS:
         setattr(owner, name, _reading_on_host(getattr(owner, name)))
     torch.testing.assert_close = functools.partial(torch.testing.assert_close, check_device=False)
