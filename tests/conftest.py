@@ -24,7 +24,7 @@ import psutil
 import pytest
 import pytest_timeout
 import torch
-from devices import ON_CUDA
+from devices import ON_CUDA, SIMULATED
 
 from structlearn.hpc.stop_signals import STOP_SIGNALS
 
@@ -165,6 +165,8 @@ def cold(request: pytest.FixtureRequest) -> dict[str, str]:
 @pytest.fixture(scope="session")
 def environment(cold: dict[str, str]) -> dict[str, str]:
     """The same, and Python starts with its libraries loaded: see tests/support/warm. It needs Linux 5.3."""
+    if ON_CUDA and not SIMULATED:  # an import may start the driver, which does not survive a fork
+        return cold
     try:
         os.close(os.pidfd_open(os.getpid()))
     except (AttributeError, OSError):

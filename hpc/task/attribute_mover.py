@@ -24,6 +24,7 @@ class AttributeMover:
     def call(self, owner: object, name: str, device: torch.device, *arguments: Any) -> Any:
         """Return the result of a method of ``owner``."""
         method, kind_of_call = getattr(owner, name), (name, torch.is_grad_enabled())
+        first_error = None
         if not self._is_needed:
             if device.type == "cpu" or kind_of_call in self._tried:
                 return method(*arguments)
@@ -33,12 +34,17 @@ class AttributeMover:
             except RuntimeError as error:
                 if type(error) is not RuntimeError:  # a device that is full, say
                     raise
-                self._is_needed = True
+                self._is_needed, first_error = True, error
         # Before every call, because the end of a trial and a resume both bring back tensors on the CPU.
         attributes = getattr(owner, "__dict__", {})
-        for name, value in attributes.items():
-            attributes[name] = _move_from_cpu(value, device)
-        return method(*arguments)
+        for key, value in attributes.items():
+            attributes[key] = _move_from_cpu(value, device)
+        try:
+            return method(*arguments)
+        except RuntimeError:
+            if first_error is None:
+                raise
+        raise first_error  # it is about the code as the user wrote it
 
 
 def _move_from_cpu(value: Any, device: torch.device) -> Any:

@@ -124,7 +124,7 @@ def forecast(
     layers: Annotated[int, typer.Option(help="Layers with 65,536+ weights; each is one all-reduce in sync.")] = 1,
     gpu: Annotated[bool, typer.Option("--gpu", help="Train on GPUs, so that CPU cores can communicate.")] = False,
     tau: Annotated[int, typer.Option(help="exchange.tau of persyn; gossip has rho 1 / tau.")] = 10,
-    bucket_mb: Annotated[float, typer.Option(help="exchange.bucket_mb of sync.")] = 2.0,
+    bucket_mb: Annotated[float, typer.Option(help="exchange.bucket_mb of sync; with NCCL, runs take 25.")] = 2.0,
     compress: Annotated[str, typer.Option(help="exchange.compress: none, bf16, int8, sign or powersgd.")] = "none",
     ranks: Annotated[list[int] | None, typer.Option(help="May be repeated; default: 8, 16, ... 4,096.")] = None,
     out: Annotated[Path | None, typer.Option(help="Write a figure, .png or .pdf (overwritten).")] = None,

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import combinations, count
 from typing import Any, Final, TypeAlias
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +21,10 @@ Example: TypeAlias = Tensor | tuple[Any, ...] | list[Any] | Mapping[str, Any]
 """A batch, a tuple or list of positional arguments, or a dict of keyword arguments."""
 LABEL_KEYS: Final = ("labels", "label")
 """Keys of a dict that hold its targets: the name that transformers' models take, and that of many datasets."""
+_MAX_LENGTH_ARGUMENTS: Final = 3
+"""The most arguments that are tried as lengths together, as for three packed texts."""
+_HOST_POSITIONS: Final[WeakKeyDictionary[nn.Module, dict[object, list[int]]]] = WeakKeyDictionary()
+"""What :func:`place_arguments` has found, so that a loop over batches does not copy the model for each."""
 
 
 class KeywordArguments(dict[str, Any]):
@@ -60,28 +67,42 @@ def arguments_to_device(arguments: tuple[Any, ...], device: Any) -> tuple[Any, .
 def place_arguments(model: nn.Module, arguments: tuple[Any, ...], device: Any) -> tuple[Any, ...]:
     """Move the arguments of a model to its device, except those that it takes on the CPU.
 
-    `pack_padded_sequence` needs its lengths there. If some tensors are on an accelerator, a recurrent model's integer
-    vectors stay on the CPU, and other tensors only if a call on a copy fails when they are moved. If all are on the
-    CPU, such a call decides whether those vectors stay.
+    `pack_padded_sequence` needs its lengths there. If only some tensors are on the CPU, or a recurrent model gets
+    integer vectors, calls on a copy of the model decide which stay: once for each model and kind of arguments.
     """
     if torch.device(device).type in {"cpu", "meta"}:
         return arguments_to_device(arguments, device)
-    has_packed = any(isinstance(value, PackedSequence) for value in arguments)
     arguments = tuple(value.to(device) if isinstance(value, PackedSequence) else value for value in arguments)
+    kind = tuple((tensor.is_cpu, tensor.dim(), tensor.dtype) for tensor in argument_tensors(arguments))
+    known = _HOST_POSITIONS.setdefault(model, {})
+    if kind not in known:
+        known[kind] = _find_host_positions(model, arguments, device)
+    return _move_others(arguments, known[kind], device)
+
+
+def _find_host_positions(model: nn.Module, arguments: tuple[Any, ...], device: Any) -> list[int]:
+    """Return which of the arguments' tensors stay on the CPU."""
     tensors = argument_tensors(arguments)
-    on_host = [tensor for tensor in tensors if tensor.is_cpu]
-    lengths = [tensor for tensor in on_host if _may_be_lengths(tensor) and _is_recurrent(model)]
-    if len(on_host) < len(tensors):
-        if len(lengths) < len(on_host) and not has_packed:
-            moved = arguments_to_device(arguments, device)
-            if runs_on_copy(model, moved):
-                return moved
-        return map_arguments(lambda tensor: tensor if tensor.is_cpu else tensor.to(device), arguments)
-    if 0 < len(lengths) < len(tensors):
-        placed = map_arguments(lambda tensor: tensor if _may_be_lengths(tensor) else tensor.to(device), arguments)
-        if runs_on_copy(model, placed):
-            return placed
-    return arguments_to_device(arguments, device)
+    on_host = [position for position, tensor in enumerate(tensors) if tensor.is_cpu]
+    vectors = [position for position in on_host if _may_be_lengths(tensors[position])]
+    if 0 < len(on_host) < len(tensors):
+        candidates = [on_host, []]
+    elif vectors and any(isinstance(module, nn.RNNBase) for module in model.modules()):
+        candidates = [[]]
+    else:
+        return []
+    for size in range(1, _MAX_LENGTH_ARGUMENTS + 1):
+        candidates += map(list, combinations(vectors, size))
+    for positions in candidates:
+        with suppress(Exception), torch.no_grad(), preserve_rng_state(model):
+            call_with_arguments(copy_model(model), _move_others(arguments, positions, device))
+            return positions
+    return candidates[0]  # the caller's own call will show the error
+
+
+def _move_others(arguments: tuple[Any, ...], host_positions: list[int], device: Any) -> tuple[Any, ...]:
+    positions = count()
+    return map_arguments(lambda tensor: tensor if next(positions) in host_positions else tensor.to(device), arguments)
 
 
 def place_example(model: nn.Module, example: Example) -> tuple[Any, ...]:
@@ -89,10 +110,6 @@ def place_example(model: nn.Module, example: Example) -> tuple[Any, ...]:
     device = next((parameter.device for parameter in model.parameters()), None)
     arguments = example_arguments(model, example)
     return arguments if device is None else place_arguments(model, arguments, device)
-
-
-def _is_recurrent(model: nn.Module) -> bool:
-    return any(isinstance(module, nn.RNNBase) for module in model.modules())
 
 
 def _may_be_lengths(tensor: Tensor) -> bool:

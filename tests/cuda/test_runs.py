@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import struct
 import subprocess
 import sys
 
@@ -10,6 +11,7 @@ import pytest
 import torch
 from devices import DEVICE, host_waits
 from PIL import Image
+from scipy.io import savemat
 
 from structlearn.hpc.config.sections.data_images import CustomImages, ImageAugment
 from structlearn.hpc.data import build_loader, load_dataset
@@ -23,7 +25,7 @@ DIGITS = {
 }
 NAMED_WAITS = {
     "DelayedFlags.seen (event)": lambda steps: steps,  # Alrao
-    "DelayedRead.read (event)": lambda steps: steps / 2,  # auto
+    "DelayedRead.read (event)": lambda steps: steps / 4 + 4,  # auto; the steps after pauses are not among `steps`
     "RankProcesses.total": lambda _: 2,  # auto's first losses, to the host and back
     "_sign_tables": lambda _: 2,
     "InMemoryLoader.epoch_batches": lambda _: 4,  # a new pass over the data
@@ -63,14 +65,13 @@ def stop_and_resume(train, tmp_path):
     return run
 
 
-def check_devices_and_waits(seen, backend="auto"):
-    has_nccl = backend == "auto" and torch.cuda.device_count() >= len(seen)
+def check_devices_and_waits(seen):
     assert sum(part["steps"] for parts in seen for part in parts) > 20
     for rank, parts in enumerate(seen):
         for part in parts:
             assert part["device"] == f"cuda:{rank % torch.cuda.device_count()}"
             for place, count in part["waits"].items():
-                if not has_nccl and place.partition(".")[0] in WAITS_WITHOUT_NCCL:
+                if not part["nccl"] and place.partition(".")[0] in WAITS_WITHOUT_NCCL:
                     continue
                 assert place in NAMED_WAITS
                 assert count <= NAMED_WAITS[place](part["steps"]), place
@@ -144,7 +145,8 @@ def test_all_backends_give_one_result(name, stop_and_resume, tmp_path):
     losses = []
     for compute in ({"backend": "auto"}, {"backend": "mpi"}, {"backend": "mpi", "device_pointers": "never"}):
         summary, seen = stop_and_resume(DIGITS | {"exchange": EXCHANGES[name], "compute": compute}, ranks=2)
-        check_devices_and_waits(seen, compute["backend"])
+        check_devices_and_waits(seen)
+        assert seen[0][0]["nccl"] == (compute["backend"] == "auto" and torch.cuda.device_count() > 1)
         losses.append(summary["test_loss"])
         shutil.rmtree(tmp_path / "run")
     assert losses[1:] == pytest.approx([losses[0]] * 2, rel=1e-3)
@@ -157,6 +159,40 @@ def test_a_run_resumes_on_the_other_kind_of_device(optimizer, devices, stop_and_
     summary, [parts] = stop_and_resume(DIGITS | {"optimizer": {"name": optimizer}}, first_env=first, second_env=second)
     assert tuple(part["device"] for part in parts) == devices
     assert summary["test_accuracy"] > 0.5
+
+
+def write_idx(path, values):
+    path.write_bytes(struct.pack(f">{1 + values.ndim}I", 0x0800 + values.ndim, *values.shape) + values.tobytes())
+
+
+@pytest.fixture(scope="module")
+def published(tmp_path_factory):
+    """A folder with dark and bright images, in the files of each published dataset."""
+    root, labels = tmp_path_factory.mktemp("published"), np.arange(200, dtype=np.uint8) % 2 + 1
+    pixels = np.random.default_rng(0).integers(0, 50, (200, 3, 32, 32), np.uint8) + 100 * labels[:, None, None, None]
+    for part in ("train", "t10k"):
+        write_idx(root / f"{part}-images-idx3-ubyte", pixels[:, 0, :28, :28])
+        write_idx(root / f"{part}-labels-idx1-ubyte", labels)
+    for name in ("test_batch", *(f"data_batch_{number}" for number in range(1, 6))):
+        np.column_stack([labels, pixels.reshape(200, -1)])[:40].tofile(root / f"{name}.bin")
+    for part in ("train", "test"):
+        np.column_stack([labels, labels, pixels.reshape(200, -1)]).tofile(root / f"{part}.bin")
+        savemat(root / f"{part}_32x32.mat", {"X": pixels.transpose(2, 3, 1, 0), "y": labels[:, None]})
+    for number, (image, label) in enumerate(zip(pixels, labels, strict=True)):
+        folder = root / "imagenet" / ("train" if number < 160 else "val") / f"n{label:08d}"
+        folder.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(image.transpose(1, 2, 0)).save(folder / f"{number}.JPEG")
+    return root
+
+
+@pytest.mark.parametrize("name", ["mnist", "fashion-mnist", "cifar10", "cifar100", "svhn", "imagenet"])
+def test_a_published_dataset_trains(name, published, stop_and_resume):
+    data = {"name": name, "root": str(published), "batch_size": 8, "validation": 0.1}
+    if name == "imagenet":
+        data |= {"root": str(published / name), "size": 16}
+    summary, seen = stop_and_resume(DIGITS | {"data": data})
+    check_devices_and_waits(seen)
+    assert summary["test_accuracy"] > 0.9
 
 
 def test_augmented_images_are_those_of_the_cpu_and_need_no_wait(images):

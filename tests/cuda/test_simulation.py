@@ -41,7 +41,7 @@ REFUSED = {
     "two devices": (lambda: ones(2) + ones(2, device="cuda:1"), "cuda:0 and cuda:1"),
     "a missing device": (lambda: ones(2, device="cuda:8"), "invalid device ordinal"),
     "NumPy": (lambda: torch._C.TensorBase.numpy(ones(2)), "can't convert cuda:0"),
-    "a CPU generator": (lambda: ones(2).normal_(generator=torch.Generator()), "'cuda' device type for generator"),
+    "a CPU generator": (lambda: ones(2).random_(generator=torch.Generator()), "'cuda' device type for generator"),
     "a device generator": (lambda: torch.rand(2, generator=torch.Generator("cuda")), "'cpu' device type"),
     "the CPU's random state": (lambda: torch.cuda.set_rng_state(torch.get_rng_state()), "wrong size"),
     "an integer product": (lambda: ones(2, 2).long() @ ones(2, 2).long(), "not implemented for 'Long'"),
@@ -186,6 +186,11 @@ def test_pinned_memory_must_not_change_during_its_copy_to_the_device():
 
 WAITS = {
     "item": (1, lambda x: x.sum().item()),
+    "device": (1, lambda _: torch.cuda.synchronize()),
+    "accelerator": (1, lambda _: torch.accelerator.synchronize()),
+    "stream": (1, lambda _: torch.cuda.current_stream().synchronize()),
+    "event": (1, lambda _: torch.cuda.current_stream().record_event().synchronize()),
+    "a CPU value at indices": (1, lambda x: x.__setitem__(x.long(), 1.0)),
     "copy to the host": (1, lambda x: x.cpu()),
     "copy to pageable memory": (1, lambda x: torch.empty(4).copy_(x, non_blocking=True)),
     "copy to the device": (1, lambda _: torch.tensor([1.0], device="cuda")),

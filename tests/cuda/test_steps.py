@@ -22,7 +22,11 @@ RANDOM = {
     *("input_noise", "weight_noise", "label_noise", "norm_noise"),
 }
 """Methods that draw from the device's generator."""
-DELAYED_READS = {"DelayedRead.read (event)", "DelayedFlags.seen (event)"}
+DELAYED_READS = {
+    "auto": "DelayedRead.read (event)",
+    "alrao": "DelayedFlags.seen (event)",
+    "alrao_adam": "DelayedFlags.seen (event)",
+}
 
 
 def network():
@@ -72,7 +76,7 @@ def two_epochs(name, device):
     all_losses = []
     for epoch in range(2):
         losses, waits = four_steps(lambda: run.loss(run.model(x), y), optimizer)
-        assert set(waits) <= DELAYED_READS
+        assert set(waits) <= {DELAYED_READS.get(name)}
         all_losses += losses
         run.end_epoch(0.5 + epoch)
         if run.sparsifier is not None:

@@ -29,11 +29,14 @@ def pytest_addoption(parser):
 def pytest_load_initial_conftests(early_config):
     options = early_config.known_args_namespace
     os.environ.pop(device_startup.DEVICE_VARIABLE, None)
-    has_gpu = runpy.run_path(str(TESTS.parent / "hpc" / "machine" / "gpus.py"))["count_cuda_devices"]() > 0
+    gpus = runpy.run_path(str(TESTS.parent / "hpc" / "machine" / "gpus.py"))  # an import would precede its hook
+    has_gpu = gpus["count_cuda_devices"]() > 0
     if options.device == "cpu":
         if has_gpu:
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
         return
+    if has_gpu and not gpus["torch_gpu_platform"]():
+        raise pytest.UsageError("--device cuda: this machine has a GPU, but torch is a CPU build; install one for it")
     if not has_gpu:
         try:
             os.environ[simulated_cuda.LIBRARY_VARIABLE] = str(build_library())

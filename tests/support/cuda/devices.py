@@ -51,7 +51,7 @@ def host_waits():
     if not torch.cuda.is_available():
         yield waits
         return
-    show, synchronize = warnings.showwarning, torch.cuda.Event.synchronize
+    show, synchronize, synchronize_device = warnings.showwarning, torch.cuda.Event.synchronize, torch.cuda.synchronize
 
     def count_warning(message, *arguments):
         if _WAIT in str(message):
@@ -63,7 +63,20 @@ def host_waits():
         waits[f"{_product_function()} (event)"] += 1
         synchronize(event)
 
-    with warnings.catch_warnings(), mock.patch.object(torch.cuda.Event, "synchronize", count_event):
+    def count_device(*arguments, **options):
+        waits[_product_function()] += 1
+        torch.cuda.set_sync_debug_mode("default")
+        try:
+            synchronize_device(*arguments, **options)
+        finally:
+            torch.cuda.set_sync_debug_mode("warn")
+
+    with (
+        warnings.catch_warnings(),
+        mock.patch.object(torch.cuda.Event, "synchronize", count_event),
+        mock.patch.object(torch.cuda, "synchronize", count_device),
+        mock.patch.object(torch.accelerator, "synchronize", lambda device=None: count_device(device=device)),
+    ):
         warnings.filterwarnings("always", _WAIT)
         warnings.filterwarnings("ignore", "Synchronization debug mode is a prototype")
         warnings.showwarning = count_warning

@@ -6,6 +6,7 @@ from collections import Counter
 
 from devices import host_waits
 
+from structlearn.hpc.comm.communicator import uses_nccl
 from structlearn.hpc.engine import Engine
 
 
@@ -20,7 +21,7 @@ class StepWaits:
 
     def __init__(self, stop_at=None):
         self._stop_at, self._total, self._steps = stop_at, Counter(), 0
-        self._waits, self._since_pause = Counter(), 0
+        self._waits, self._since_pause, self._nccl = Counter(), 0, False
 
     def on_train_start(self, context):
         self._first_step = context.step
@@ -28,6 +29,7 @@ class StepWaits:
 
         def watched(engine, batches):
             self._since_pause = 0
+            self._nccl = uses_nccl(engine.components.comm, engine.components.device)
             with host_waits() as self._waits:
                 pause = self._train_until_pause(engine, batches)
             if self._since_pause > 1:
@@ -49,4 +51,4 @@ class StepWaits:
         device = str(next(context.model.parameters()).device)
         found = {"device": device, "first_step": self._first_step, "steps": self._steps, "waits": self._total}
         with (context.run_dir / f"waits-{context.rank}.jsonl").open("a") as file:
-            print(json.dumps(found), file=file)
+            print(json.dumps(found | {"nccl": self._nccl}), file=file)

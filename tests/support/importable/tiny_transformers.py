@@ -2,13 +2,14 @@
 
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 from torch.nn import functional
 
-TOKENS = torch.randint(3, 50, (2, 7), generator=torch.Generator().manual_seed(0))
-MASK = (torch.arange(7) < torch.tensor([[5], [7]])).long()
+TOKENS = torch.randint(3, 50, (2, 7), generator=torch.Generator().manual_seed(0)).to(DEVICE)
+MASK = (torch.arange(7) < torch.tensor([[5], [7]])).long().to(DEVICE)
 TEXT = {"input_ids": TOKENS, "attention_mask": MASK}
-IMAGES = {"pixel_values": torch.randn(2, 3, 16, 16, generator=torch.Generator().manual_seed(0))}
+IMAGES = {"pixel_values": torch.randn(2, 3, 16, 16, generator=torch.Generator().manual_seed(0)).to(DEVICE)}
 SIZES = {"hidden_size": 32, "num_hidden_layers": 3, "num_attention_heads": 4, "intermediate_size": 128}
 TEXT_SIZES = SIZES | {"vocab_size": 50, "max_position_embeddings": 16}
 BART_SIZES = {"layers": 1, "attention_heads": 4, "ffn_dim": 128}

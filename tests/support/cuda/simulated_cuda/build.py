@@ -25,7 +25,10 @@ def build_library(cache=CACHE):
     has_gpu_code = any((torch / "lib" / f"libtorch_{kind}.so").exists() for kind in ("cuda", "hip"))
     if has_gpu_code or not installed.version.startswith(f"{TORCH_VERSION}."):
         found = f"{installed.version}, built for {'GPUs' if has_gpu_code else 'CPUs'}"
-        raise UnavailableError(f"it needs the CPU build of torch {TORCH_VERSION}, and this is {found}")
+        raise UnavailableError(
+            f"it needs the CPU build of torch {TORCH_VERSION}, and this is {found}; "
+            f"install torch=={TORCH_VERSION}.0+cpu from PyTorch's index for CPUs"
+        )
     digest = hashlib.sha256(f"{torch} {installed.version}".encode())
     for source in sorted(SOURCES.iterdir()):
         digest.update(source.read_bytes())

@@ -14,6 +14,9 @@ from structlearn.hpc.config.identity import compute_run_id, run_identity
 from structlearn.hpc.config.loading import config_to_dict, config_to_yaml, load_config, resolve_config, validate_config
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE
 
+EARLIER_BUCKETS = {"exchange": {"name": "sync", "bucket_mb": 2.0}}
+"""As every release wrote it into a run's folder."""
+
 
 @pytest.mark.parametrize("method", ["scala", "scalp"])
 def test_scaling_layers_train_with_the_rate_1(method: str) -> None:
@@ -89,7 +92,7 @@ def test_a_run_goes_on_with_the_defaults_that_it_began_with(tmp_path: Path) -> N
     values = {"pruning": {"name": "scala"}, "run_dir": str(tmp_path)}
     # What an earlier version understood.
     understood = {"checkpoint": {"every_epochs": 1}, "pruning": {"name": "scala", "attention": False}}
-    understood |= {"compute": {"backend": "mpi"}}
+    understood |= {"compute": {"backend": "mpi"}} | EARLIER_BUCKETS
     earlier = validate_config(values | {"defaults_version": LAST_UNNUMBERED} | understood)
     (tmp_path / CONFIG_FILE).write_text(yaml_without(earlier), encoding="utf-8")
     assert resolve_run_config(values).optimizer.lr == 1.0  # nothing has been trained in the folder
@@ -109,7 +112,7 @@ def test_a_folder_keeps_what_its_user_gave(tmp_path: Path) -> None:
 def test_a_run_that_began_without_a_bound_on_steps_goes_on_so(tmp_path: Path) -> None:
     values = {"optimizer": {"name": "alrao"}, "run_dir": str(tmp_path)}
     (tmp_path / CONFIG_FILE).write_text(
-        yaml_without(validate_config(values), "clip_units", "backend"), encoding="utf-8"
+        yaml_without(validate_config(values | EARLIER_BUCKETS), "clip_units", "backend"), encoding="utf-8"
     )
     (tmp_path / RECORD_FILE).touch()
     assert resolve_run_config(values).optimizer.clip_units is None
@@ -123,7 +126,7 @@ LISTS = {"penalties": [{"name": "l1"}], "regularizers": [{"name": "dropconnect"}
 
 def test_sections_in_lists_keep_what_they_meant_when_a_run_began(tmp_path: Path) -> None:
     values = {**LISTS, "run_dir": str(tmp_path)}
-    written = yaml_without(validate_config(values), "share", "first_layer", "logits", "backend")
+    written = yaml_without(validate_config(values | EARLIER_BUCKETS), "share", "first_layer", "logits", "backend")
     (tmp_path / CONFIG_FILE).write_text(written, encoding="utf-8")
     (tmp_path / RECORD_FILE).touch()
     begun = resolve_run_config(values)

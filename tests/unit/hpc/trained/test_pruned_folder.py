@@ -12,7 +12,7 @@ import torch
 from devices import DEVICE, rng_state
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
-from tiny_transformers import FAMILIES, SIZES, TEXT_SIZES, Layer, count, logits, stack
+from tiny_transformers import FAMILIES, SIZES, TEXT, TEXT_SIZES, TOKENS, Layer, count, logits, stack
 from torch import nn
 
 import structlearn
@@ -33,8 +33,6 @@ from structlearn.structure.residual_blocks import is_removed
 pytestmark = pytest.mark.placed
 
 transformers = pytest.importorskip("transformers")
-TEXT = {key: values.to(DEVICE) for key, values in tiny_transformers.TEXT.items()}
-TOKENS = TEXT["input_ids"]
 GROUPED = TEXT_SIZES | {"num_key_value_heads": 2}
 STACK = {"layers": 2, "attention_heads": 4, "ffn_dim": 128}
 OTHERS = {

@@ -68,6 +68,28 @@ def test_the_rest_of_an_example_that_is_partly_on_the_device_is_moved_if_the_mod
     assert place_arguments(Classifier("cuda"), (tokens, lengths.short()), "cuda")[1].is_cpu
 
 
+@pytest.mark.gpu
+@pytest.mark.parametrize("tokens_device", ["cpu", "cuda"])
+def test_of_two_integer_vectors_only_the_lengths_stay_and_that_is_tried_once(tokens_device):
+    calls = []
+
+    class WithSpeakers(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.classifier, self.offsets = Classifier("cuda"), nn.Embedding(1, 1, device="cuda")
+
+        def forward(self, tokens, speakers, lengths):
+            calls.append(len(tokens))
+            return self.classifier(tokens, lengths) + self.offsets(speakers)
+
+    model, ((tokens, lengths), _) = WithSpeakers(), batch(tokens_device)
+    for _ in range(2):
+        calls.clear()
+        placed = place_arguments(model, (tokens, torch.zeros_like(lengths), lengths), "cuda")
+        assert [tensor.is_cuda for tensor in placed] == [True, True, False]
+    assert not calls
+
+
 def test_unfused_cells_compute_what_torch_does():
     x, state = torch.randn(2, 3), torch.randn(2, 4)
     lstm, gru = nn.LSTMCell(3, 4), nn.GRUCell(3, 4)
