@@ -20,7 +20,10 @@ TRAINING = ("answer", "epochs", "exchange", "optimizer", "penalties", "pruning",
 
 
 def training_settings(config):
-    return {key: value for key, value in flatten_keys(config_to_dict(config)).items() if key.split(".")[0] in TRAINING}
+    values = flatten_keys(config_to_dict(config))
+    if "exchange.bucket_mb" in values:  # the default follows the backend, and these experiments use MPI
+        values["exchange.bucket_mb"] = config.exchange.bucket_bytes / 2**20
+    return {key: value for key, value in values.items() if key.split(".")[0] in TRAINING}
 
 
 @pytest.mark.parametrize(
