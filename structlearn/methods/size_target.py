@@ -105,11 +105,11 @@ class SizeTarget:
         """Return the arguments of a :class:`~structlearn.budget.StepPruner` for the uncut model."""
         from structlearn.budget import SizeLimit
         from structlearn.pruning.pruner import check_has_units
-        from structlearn.torch_utils.example_inputs import example_arguments, place_arguments
+        from structlearn.torch_utils.example_inputs import place_example
 
         check_has_units(structure)
         sizes, schedule, model = self.target_sizes(), self.cut_schedule(setting.steps), structure.model
-        example = place_arguments(model, example_arguments(model, setting.example), next(model.parameters()).device)
+        example = place_example(model, setting.example)
         batch_size = self.latency_batch_size or setting.batch_size
         limit = SizeLimit(
             structure,

@@ -11,7 +11,7 @@ from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.structure.residual_blocks import is_inside, is_removed
 from structlearn.structure.uncut_sizes import set_uncut_sizes, uncut_sizes
-from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments, place_arguments
+from structlearn.torch_utils.example_inputs import call_with_arguments, place_example
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -93,7 +93,7 @@ def delete_removed_blocks(model: nn.Module, example: Example) -> None:
     ]
     if not lists:
         return
-    arguments = place_arguments(model, example_arguments(model, example), next(model.parameters()).device)
+    arguments = place_example(model, example)
     try:
         reference = ReferenceOutputs(model, arguments, call_with_arguments)
     except RuntimeError:  # the model was cast to another type than the example's

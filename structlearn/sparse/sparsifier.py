@@ -21,7 +21,7 @@ from structlearn.sparse.masks import Masks
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, prunable_layers
 from structlearn.step_hook import StepHook
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
-from structlearn.torch_utils.example_inputs import example_arguments, place_arguments
+from structlearn.torch_utils.example_inputs import place_example
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -174,9 +174,7 @@ class Sparsifier(StepHook, ABC):
             layer.weight.mul_(factors[name])
         decision, note, wiring = Decision(), "", self._connectivity()
         if self._remove_units:
-            arguments = place_arguments(
-                self.model, example_arguments(self.model, example), next(self.model.parameters()).device
-            )
+            arguments = place_example(self.model, example)
             decision, note = decide_unit_removal(self.structure, wiring, choice.masks, arguments)
         shared, note = processes.agree([decision.as_dict(), note])
         self.levels.append(Level(count_kept(choice.masks), wiring.live(choice.masks), choice.guarded, factors, note))
