@@ -93,7 +93,7 @@ def test_a_method_trains_as_on_the_cpu_resumes_from_a_cpu_file_and_exports(name,
     x, y = batch(DEVICE)
     torch.save(run.state_dict(), tmp_path / "state.pt")
     resumed, resumed_optimizer = prepared(name, x, y)
-    resumed.load_state_dict(torch.load(tmp_path / "state.pt", map_location="cpu"))
+    resumed.load_state_dict(torch.load(tmp_path / "state.pt", map_location="cpu", weights_only=True))
 
     def continued(run, optimizer):
         torch.manual_seed(2)

@@ -285,7 +285,7 @@ def body_a_state_holds_the_consensus_and_serves_other_ranks():
             torch.save(state, Path(sys.argv[1]) / "state.pt")
         shared, optimizer = prepared(method)
         with Messages() as seen:
-            shared.load_state_dict(torch.load(Path(sys.argv[1]) / "state.pt", map_location="cpu"))
+            shared.load_state_dict(torch.load(Path(sys.argv[1]) / "state.pt", map_location="cpu", weights_only=True))
         assert bool(seen) == (RANK == 0)
         assert is_same_on_all_ranks(shared.model)
         train(shared, optimizer, range(4))
