@@ -44,7 +44,7 @@ class CompressedMean:
         self._pending: PendingMean | None = next(self._phases)
 
     def queue_all(self, stream: torch.cuda.Stream) -> None:
-        """With NCCL, queue steps 2 and 3 right after the start. They wait on a side stream, so training goes on.
+        """With NCCL, queue steps 2 and 3 right after the start. They wait on a side stream, so training continues.
 
         A kernel of NCCL runs until all ranks have started theirs. If a poll started step 3, one rank could then block
         in ``torch.cuda.synchronize()``, while the others, which have not started it, wait for that rank on the host.
