@@ -112,6 +112,7 @@ MOVED_MODULES: Final = {
     "structlearn.hpc.config.yamls": "structlearn.hpc.config.yaml_io",
     "structlearn.hpc.data.arrays": "structlearn.hpc.data.custom.arrays",
     "structlearn.hpc.data.augment": "structlearn.hpc.data.loading.crop_and_flip",
+    "structlearn.hpc.data.batch_tree": "structlearn.tasks.batch_tree",
     "structlearn.hpc.data.batches": "structlearn.hpc.data.loading.batch_loader",
     "structlearn.hpc.data.cells": "structlearn.hpc.data.tables.cells",
     "structlearn.hpc.data.chance": "structlearn.hpc.data.custom.rng",

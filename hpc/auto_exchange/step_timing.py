@@ -16,9 +16,9 @@ from structlearn.hpc.comm.communicator import Communicator, uses_nccl
 from structlearn.hpc.config.exchange_choice.throughput_model import OWN_MESSAGE_BYTES, Workload
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import NCCL_BUCKET_MB
-from structlearn.hpc.data.batch_tree import Batch, map_tensors
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
 from structlearn.hpc.task.task import Task
+from structlearn.tasks.batch_tree import Batch, map_tensors
 from structlearn.torch_utils.restore_state import preserve_values, trial_pass
 
 LABEL: Final = "measure a step (exchange.name: auto)"

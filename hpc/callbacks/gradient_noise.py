@@ -18,10 +18,10 @@ from structlearn.gradients.trainable_parameters import squared_norm
 from structlearn.hpc.callbacks.callback import CallbackContext
 from structlearn.hpc.callbacks.recording_callback import RecordingCallback
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.data.batch_tree import map_tensors
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.task.task import Task
+from structlearn.tasks.batch_tree import map_tensors
 
 MULTI_RANK_INTERVAL: Final = 100
 SINGLE_RANK_INTERVAL: Final = 500

@@ -8,10 +8,10 @@ from torch import Tensor, nn
 from structlearn.gradients import Smoothness, smoothness
 from structlearn.hpc.callbacks.callback import CallbackContext
 from structlearn.hpc.callbacks.recording_callback import RecordingCallback
-from structlearn.hpc.data.batch_tree import map_tensors
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.task.task import Task
+from structlearn.tasks.batch_tree import map_tensors
 
 
 class SmoothnessCallback(RecordingCallback):

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data import constant_baseline
-from structlearn.hpc.data.batch_tree import Batch, split_batch
 from structlearn.hpc.data.lazy_samples import SampleSet
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.data.stratified_sampling import Split
+from structlearn.tasks.batch_tree import Batch, split_batch
 
 Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation", "custom"]
 PartName = Literal["train", "valid", "test"]

@@ -22,7 +22,6 @@ from structlearn.hpc.config.sections.data import (
 )
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.data.batch_tree import describe_tree, map_tensors
 from structlearn.hpc.data.custom.map_style import MapStyleSamples
 from structlearn.hpc.data.dataset import DataSet, InputType, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.pretrained_data import PretrainedData
@@ -37,6 +36,7 @@ from structlearn.hpc.data.trees.tree_dataset import example_batch, training_batc
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.errors import ConfigError
 from structlearn.seeding import make_generator
+from structlearn.tasks.batch_tree import describe_tree, map_tensors
 
 STATISTICS_SAMPLES: Final = 1000
 """Samples of a map-style dataset from which its mean and standard deviation are computed."""

@@ -12,7 +12,6 @@ from structlearn.hpc.config.sections.data import TextFiles
 from structlearn.hpc.config.sections.model import CustomModel, ModelConfig, TokenModel
 from structlearn.hpc.config.sections.pruning import MaskFile
 from structlearn.hpc.config.sections.regularization import CustomMethod
-from structlearn.hpc.data.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods import build_model
 from structlearn.hpc.methods.build_model import DataSizes
@@ -24,6 +23,7 @@ from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.user_code import call_user_function
 from structlearn.methods.method import Method, Setting, Task
 from structlearn.models.lstm import Recurrent
+from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 from structlearn.training import IncompatibleMethodError, Training
 
 

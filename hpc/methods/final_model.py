@@ -15,7 +15,6 @@ from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.pruning import budget_sizes
-from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
@@ -30,6 +29,7 @@ from structlearn.output_rescaling import rescale_outputs
 from structlearn.regularizers import Regularizers
 from structlearn.sizes import find_size
 from structlearn.structure import Plan, Structure
+from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
 from structlearn.training import Training
 from structlearn.training.plain import export_verified

@@ -8,13 +8,13 @@ from torch import Tensor, nn
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import CustomModel
-from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
 from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.task.task_setup import needs_trial_batch
 from structlearn.methods.method import Task
+from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.example_inputs import arguments_to_device
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.model_outputs import find_logits

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from structlearn.hpc.data.batch_tree import map_tensors
+from structlearn.tasks.batch_tree import map_tensors
 from structlearn.torch_utils.example_inputs import Example
 from structlearn.torch_utils.flop_count import count_flops
 from structlearn.torch_utils.model_copy import copy_model

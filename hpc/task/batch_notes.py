@@ -5,10 +5,10 @@ from collections.abc import Iterator
 from torch import Tensor
 
 from structlearn.hpc.data import BatchLoader, DataSet
-from structlearn.hpc.data.batch_tree import describe_tree, iter_tensors, split_batch
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.batch_tree import describe_tree, iter_tensors, split_batch
 
 
 def batch_notes(task: SupervisedTask, dataset: DataSet, loader: BatchLoader) -> Iterator[str]:

@@ -6,10 +6,10 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.comm.communicator import Communicator, sum_over_ranks_
-from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.task.loss_buffer import NO_LOSS
 from structlearn.hpc.task.model_call import ForwardFn
 from structlearn.hpc.task.task import Task
+from structlearn.tasks.batch_tree import Batch
 
 _OPERATION: Final = "add up the weights of the batches"
 

@@ -13,7 +13,6 @@ from structlearn.hpc.config.checks.metric_checks import unknown_monitor_message
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, Monitor
 from structlearn.hpc.data import BatchLoader, DataSet
-from structlearn.hpc.data.batch_tree import Batch, count_samples, describe_tree, iter_tensors
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
@@ -21,6 +20,7 @@ from structlearn.hpc.task.metrics import metric_set
 from structlearn.hpc.task.metrics.metric_set import MetricComputeError, MetricError, MetricSet, build_metrics
 from structlearn.hpc.task.score import Score
 from structlearn.hpc.task.task import Task
+from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, iter_tensors
 from structlearn.torch_utils.train_eval_modes import evaluating
 
 _Part = Literal["valid", "test"]

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.batch_tree import Batch, count_samples, describe_tree, split_batch
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
@@ -16,6 +15,7 @@ from structlearn.hpc.task.target_kinds import TARGET_KINDS, TOP_K
 from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task, weighted_sum
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
+from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, split_batch
 from structlearn.torch_utils.model_outputs import find_logits, output_field
 
 

@@ -12,7 +12,6 @@ from torch import Tensor
 
 from structlearn.alrao import Alrao
 from structlearn.alrao.model_wrapper import LOSS_BOUND_FACTOR
-from structlearn.hpc.data.batch_tree import Batch, split_batch
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.task.loss_reduction import MAX_VALUES, TRIAL_SAMPLES, Reduction, detect_reduction, trial_targets
 from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
@@ -28,6 +27,7 @@ from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task,
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.batch_tree import Batch, split_batch
 from structlearn.torch_utils.reductions import upcast
 
 

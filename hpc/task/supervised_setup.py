@@ -16,7 +16,6 @@ from structlearn.hpc.config.checks.training_checks import auto_strength_keys
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync
 from structlearn.hpc.data import BatchLoader, DataSet, TensorSamples, constant_baseline
-from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.custom.map_style import MapStyleSamples
 from structlearn.hpc.data.dataset import Samples
 from structlearn.hpc.data.standardization import loss_targets
@@ -26,6 +25,7 @@ from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.loss_reduction import Reduction, detect_reduction, preserve_loss_state, trial_targets
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 

@@ -8,11 +8,11 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.task.model_call import ForwardFn, ModelCall
 from structlearn.hpc.task.score import Score
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
+from structlearn.tasks.batch_tree import Batch
 
 Observer = Callable[[Any, Any], None]
 """Called with the outputs and targets of each evaluated batch. It must not modify them."""

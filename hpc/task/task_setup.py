@@ -11,7 +11,6 @@ from torch import Tensor, nn
 from structlearn.alrao import Alrao
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.task import TaskSection
-from structlearn.hpc.data.batch_tree import Batch, describe_tree, label_key, map_tensors, split_batch
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.custom_task import CustomTask
@@ -24,6 +23,7 @@ from structlearn.hpc.task.task import Task
 from structlearn.hpc.user_code import call_user_function, user_error_location
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
+from structlearn.tasks.batch_tree import Batch, describe_tree, label_key, map_tensors, split_batch
 from structlearn.torch_utils.model_outputs import find_logits, output_field
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating

@@ -55,7 +55,6 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.batch_norm_merging import MergedBatchNorm
-from structlearn.hpc.data.batch_tree import iter_tensors, map_tensors
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -73,6 +72,7 @@ from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.pruned_shape import resized_buffers
 from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.structure.uncut_sizes import was_cut
+from structlearn.tasks.batch_tree import iter_tensors, map_tensors
 from structlearn.torch_utils.backend_precision import consistent_cudnn_switches
 from structlearn.torch_utils.restore_state import use_buffer_copies
 

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple, Self
 import torch
 from torch import Tensor, nn
 
-from structlearn.hpc.data.batch_tree import iter_tensors, map_tensors
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.methods.final_model import FinishedRun
 from structlearn.hpc.task.task_setup import TaskData, build_task
+from structlearn.tasks.batch_tree import iter_tensors, map_tensors
 from structlearn.torch_utils.model_outputs import find_logits
 from structlearn.torch_utils.restore_state import use_buffer_copies
 

@@ -18,7 +18,6 @@ from structlearn.batch_norm_merging import MergedBatchNorm, merge_batch_norms
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.sections.data import CustomData, Tabular
 from structlearn.hpc.config.sections.model import CustomModel
-from structlearn.hpc.data.batch_tree import describe_tree, iter_tensors, map_tensors
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.methods.build_model import describe_model
@@ -33,6 +32,7 @@ from structlearn.hpc.trained.preprocessors import HUB_OPTIONS, ImageInputs, Prep
 from structlearn.hpc.trained.transformers_folder import name_outputs, presents_as_transformer
 from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.output_rescaling import rescale_by_hook, rescale_outputs
+from structlearn.tasks.batch_tree import describe_tree, iter_tensors, map_tensors
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.restore_state import use_buffer_copies
 from structlearn.training import plain

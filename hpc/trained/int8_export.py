@@ -22,7 +22,6 @@ from torch import Tensor
 
 from structlearn.hpc import data
 from structlearn.hpc.config.sections.data import TextFiles
-from structlearn.hpc.data.batch_tree import Batch, iter_tensors, map_tensors
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -37,6 +36,7 @@ from structlearn.hpc.trained.preprocessors import save_preprocessor
 from structlearn.hpc.trained.scored_splits import splits_to_score, task_of_outputs
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.seeding import make_generator
+from structlearn.tasks.batch_tree import Batch, iter_tensors, map_tensors
 
 CALIBRATION_SAMPLES: Final = 512
 TIMING_ROUNDS, TIMING_SECONDS = 7, 0.02

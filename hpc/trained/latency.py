@@ -31,11 +31,11 @@ from torch import Tensor, nn
 
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.console import print_line
-from structlearn.hpc.data.batch_tree import iter_tensors, map_tensors
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.trained.export_formats import ExportableModel
 from structlearn.hpc.trained.export_inputs import Inputs
+from structlearn.tasks.batch_tree import iter_tensors, map_tensors
 
 LATENCY_FILE: Final = "inference.json"
 LATENCY_BATCH_SIZE: Final = 256

@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from structlearn.hpc.data.batch_tree import Batch, count_samples, describe_tree, iter_tensors, split_batch
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.task.custom_task import CustomTask
@@ -20,6 +19,7 @@ from structlearn.hpc.task.task import Task
 from structlearn.hpc.trained.export_inputs import select_outputs
 from structlearn.hpc.trained.prediction_files import Arrays
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, iter_tensors, split_batch
 
 
 @dataclass

@@ -14,7 +14,6 @@ import torch
 
 from structlearn.hpc.config.sections.data import CustomData, TextFiles
 from structlearn.hpc.config.user_paths import expand_user_path
-from structlearn.hpc.data.batch_tree import Batch, map_tensors
 from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.prediction_inputs import read_prediction_inputs
 from structlearn.hpc.data.trees.batcher import Batcher, is_tensor_pair, sole_input
@@ -30,6 +29,7 @@ from structlearn.hpc.trained.output_mean import OutputMean
 from structlearn.hpc.trained.prediction_columns import Predictor
 from structlearn.hpc.trained.prediction_files import Arrays, PredictionBatches, pad_batches, write_batches
 from structlearn.hpc.trained.trained_model import TrainedModel
+from structlearn.tasks.batch_tree import Batch, map_tensors
 
 
 def predict(

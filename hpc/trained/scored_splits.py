@@ -19,7 +19,6 @@ from structlearn.hpc.config.sections.data import CustomData, DataConfig, TextFil
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.console import print_line
-from structlearn.hpc.data.batch_tree import Batch, label_key, split_batch
 from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MapStyleSamples
 from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
@@ -40,6 +39,7 @@ from structlearn.hpc.task.task import Task
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.seeding import seed_for
+from structlearn.tasks.batch_tree import Batch, label_key, split_batch
 
 
 @dataclass(frozen=True)

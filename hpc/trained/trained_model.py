@@ -17,7 +17,6 @@ from structlearn.hpc.accelerator.gpu_check import default_device
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.console import print_line
-from structlearn.hpc.data.batch_tree import Batch, map_tensors
 from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.standardization import TargetScaler
@@ -29,6 +28,7 @@ from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.task.task_setup import TaskData, build_task
 from structlearn.hpc.user_code import user_error_location
+from structlearn.tasks.batch_tree import Batch, map_tensors
 from structlearn.torch_utils.restore_state import preserve_rng_state, use_buffer_copies
 
 

@@ -9,9 +9,9 @@ import numpy as np
 import numpy.typing as npt
 
 from structlearn.hpc.config.data_files.split_sizes import steps_per_epoch
-from structlearn.hpc.data.batch_tree import Batch as Batch  # noqa: PLC0414 - loaders import it from here
-from structlearn.hpc.data.batch_tree import split_batch
 from structlearn.hpc.data.loading.sample_order import evaluation_shard, rank_batches
+from structlearn.tasks.batch_tree import Batch as Batch  # noqa: PLC0414 - loaders import it from here
+from structlearn.tasks.batch_tree import split_batch
 
 EVALUATION_BATCH = 256
 

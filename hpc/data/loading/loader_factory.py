@@ -7,7 +7,6 @@ from structlearn.hpc.config.sections.data import (
     DataConfig,
 )
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.data.batch_tree import iter_tensors
 from structlearn.hpc.data.dataset import DataSet, TensorSamples
 from structlearn.hpc.data.loading.batch_loader import BatchLoader
 from structlearn.hpc.data.loading.in_memory import InMemoryLoader
@@ -17,6 +16,7 @@ from structlearn.hpc.data.loading.tree_loader import TreeLoader
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.errors import ConfigError
+from structlearn.tasks.batch_tree import iter_tensors
 
 
 def build_loader(

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
-from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.loading.tree_loader import TreeLoader
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.stream import PassStart, StreamCursor, StreamSamples
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.seeding import seed_for
+from structlearn.tasks.batch_tree import Batch
 
 if TYPE_CHECKING:
     from concurrent.futures import Future

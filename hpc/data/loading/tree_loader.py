@@ -9,13 +9,13 @@ from typing import Literal, TypeVar
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.batch_tree import Batch, map_tensors
 from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.loading.batch_loader import BatchLoader
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import sole_input
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
+from structlearn.tasks.batch_tree import Batch, map_tensors
 
 T = TypeVar("T")
 

@@ -7,7 +7,6 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.batch_tree import Batch, describe_tree, iter_tensors, label_key, map_tensors, split_batch
 from structlearn.hpc.data.custom.arrays import to_input_tensor
 from structlearn.hpc.data.custom.masks import MaskEncoding, to_masks
 from structlearn.hpc.data.dataset import Task
@@ -16,6 +15,7 @@ from structlearn.hpc.data.trees.reader_threads import ReaderThreads
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.user_code import user_error_location
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, label_key, map_tensors, split_batch
 
 
 def is_tensor_pair(batch: Batch) -> bool:

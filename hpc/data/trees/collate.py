@@ -8,9 +8,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.custom.arrays import image_to_array, to_tensor
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.example_inputs import LABEL_KEYS
 
 TARGET_KEYS: Final = frozenset({*LABEL_KEYS, "targets", "target"})

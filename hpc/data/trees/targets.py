@@ -9,7 +9,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.batch_tree import Batch, describe_tree, iter_tensors, label_key, split_batch
 from structlearn.hpc.data.custom.arrays import readable_by_numpy
 from structlearn.hpc.data.custom.class_names import is_subset, stored_targets
 from structlearn.hpc.data.dataset import Task
@@ -19,6 +18,7 @@ from structlearn.hpc.data.trees.columns import Columns
 from structlearn.hpc.data.trees.tree_hash import split_sample
 from structlearn.hpc.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, label_key, split_batch
 
 TARGET_AXES: Final[Mapping[Task, tuple[range, str]]] = {
     "classification": (range(1, 2), "a class for each sample, (samples,)"),

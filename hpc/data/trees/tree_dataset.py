@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 from structlearn.hpc.data.custom.masks import WHITE, MaskCounts, fit_mask_encoding
 from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.prior_training import PriorTraining
@@ -25,6 +24,7 @@ from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.user_code import load_user_object
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 
 TRIAL_SAMPLES: Final = 32
 """Samples of each part that are collated before the run."""

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.batch_tree import split_batch
 from structlearn.hpc.data.trees.collate import has_entries
+from structlearn.tasks.batch_tree import split_batch
 
 
 def hash_tree(tree: Any) -> int:

@@ -7,7 +7,6 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Subset
 
-from structlearn.hpc.data.batch_tree import Batch
 from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MAX_HASHED_SAMPLES
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.sample_hashing import Keys, splitmix64
@@ -19,6 +18,7 @@ from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree, split_s
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.user_code import user_error_location
 from structlearn.seeding import per_sample_uniforms
+from structlearn.tasks.batch_tree import Batch
 
 MAX_HASHED_BYTES: Final = 1 << 26
 """Limit on a dataset that is read once to hash its inputs. Samples of larger ones are recognized by index."""

@@ -14,7 +14,6 @@ import torch
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import RESERVED_NAMES, Mode, mode_by_name
-from structlearn.hpc.data.batch_tree import describe_tree
 from structlearn.hpc.data.custom.rng import preserve_torch_rngs
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import RunError
@@ -27,6 +26,7 @@ from structlearn.hpc.task.score import Score
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.user_code import user_error_location
+from structlearn.tasks.batch_tree import describe_tree
 
 MAX_STATE_BYTES: Final = 2**31
 """Most bytes that all metrics may keep of one evaluation, over all ranks. One rank needs a few times as much."""

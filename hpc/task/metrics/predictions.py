@@ -7,10 +7,10 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.config.checks.metric_checks import unsuited_metric_advice
-from structlearn.hpc.data.batch_tree import describe_tree
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.task.target_kinds import TARGET_KINDS
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.batch_tree import describe_tree
 
 _CLASS_KINDS: Final = ("classification", "sequence", "segmentation")
 

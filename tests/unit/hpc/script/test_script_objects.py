@@ -14,9 +14,9 @@ from script_attempts import attempt
 from torch import nn
 
 import structlearn
-from structlearn.hpc.data.batch_tree import map_tensors
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.script.script_objects import ScriptObjects, restore
+from structlearn.tasks.batch_tree import map_tensors
 
 
 class Pair(NamedTuple):

@@ -19,7 +19,6 @@ import structlearn
 from structlearn import load_pruned, methods, save_pruned
 from structlearn.budget.shapes import Shapes
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.data.batch_tree import map_tensors
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained.load_weights import read_pretrained
@@ -29,6 +28,7 @@ from structlearn.hpc.trained.export_model import export_run
 from structlearn.hpc.trained.pruned_folder import PRUNED_FILE, PRUNED_KEY
 from structlearn.structure import Plan, Structure
 from structlearn.structure.residual_blocks import is_removed
+from structlearn.tasks.batch_tree import map_tensors
 
 pytestmark = pytest.mark.placed
 

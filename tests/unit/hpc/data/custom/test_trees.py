@@ -16,10 +16,10 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import config_to_dict, resolve_config
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data import DataSet, PriorTraining, build_loader, limit_evaluation_samples, load_dataset
-from structlearn.hpc.data.batch_tree import describe_tree
 from structlearn.hpc.data.pretrained_data import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.tasks.batch_tree import describe_tree
 
 N = 60
 X, Y = torch.arange(N * 3.0).view(N, 3), torch.arange(N) % 3
