@@ -18,12 +18,10 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from transformers.trainer_utils import get_last_checkpoint
 
-from structlearn.alrao import Alrao
 from structlearn.budget import StepPruner
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.huggingface_job import OLD_TRANSFORMERS, JobCallback
 from structlearn.methods.ema import MovingAverage
-from structlearn.methods.method import unwrap_alrao
 from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.process_group import Collectives
@@ -31,6 +29,7 @@ from structlearn.regularizers import Shade, Variational
 from structlearn.regularizers.shadow import Shadowed
 from structlearn.schedule_free import AutoRate, ScheduleFreeAverage
 from structlearn.structure.uncut_sizes import was_cut
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import override_attribute, preserve_modes, preserve_values
 from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
 from structlearn.training import Training
@@ -109,10 +108,13 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if not hasattr(transformers.Trainer, "get_batch_samples"):
             raise ImportError(OLD_TRANSFORMERS)
         self.run = run
-        super().__init__(unwrap_alrao(run.model), *arguments, **options)
+        inner = model_traits(run.model).model
+        self._is_wrapped = inner is not run.model
+        """Whether a method's wrapper must be called in place of the model that Trainer knows."""
+        super().__init__(inner, *arguments, **options)
         _check_arguments(self)
         self.compute_loss_func = run.loss  # with one, Trainer leaves the weights of accumulated batches to compute_loss
-        if isinstance(run.model, Alrao) or self.args.fp16_full_eval or self.args.bf16_full_eval:
+        if self._is_wrapped or self.args.fp16_full_eval or self.args.bf16_full_eval:
             run.model.to(self.args.device)  # Trainer would do so later, or not for all of it
         self.optimizer: Optimizer = self._hooked_optimizer()
         self.lr_scheduler: Any
@@ -136,7 +138,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         run, given = self.run, self.optimizer
         if run.active_optimizer is None:
             is_schedule_free = any(isinstance(each, ScheduleFreeMethod) for each in run.methods)
-            has_its_own = is_schedule_free or (isinstance(run.model, Alrao) and given is None)
+            has_its_own = is_schedule_free or (model_traits(run.model).needs_unit_rates and given is None)
             return run.optimizer() if has_its_own else run.begin(self.create_optimizer())
         if given not in {None, run.active_optimizer} or self.optimizer_cls_and_kwargs is not None:
             raise ValueError("this training has an optimizer already, from run.optimizer(...); give Trainer no other")
@@ -158,7 +160,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         num_items_in_batch: Any = None,
     ) -> Any:
         """Return ``run.loss`` of a batch; in training, times the batch's fraction of the targets of its step."""
-        if isinstance(self.run.model, Alrao):
+        if self._is_wrapped:
             model = self.run.model.train(self.model.training)
         outputs = model(**model_inputs(self.model, inputs))
         loss = self.run.loss(outputs, inputs.get("labels"))
@@ -227,7 +229,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def prediction_step(self, model: nn.Module, *arguments: Any, **options: Any) -> Any:
         """Predict a batch; with Alrao, by the mixture of its heads."""
-        model = self.run.model.eval() if isinstance(self.run.model, Alrao) else model
+        model = self.run.model.eval() if self._is_wrapped else model
         return super().prediction_step(model, *arguments, **options)
 
     # --- files -----------------------------------------------------------------------------------------
@@ -317,7 +319,7 @@ def _check_devices(trainer: Trainer) -> None:
     run, args = trainer.run, trainer.args
     has_levels = run.sparsifier is not None and run.sparsifier.planned > 1
     removes_units = any(isinstance(method, UnitRemoval) for method in run.methods)
-    needs_one_process = removes_units or has_levels or isinstance(run.model, Alrao)
+    needs_one_process = removes_units or has_levels or model_traits(run.model).has_heads
     remedy = "use one process and one GPU (CUDA_VISIBLE_DEVICES=0 python ...), or "
     if needs_one_process:
         remedy += "a loop of your own with run.wrap(DistributedDataParallel)"

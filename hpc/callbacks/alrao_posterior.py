@@ -29,7 +29,7 @@ class AlraoCallback(RecordingCallback):
         self._network, self._optimizer = network, optimizer
         self._every, self._drop_after = config.posterior_every, config.drop_heads_after
         self._initial_rates = {
-            name.removeprefix("model."): rates.cpu().clone() for name, rates in optimizer.rates.items()
+            name.removeprefix(network.name_prefix): rates.cpu().clone() for name, rates in optimizer.rates.items()
         }
         self._heads = network.switch.count
         self._pending: list[tuple[int, torch.Tensor]] = []
@@ -60,7 +60,7 @@ class AlraoCallback(RecordingCallback):
             self._pending.pop()
         self._store_posterior(step)
         drops = self._drop_after is not None and epoch >= self._drop_after and self._network.switch.count > 1
-        self._decision = Decision(head=int(self._network.switch.posterior().argmax()) if drops else None)
+        self._decision = Decision(head=self._network.best_head() if drops else None)
 
     def decision(self) -> Decision:
         """Return the head to keep, if the others are dropped now: the consensus's best, the same on all ranks."""

@@ -12,7 +12,6 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.alrao import Alrao
 from structlearn.gradients import Trained, sample_variance
 from structlearn.gradients.trainable_parameters import squared_norm
 from structlearn.hpc.callbacks.callback import CallbackContext
@@ -22,6 +21,7 @@ from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.task.task import Task
 from structlearn.tasks.batch_tree import map_tensors
+from structlearn.torch_utils.model_traits import model_traits
 
 MULTI_RANK_INTERVAL: Final = 100
 SINGLE_RANK_INTERVAL: Final = 500
@@ -76,7 +76,7 @@ class GradientNoiseCallback(RecordingCallback):
             return found.loss, found.outputs
 
         try:
-            self._parts.append(sample_variance(self._model, compute, axis=2 if isinstance(self._model, Alrao) else 0))
+            self._parts.append(sample_variance(self._model, compute, axis=model_traits(self._model).batch_axis))
         except RuntimeError as error:  # reentrant checkpoints, say; an error of the training comes again in the step
             self._trained = self._every = None
             reason = str(error).partition("\n")[0]

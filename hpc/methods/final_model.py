@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from structlearn.alrao import Alrao
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.frozen_config import load_frozen_config
@@ -30,6 +29,7 @@ from structlearn.regularizers import Regularizers
 from structlearn.sizes import find_size
 from structlearn.structure import Plan, Structure
 from structlearn.tasks.batch_tree import Batch
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
 from structlearn.training import Training
 from structlearn.training.plain import export_verified
@@ -136,7 +136,7 @@ def load_finished_run(
 
     training = _restore_training(config, shared, inspect_model)
     model, example = training.model, calls[0].inputs(batch)
-    keep_eval = eval_modules(model.model if isinstance(model, Alrao) else model)
+    keep_eval = eval_modules(model_traits(model).model)
     model.eval()
     model = _fold_to_plain(model, example, run_dir) if plain else model
     scaler = None
@@ -213,8 +213,7 @@ def _restore_training(config: Config, shared: Mapping[str, Any], on_build: Calla
     if plan := selected_plan_of(shared):
         units = config.pruning.units if isinstance(config.pruning, UnitRemoval) else ("channels",)
         apply_saved_plan(Structure(model, inputs[0], units), plan)
-    if isinstance(model, Alrao) and len(shared["answer"]["switch.alive"]) < model.switch.count:
-        model.keep(0)  # any head: the selected weights overwrite it
+    model_traits(model).resize_for(shared["answer"])
     with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights
         model.load_state_dict(shared["answer"])
     training.regularizers.remove()

@@ -11,7 +11,6 @@ from typing import Any, Final
 import numpy as np
 
 from structlearn import spectrum
-from structlearn.alrao import Alrao
 from structlearn.checks import check_choice
 from structlearn.hpc import data
 from structlearn.hpc.console import print_line
@@ -24,6 +23,7 @@ from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.seeding import make_generator, seed_for
 from structlearn.spectrum import denoising, sample_covariance
 from structlearn.spectrum.model_features import FeatureRows, Layer
+from structlearn.torch_utils.model_traits import model_traits
 
 DEFAULT_SAMPLES: Final = 2000
 """Default number of samples, if the data have that many."""
@@ -74,7 +74,7 @@ class RunSpectra:
         order = make_generator(seed, "spectrum", 1).permutation(len(source))[: self.samples]
         self.batches = FixedBatches(loader, np.array_split(order, -(-self.samples // config.batch_size)))
         self.title = f"{network.config.model.name} on {config.name}"
-        self._prefix = "model." if isinstance(network.model, Alrao) else ""
+        self._prefix = model_traits(network.model).name_prefix
 
     @cached_property
     def layers(self) -> dict[str, Layer]:

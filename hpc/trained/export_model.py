@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 
 from structlearn import __version__
-from structlearn.alrao import Alrao
 from structlearn.batch_norm_merging import MergedBatchNorm, merge_batch_norms
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.sections.data import CustomData, Tabular
@@ -34,6 +33,7 @@ from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.output_rescaling import rescale_by_hook, rescale_outputs
 from structlearn.tasks.batch_tree import describe_tree, iter_tensors, map_tensors
 from structlearn.torch_utils.backend_precision import full_precision
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import use_buffer_copies
 from structlearn.training import plain
 
@@ -178,14 +178,13 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
 
 def _single_model(finished: FinishedRun) -> tuple[nn.Module, tuple[str, ...]]:
     """Return a run's model on the CPU, for Alrao with its best head, and the notes for the user so far."""
-    trained, notes = finished.model.cpu(), finished.skipped_checkpoints
+    traits, notes = model_traits(finished.model.cpu()), finished.skipped_checkpoints
     if finished.is_above_budget:
         notes += ("the model is above its budget, because the run has ended before its last cut",)
-    if not isinstance(trained, Alrao):
-        return trained, notes
-    if (posterior := float(trained.switch.posterior().max().exp())) < _DOMINANT_HEAD_POSTERIOR:
+    posterior = traits.best_head_weight()
+    if posterior < _DOMINANT_HEAD_POSTERIOR:
         notes += (f"the file has Alrao's best head (posterior {posterior:.3f}); evaluate and predict mix all heads",)
-    return trained.best(), notes
+    return traits.single_model(), notes
 
 
 def _may_vary_in_length(finished: FinishedRun) -> bool:

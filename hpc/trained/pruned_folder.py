@@ -38,7 +38,6 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import nn
 
-from structlearn.alrao import Alrao
 from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.trained.preprocessors import PreprocessorSource, save_preprocessor
@@ -50,7 +49,6 @@ from structlearn.hpc.trained.transformers_folder import (
     load_like,
     presents_as_transformer,
 )
-from structlearn.methods.method import unwrap_alrao
 from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.pruned_shape import PrunedShape, all_tensors, describe_shape, restore_pruned, tied_names
 from structlearn.rebuild.stock_model import reference_outputs, stock_model
@@ -59,6 +57,7 @@ from structlearn.scala import Scaled
 from structlearn.shrinknets import Switch
 from structlearn.structure import Example
 from structlearn.torch_utils.backend_precision import full_precision
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.training import Training
 
@@ -136,7 +135,7 @@ def save_pruned(
         raise TypeError(f"save_pruned takes a model or the result of structlearn.prepare, got a {type(model).__name__}")
     earlier = sorted(each.name for each in folder.glob("*") if _MODEL_FILES.fullmatch(each.name))
     if has_foreign_config(folder):
-        if is_transformers_model(unwrap_alrao(model.model) if isinstance(model, Training) else model):
+        if is_transformers_model(model_traits(model.model).model if isinstance(model, Training) else model):
             raise FileExistsError(f"{folder / CONFIG_FILE} is no configuration of transformers; give another folder")
         earlier.remove(CONFIG_FILE)
     if earlier and not overwrite:
@@ -144,11 +143,13 @@ def save_pruned(
     if isinstance(model, Training):
         example = model.setting.inputs if example is None else example
         model = model.export_model()
-    if added := next((each for each in model.modules() if isinstance(each, Alrao | Scaled | Switch)), None):
-        raise ValueError(
-            f"the model has a {type(added).__name__} of a method, which its class does not build; save the result of "
-            f"prepare or of run.export_model(), which folds it into the weights"
-        )
+    for module in model.modules():
+        is_wrapper = model_traits(module).model is not module
+        if is_wrapper or isinstance(module, Scaled | Switch):
+            raise ValueError(
+                f"the model has a {type(module).__name__} of a method, which its class does not build; save the result "
+                f"of prepare or of run.export_model(), which folds it into the weights"
+            )
     folder.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(".tmp", ".saving.", folder) as staging:
         is_stock = _write_model(model, example, Path(staging), folder)

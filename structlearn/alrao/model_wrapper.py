@@ -24,6 +24,7 @@ from structlearn.structure import Cut, Plan
 from structlearn.structure.coupled_sets import Axis
 from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
 from structlearn.torch_utils.model_outputs import find_logits, with_logits
+from structlearn.torch_utils.model_traits import ModelTraits
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,7 +36,7 @@ LOSS_BOUND_FACTOR: Final = {"classification": 4.0, "regression": 100.0}
 """A loss above this factor times (1 + the loss of an uninformed prediction) indicates that a unit has diverged."""
 
 
-class Alrao(nn.Module):
+class Alrao(nn.Module, ModelTraits):
     """A model with K copies of its output layer, each with its own learning rate (Wolinski 2020, section 2.4.2).
 
     The copies, its heads, are weighted by the posterior of the switch. In a training loop::
@@ -68,6 +69,11 @@ class Alrao(nn.Module):
         ValueError: there is no such output layer, or its weights are shared with a layer that is no embedding.
     """
 
+    name_prefix = "model."
+    batch_axis = 2
+    has_heads = True
+    needs_unit_rates = True
+    head: str
     _evidence: Tensor
     first: Tensor
     """The first finite loss; 0 before it."""
@@ -252,9 +258,43 @@ class Alrao(nn.Module):
         """Return a copy of the plain model, whose output layer is the head with the highest posterior."""
         plain = copy.deepcopy(self.model)
         parent, _, leaf = self.head.rpartition(".")
-        layer = self.heads.plain(int(self.switch.posterior().argmax()))
+        layer = self.heads.plain(self.best_head())
         setattr(plain.get_submodule(parent), leaf, layer.train(self.training))
         return plain
+
+    keep_head = keep
+    single_model = best
+
+    @property
+    def own_loss(self) -> Callable[[Tensor, Tensor], Tensor]:
+        """The mixture's :meth:`loss`."""
+        return self.loss
+
+    @property
+    def kept_head(self) -> int | None:
+        """The same as :attr:`only`."""
+        return self.only
+
+    def best_head(self) -> int:
+        """Return the index of the head with the highest posterior."""
+        return int(self.switch.posterior().argmax())
+
+    def best_head_weight(self) -> float:
+        """Return the highest posterior."""
+        return float(self.switch.posterior().max().exp())
+
+    def head_parameters(self) -> dict[str, Tensor]:
+        """Return the heads' stacked weights and biases."""
+        return dict(self.heads.named_parameters(prefix=self.head))
+
+    def resize_for(self, state_dict: dict[str, Any]) -> None:
+        """Keep one head if the state has only one."""
+        if len(state_dict["switch.alive"]) < self.switch.count:
+            self.keep(0)  # any head: the saved weights overwrite it
+
+    def summed_tensors(self) -> list[Tensor]:
+        """Return :attr:`evidence`, without which each rank would weight the heads by its own batches."""
+        return [self._evidence]
 
     def _loss_bound(self, outputs: Tensor, targets: Tensor) -> Tensor | float:
         """Return LOSS_BOUND_FACTOR times (1 + the loss of an uninformed prediction)."""

@@ -18,6 +18,7 @@ from structlearn.alrao.learning_rates import draw_rates, rate_grid
 from structlearn.alrao.model_wrapper import Alrao
 from structlearn.alrao.step_clipping import StepClipper
 from structlearn.checks import check_positive
+from structlearn.torch_utils.optimizer_traits import OptimizerTraits
 from structlearn.torch_utils.sparse_gradients import densify_gradients
 from structlearn.unit_table import UnitTable, build_unit_table, max_abs_per_unit
 from structlearn.weight_decay import no_decay_parameters
@@ -35,7 +36,7 @@ experiments/alrao_robustness.)
 """
 
 
-class PerUnit(Optimizer):
+class PerUnit(Optimizer, OptimizerTraits):
     """An optimizer with one learning rate per unit, drawn once at the start (Wolinski 2020, section 2.4.3).
 
     A parameter group's ``rates`` holds the rates of all units as one vector, in the order of
@@ -66,6 +67,8 @@ class PerUnit(Optimizer):
         ValueError: an argument is out of its range, or the model has nothing to train.
     """
 
+    is_elementwise = True
+    has_unit_rates = True
     averages: tuple[str, ...] = ()
     """The names of the running averages in the state."""
 
@@ -257,6 +260,18 @@ class PerUnit(Optimizer):
         sizes = self._unit_sizes()
         group["start"] = torch.where(sizes > sizes_before, sizes.maximum(group["start"]), group["start"])
 
+    def set_group_parameters(self, groups: list[list[Tensor]]) -> None:
+        """Train the parameters of the only group from now on."""
+        self.set_parameters(groups[0])
+
+    def rank_state(self) -> dict[str, Tensor]:
+        """Return the rates, which each rank may have drawn for itself."""
+        return {"rates": self.param_groups[0]["rates"].clone()}
+
+    def load_rank_state(self, state: dict[str, Tensor]) -> None:
+        """Restore the rates."""
+        self.redraw(state["rates"])
+
     def redraw(self, rates: Tensor) -> None:
         """Set the rates of all units, [units]; no unit counts as lost any more."""
         (group,) = self.param_groups
@@ -272,6 +287,10 @@ class PerUnit(Optimizer):
         group["start"] = self._unit_sizes().clamp_(min=1e-3)
         if self._delayed_flags is not None:
             self._delayed_flags = DelayedFlags()  # those on their way are about the earlier weights
+
+    def inspect_weights(self) -> None:
+        """Call :meth:`restart`."""
+        self.restart()
 
     def restructure(self, cut: Cut) -> None:
         """Adapt to a model whose units were pruned or reordered: each remaining unit keeps its rate.

@@ -13,7 +13,6 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from structlearn import method_defaults as defaults
-from structlearn.alrao import Alrao
 from structlearn.checks import check_choice, check_positive
 from structlearn.regularizers.distillation_loss import TASKS, DistillationLoss
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
@@ -26,6 +25,7 @@ from structlearn.torch_utils.example_inputs import (
 )
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.model_outputs import find_logits
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import preserve_rng_state
 
 if TYPE_CHECKING:
@@ -226,7 +226,7 @@ def distillation_obstacle(model: nn.Module, task: str) -> str:
             "distillation compares logits or predictions, and what the outputs of a custom task mean is not known; "
             "call the teacher in that task's loss instead"
         )
-    if isinstance(model, Alrao):
+    if model_traits(model).has_heads:
         return "distillation needs one output, and alrao trains several output layers; take another optimizer"
     if any(getattr(each, "carries", None) is True for each in model.modules()):
         return (

@@ -6,10 +6,8 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from structlearn.alrao import Heads
 from structlearn.checks import check_share
-from structlearn.regularizers.shadow import Shadow, Shadowed, chosen
-from structlearn.torch_utils.transposed_linear import TransposedLinear
+from structlearn.regularizers.shadow import FULLY_CONNECTED_LAYERS, Shadow, Shadowed, chosen
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -40,7 +38,7 @@ class DropConnect(Shadowed):
         self, model: nn.Module, rate: float, *, layers: Iterable[str] | None = None, first: bool = True
     ) -> None:
         self.rate = check_share("rate", rate, zero=True)
-        names = chosen(model, layers, (torch.nn.Linear, Heads, TransposedLinear), "DropConnect")
+        names = chosen(model, layers, FULLY_CONNECTED_LAYERS, "DropConnect")
         if layers is None and not first:
             names = names[1:] or names
         super().__init__(model, names, _DropConnectHooks(self.rate))

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, fx, nn
 
-from structlearn.alrao import Alrao, Heads
 from structlearn.checks import check_share
 from structlearn.fx_graph import sequential_graph, trace_graph
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
-from structlearn.torch_utils.transposed_linear import TransposedLinear
+from structlearn.regularizers.shadow import linear_layer_names
+from structlearn.torch_utils.model_traits import model_traits
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -93,13 +93,9 @@ def _check_layer_names(model: nn.Module, layers: Iterable[str]) -> list[str]:
         if not name or name not in known:
             raise ValueError(
                 f"dropout before {name!r}: this model has no such layer; its linear ones are "
-                f"{', '.join(_linear_layer_names(model)) or 'none'}"
+                f"{', '.join(linear_layer_names(model)) or 'none'}"
             )
     return found
-
-
-def _linear_layer_names(model: nn.Module) -> list[str]:
-    return [name for name, layer in model.named_modules() if isinstance(layer, nn.Linear | Heads | TransposedLinear)]
 
 
 def hidden_linear_layers(model: nn.Module) -> list[str]:
@@ -107,11 +103,11 @@ def hidden_linear_layers(model: nn.Module) -> list[str]:
 
     The model's graph shows this. Without a graph, layers are taken to follow each other in order of registration.
     """
-    alrao = isinstance(model, Alrao)
-    inner = model.model if isinstance(model, Alrao) else model
+    traits = model_traits(model)
+    inner = traits.model
     graph = trace_graph(inner) or sequential_graph(inner)
     modules, raw, fed = dict(inner.named_modules()), set[fx.Node](), set[str]()
-    linear = _linear_layer_names(inner)
+    linear = linear_layer_names(inner)
     for node in graph.nodes:
         before = node.all_input_nodes
         data = node.op == "placeholder" or (bool(before) and all(each in raw for each in before))
@@ -122,4 +118,4 @@ def hidden_linear_layers(model: nn.Module) -> list[str]:
             data = data and next(modules[name].parameters(), None) is None
         if data:
             raw.add(node)
-    return [f"model.{name}" if alrao else name for name in linear if name in fed]
+    return [traits.name_prefix + name for name in linear if name in fed]

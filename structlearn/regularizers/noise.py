@@ -9,12 +9,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from structlearn.alrao import Heads
 from structlearn.checks import check_count, check_positive, check_share
 from structlearn.method_defaults import IGNORE_INDEX
 from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen
+from structlearn.sparse.prunable_layers import copy_axes
 from structlearn.torch_utils.example_inputs import LABEL_KEYS
 
 if TYPE_CHECKING:
@@ -125,7 +125,8 @@ class _WeightNoiseHooks(Shadow):
         noise = torch.randn_like(weight, requires_grad=False).mul_(self._deviation)
         if self._relative:
             squares = weight.detach().square()  # Alrao's heads one by one, since some may be lost
-            noise.mul_(squares.mean((1, 2), keepdim=True).sqrt() if isinstance(layer, Heads) else squares.mean().sqrt())
+            axes = tuple(range(copy_axes(layer), weight.dim()))
+            noise.mul_(squares.mean(axes, keepdim=True).sqrt())
         return weight + noise
 
 

@@ -16,6 +16,7 @@ from structlearn.torch_utils.transposed_linear import TransposedLinear
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+FULLY_CONNECTED_LAYERS = (nn.Linear, Heads, TransposedLinear)
 WEIGHT_LAYERS = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d, Heads, TransposedLinear)
 """Layers whose `weight` can be replaced for a forward pass; scaled layers are among them."""
 
@@ -126,6 +127,11 @@ def chosen(
     if not found:
         raise ValueError(f"{method}: layers is empty; name some, or leave it out for all")
     return found
+
+
+def linear_layer_names(model: nn.Module) -> list[str]:
+    """Return the names of all fully connected layers."""
+    return [name for name, layer in model.named_modules() if isinstance(layer, FULLY_CONNECTED_LAYERS)]
 
 
 def _has_weight_parameter(layer: nn.Module) -> bool:

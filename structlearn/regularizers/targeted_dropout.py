@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import torch
 
 from structlearn import method_defaults as defaults
-from structlearn.alrao import Heads
 from structlearn.checks import check_share
 from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen
+from structlearn.sparse.prunable_layers import copy_axes
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ class _TargetedDropoutHooks(Shadow):
         """Return the weight with some of each unit's smallest entries at 0."""
         if isinstance(layer, TransposedLinear):
             return self._drop_smallest(weight.T, 1).T
-        return self._drop_smallest(weight, 2 if isinstance(layer, Heads) else 1)
+        return self._drop_smallest(weight, copy_axes(layer) + 1)
 
     def _drop_smallest(self, weight: Tensor, unit_axes: int) -> Tensor:
         sizes = weight.detach().abs().flatten(unit_axes)

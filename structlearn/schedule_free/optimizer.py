@@ -17,6 +17,7 @@ from torch.optim.adamw import adamw
 from structlearn import method_defaults as defaults
 from structlearn.checks import check_positive
 from structlearn.torch_utils.averaging_rules import real_view
+from structlearn.torch_utils.optimizer_traits import OptimizerTraits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -25,7 +26,7 @@ LEAD: Final = "lead"
 """Key of a parameter's state: the parameter minus its average."""
 
 
-class ScheduleFreeAdamW(Optimizer):
+class ScheduleFreeAdamW(Optimizer, OptimizerTraits):
     """Schedule-Free AdamW (Defazio et al. 2024): an average of the iterates replaces the learning-rate schedule.
 
     The method has three sequences. z takes Adam's steps, without momentum; x is a weighted mean of all z, and is the
@@ -49,6 +50,8 @@ class ScheduleFreeAdamW(Optimizer):
         scale: A factor on all learning rates that leaves the weights of the average alone.
         factors: Further such factors, for single parameters.
     """
+
+    is_elementwise = True
 
     def __init__(
         self,

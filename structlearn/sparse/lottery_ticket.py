@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from structlearn import method_defaults as defaults
-from structlearn.alrao import Alrao
 from structlearn.fx_graph import last_layer
 from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept, demote_pruned, select_masks
 from structlearn.sparse.prunable_layers import PRUNABLE_TYPES
 from structlearn.sparse.sparsifier import Sparsifier
 from structlearn.sparse.weight_scores import magnitude_scores
+from structlearn.torch_utils.model_traits import model_traits
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -53,7 +53,7 @@ class Ticket(Sparsifier):
         super().__init__(structure, **options)
         self._rates, self._scope, self.planned = tuple(rates), scope, len(rates) + 1
         self.rewind, self.counts, self._steps = rewind, True, 0
-        self._output = self.model.head if isinstance(self.model, Alrao) else last_layer(self.model, PRUNABLE_TYPES)
+        self._output = model_traits(self.model).head or last_layer(self.model, PRUNABLE_TYPES)
         self._rewind_values: dict[str, Tensor] = {}
         """Parameters and buffers that each level starts from, on the CPU."""
         self._squares: dict[str, float] = {}

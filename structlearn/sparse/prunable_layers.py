@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 from torch import Tensor, nn
 
-from structlearn.alrao import Alrao, Heads
+from structlearn.alrao import Heads
 from structlearn.checks import check_choice
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
@@ -48,7 +49,7 @@ class PrunableLayer:
     @property
     def skipped(self) -> int:
         """Number of leading weight axes that a mask lacks: 1 for Alrao's heads, otherwise 0."""
-        return int(isinstance(self.module, Heads))
+        return copy_axes(self.module)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -69,6 +70,11 @@ class PrunableLayer:
         return cut.select(self.path, values[None])[0] if self.skipped else cut.select(self.path, values)
 
 
+def copy_axes(layer: nn.Module) -> int:
+    """Return the number of leading weight axes along which copies of a layer are stacked."""
+    return 1 if isinstance(layer, Heads) else 0
+
+
 def prunable_layers(
     model: nn.Module, names: Iterable[str] | None = None, *, attention: bool = False
 ) -> dict[str, PrunableLayer]:
@@ -82,7 +88,7 @@ def prunable_layers(
     """
     paths = {parameter: path for path, parameter in model.named_parameters() if parameter.requires_grad}
     found = {}
-    for name, module in (model.model if isinstance(model, Alrao) else model).named_modules():
+    for name, module in model_traits(model).model.named_modules():
         weight = dict(module.named_parameters(recurse=False)).get(_weight_name(module))
         is_prunable = isinstance(module, PRUNABLE_TYPES) or (attention and isinstance(module, nn.MultiheadAttention))
         if is_prunable and weight is not None and weight.numel() and weight in paths:

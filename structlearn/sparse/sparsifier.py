@@ -5,15 +5,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import asdict, dataclass
 from math import sqrt
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, optim
 
-from structlearn.alrao import PerUnit
 from structlearn.is_pretrained import looks_pretrained
 from structlearn.pruning.cut_decision import Decision
-from structlearn.schedule_free import ScheduleFreeAdamW
 from structlearn.sparse.connectivity import Connectivity
 from structlearn.sparse.dead_unit_removal import decide_unit_removal
 from structlearn.sparse.mask_selection import MaskChoice, count_kept
@@ -22,6 +20,7 @@ from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, prunable_layers
 from structlearn.step_hook import StepHook
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.example_inputs import place_example
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -33,12 +32,10 @@ if TYPE_CHECKING:
     from structlearn.sparse.weight_scores import Batches, Criterion
     from structlearn.structure import Cut, Example, Structure
 
-_ELEMENTWISE_OPTIMIZERS: Final = (optim.SGD, optim.Adam, optim.AdamW, optim.Adagrad, optim.RMSprop)
-
 
 def keeps_zeros(optimizer: optim.Optimizer) -> bool:
     """Return whether a zero weight stays zero as long as its gradients are, with any momentum and weight decay."""
-    return type(optimizer) in _ELEMENTWISE_OPTIMIZERS or isinstance(optimizer, PerUnit | ScheduleFreeAdamW)
+    return optimizer_traits(optimizer).is_elementwise
 
 
 def reset_optimizer_state(optimizer: optim.Optimizer) -> None:
@@ -49,16 +46,15 @@ def reset_optimizer_state(optimizer: optim.Optimizer) -> None:
         return
     if not keeps_zeros(optimizer):
         optimizer.state.clear()
-        return
     for group in optimizer.param_groups:
-        for state in (optimizer.state.get(each, {}) for each in group["params"]):
+        for parameter in group["params"]:
+            state = optimizer.state.get(parameter, {})
             if group.get("dampening"):  # SGD does not dampen its first gradient
                 state.clear()
             for name, value in state.items():
                 if isinstance(value, Tensor):
                     value.fill_(group["initial_accumulator_value"] if name == "sum" else 0)
-    if isinstance(optimizer, PerUnit):
-        optimizer.restart()
+    optimizer_traits(optimizer).inspect_weights()
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from structlearn.alrao import Alrao
 from structlearn.seeding import make_generator
 from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.example_inputs import (
@@ -24,6 +23,7 @@ from structlearn.torch_utils.example_inputs import (
     place_arguments,
 )
 from structlearn.torch_utils.model_outputs import find_logits, output_field, with_logits
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
 
@@ -75,7 +75,7 @@ def checked_samples(
 
 def magnitude_scores(model: nn.Module, layers: Mapping[str, PrunableLayer]) -> ByLayer:
     """Return |w|. For Alrao's heads, use the head with the highest posterior."""
-    best = int(model.switch.posterior().argmax()) if isinstance(model, Alrao) else 0
+    best = model_traits(model).best_head()
     return {
         name: layer.copies(layer.weight.detach())[best * layer.skipped].abs().to("cpu", torch.float32)
         for name, layer in layers.items()

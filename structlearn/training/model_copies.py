@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from structlearn.alrao import Alrao
 from structlearn.structure.cut_copies import cut_copy, find_model_copy
+from structlearn.torch_utils.model_traits import model_traits
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -37,11 +37,10 @@ class ModelCopies:
 
     def follow(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:
         """Remove from each copy the units that were pruned from the model."""
-        for each in self._copies:
-            cut_copy(each, cut, shifts)
+        for copy in self._copies:
+            cut_copy(copy, cut, shifts)
 
     def keep(self, head: int) -> None:
         """Remove all of Alrao's heads but one from each copy."""
-        for each in self._copies:
-            assert isinstance(each, Alrao)
-            each.keep(head)
+        for copy in self._copies:
+            model_traits(copy).keep_head(head)

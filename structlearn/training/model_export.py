@@ -6,14 +6,13 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from structlearn.alrao import Alrao
-from structlearn.methods.method import unwrap_alrao
 from structlearn.rebuild.block_deletion import delete_removed_blocks
 from structlearn.rebuild.stock_model import stock_model
 from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.scala import Scaled
 from structlearn.shrinknets import Switch
 from structlearn.structure.cut_copies import deep_copy
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.training.plain import export_or_warn, plain
 
 if TYPE_CHECKING:
@@ -42,7 +41,7 @@ class ModelExporter:
         self, model: nn.Module, regularizers: Regularizers, copyable: Callable[[], AbstractContextManager[object]]
     ) -> None:
         self._model, self._regularizers, self._copyable = model, regularizers, copyable
-        self._has_forward = "forward" in vars(unwrap_alrao(model))
+        self._has_forward = "forward" in vars(model_traits(model).model)
 
     def export(
         self, hooks: Iterable[StepHook], example: Example | None, cut: Callable[[nn.Module], None] | None = None
@@ -68,10 +67,10 @@ class ModelExporter:
         structure.of(model).apply(plan)
         regularizers.remove()
         model.eval()
-        if any(isinstance(each, Alrao | Scaled | Switch) for each in model.modules()):  # folding makes more copies
+        model = model_traits(model).single_model()
+        if any(isinstance(layer, Scaled | Switch) for layer in model.modules()):  # folding makes more copies
             with suppress(ValueError):  # then an export keeps them, too
                 model = plain(model)
-        model = model.best() if isinstance(model, Alrao) else model
         model.eval()
         return model
 
@@ -80,7 +79,7 @@ class ModelExporter:
             model, regularizers = deep_copy((self._model, self._regularizers), self._model)
         if not self._has_forward:  # accelerate has set one on the instance, which would still call the original
             vars(model).pop("forward", None)
-            vars(unwrap_alrao(model)).pop("forward", None)
+            vars(model_traits(model).model).pop("forward", None)
         return model, regularizers
 
 

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
-from structlearn.alrao import Alrao
 from structlearn.initialisation import fold_residuals
 from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.scala import Scaled, unscaled
 from structlearn.shrinknets import Switch, fold
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
+from structlearn.torch_utils.model_traits import model_traits
 
 if TYPE_CHECKING:
     from torch import nn
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def plain(model: nn.Module) -> nn.Module:
     """Return an equivalent copy made of standard torch layers. An Alrao model keeps only its best head."""
-    return fold_residuals(fold(unscaled(model.best() if isinstance(model, Alrao) else model)))
+    return fold_residuals(fold(unscaled(model_traits(model).single_model())))
 
 
 def export_or_warn(model: nn.Module, example: Example | None) -> nn.Module:
@@ -31,7 +31,7 @@ def export_or_warn(model: nn.Module, example: Example | None) -> nn.Module:
         model = export_verified(model, example)
     except ValueError as error:
         warnings.warn(f"{error}; they stay in the model that is returned", stacklevel=4)
-        model = model.best() if isinstance(model, Alrao) else model
+        model = model_traits(model).single_model()
     model.eval()
     return model
 
@@ -46,7 +46,7 @@ def export_verified(model: nn.Module, example: Example | None) -> nn.Module:
     Raises:
         ValueError: what methods have added cannot be folded into the model's layers.
     """
-    model = model.best() if isinstance(model, Alrao) else model
+    model = model_traits(model).single_model()
     folded = plain(model)
     if example is None or not any(isinstance(each, Switch | Scaled) for each in model.modules()):
         return folded

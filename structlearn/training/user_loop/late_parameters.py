@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from structlearn.alrao import PerUnit
 from structlearn.process_group import Collectives, is_distributed
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.training.bypass_guard import other_optimizers
 from structlearn.weight_decay import no_decay_parameters
 
@@ -100,11 +100,7 @@ class LateParameters:
         return next((index for index, group in groups if bool(group.get("weight_decay")) != is_exempt), 0)
 
     def _set_groups(self, groups: list[list[Tensor]]) -> None:
-        if isinstance(self._optimizer, PerUnit):
-            self._optimizer.set_parameters(groups[0])
-        else:
-            for group, parameters in zip(self._optimizer.param_groups, groups, strict=True):
-                group["params"] = parameters
+        optimizer_traits(self._optimizer).set_group_parameters(groups)
         for parameter in set(self._optimizer.state) - set(held_parameters(self._optimizer)):
             if isinstance(parameter, torch.Tensor):
                 del self._optimizer.state[parameter]

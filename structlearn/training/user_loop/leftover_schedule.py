@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.training.checked_structure import log_on_first_rank
 
 if TYPE_CHECKING:
@@ -63,7 +64,9 @@ class IgnoredSchedule:
 
 
 def check_factor_on_rates(optimizer: Optimizer) -> None:
-    """Warn at the first step if the `lr` of Alrao's optimizer looks like a learning rate, and not like a factor."""
+    """Warn at the first step if `lr` is a factor on the units' rates, but looks like a learning rate."""
+    if not optimizer_traits(optimizer).has_unit_rates:
+        return
     (group,) = optimizer.param_groups
     lr = float(group.get("max_lr", group.get("initial_lr", group["lr"])))  # a scheduler stores where it will get to
     if 0 < lr <= 10 * ORDINARY_RATE:

@@ -1,0 +1,45 @@
+"""What training needs to know about an optimizer, beyond torch's interface."""
+
+from typing import Any, Final
+
+from torch import Tensor, optim
+
+_ELEMENTWISE_OPTIMIZERS: Final = (optim.SGD, optim.Adam, optim.AdamW, optim.Adagrad, optim.RMSprop)
+
+
+class OptimizerTraits:
+    """The answers for an unknown optimizer. A method's optimizer inherits this beside ``Optimizer``, and gives its own.
+
+    Ask through :func:`optimizer_traits`. It ignores a user's attributes that happen to have these names.
+    """
+
+    param_groups: list[dict[str, Any]]
+    is_elementwise = False
+    """Whether a zero weight stays zero as long as its gradients are, and the state can be reset by zeroing it."""
+    has_unit_rates = False
+    """Whether each unit has a learning rate, on which `lr` is a factor."""
+
+    def inspect_weights(self) -> None:
+        """Treat the current weights as the initial ones, because they were loaded or rewound."""
+
+    def set_group_parameters(self, groups: list[list[Tensor]]) -> None:
+        """Train these parameters from now on: one list for each parameter group."""
+        for group, parameters in zip(self.param_groups, groups, strict=True):
+            group["params"] = parameters
+
+    def rank_state(self) -> dict[str, Tensor]:
+        """Return a copy of the state that a rank keeps when it loads the optimizer's state of another rank."""
+        return {}
+
+    def load_rank_state(self, state: dict[str, Tensor]) -> None:
+        """Restore the result of :meth:`rank_state`."""
+
+
+def optimizer_traits(optimizer: optim.Optimizer) -> OptimizerTraits:
+    """Return the traits that an optimizer declares, or those that are known of it. Ask again after loading a state."""
+    if isinstance(optimizer, OptimizerTraits):
+        return optimizer
+    traits = OptimizerTraits()
+    traits.param_groups = optimizer.param_groups
+    traits.is_elementwise = type(optimizer) in _ELEMENTWISE_OPTIMIZERS  # a subclass may have another rule
+    return traits
