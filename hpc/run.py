@@ -210,6 +210,7 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
         seed=config.seed,
         rank=worker_rank if worker_rank >= 0 else None,
         world_size=workers,
+        deadline_s=config.compute.deadline_s,
         channels_last=config.compute.channels_last,
         sharing=device_setup.ranks_per_device(device, comm),
         cores=device_setup.cores_per_rank(comm),

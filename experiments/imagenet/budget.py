@@ -24,7 +24,7 @@ from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.data_images import CustomImages, ImageFolders
 from structlearn.hpc.data import load_dataset
 from structlearn.hpc.data.image_dataset import image_size_at
-from structlearn.hpc.data.loading.streaming import StreamingLoader
+from structlearn.hpc.data.loading.prefetching_loader import PrefetchingLoader
 
 HERE = Path(__file__).parent
 COUNTED, BATCH = 1024, 64
@@ -34,7 +34,7 @@ def a_core_reads(images: Path, config: ImageFolders, size: int) -> float:
     """Images a second that one core reads, decodes and changes for a GPU: the median of three."""
     keys = {"size": size, "augment": config.augment, "batch_size": BATCH, "train_size": COUNTED, "validation": 0.0}
     dataset = load_dataset(CustomImages(root=str(images), test=0.0, **keys), 0)
-    feed: Any = StreamingLoader(dataset, BATCH, torch.device("meta"), seed=0, rank=0, world_size=1, threads=1)
+    feed: Any = PrefetchingLoader(dataset, BATCH, torch.device("meta"), seed=0, rank=0, world_size=1, threads=1)
     found = []
     for epoch in range(4):
         start = time.process_time()

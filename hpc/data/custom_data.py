@@ -10,11 +10,11 @@ from torch.utils.data import TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.arrays import is_array
-from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.custom.user_dataset import NotAPairError
 from structlearn.hpc.data.custom.user_function import RETURN_ADVICE, is_array_pair, pair_or_dataset, read_pairs
 from structlearn.hpc.data.dataset import PartName, RawDataset
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.trees.columns import Columns, is_columns
 from structlearn.hpc.data.trees.stream import is_stream
 from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits

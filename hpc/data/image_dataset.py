@@ -4,7 +4,7 @@ import os
 import shlex
 import zlib
 from collections.abc import Callable, Mapping
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -22,9 +22,11 @@ from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, CustomImages, ImageColumns, ImageFolders, ImageNet
 from structlearn.hpc.data import standardization
 from structlearn.hpc.data.dataset import RawDataset, Samples
-from structlearn.hpc.data.lazy_samples import BatchFormat, PendingBatch, RawBatch
+from structlearn.hpc.data.lazy_samples import BatchFormat, RawBatch
 from structlearn.hpc.data.loading.mixup_cutmix import MIXING_DRAWS, BatchMixer
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.reading.prefetch import PendingBatch, pin_batch
+from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import configured_mean_std
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.bit_depth import PixelRanges, describe_ranges, range_fits
@@ -73,6 +75,9 @@ class ImageSamples:
         ranges: black and white of images of more than 8 bits. If there are any, all images are read as float32.
     """
 
+    reader = None
+    shards_by_batch = False
+
     def __init__(
         self,
         source: ImageSource,
@@ -116,7 +121,7 @@ class ImageSamples:
         return torch.from_numpy(pixels).permute(0, 3, 1, 2)
 
     def start_batch(
-        self, index: npt.NDArray[np.int64], epoch: int | None, threads: Executor, to: BatchFormat
+        self, index: npt.NDArray[np.int64], epoch: int | None, threads: ReaderThreads, to: BatchFormat
     ) -> PendingBatch:
         """Start reading a batch. In training, the epoch determines the augmentation and the image size.
 
@@ -140,14 +145,13 @@ class ImageSamples:
             min(MAX_IMAGES_PER_TASK, -(-len(indices) // MIN_TASKS_PER_BATCH)),
         )
         slots = images.numpy()
-        tasks = [
-            threads.submit(
-                self._fill_slots, slots[part], indices[part], None if draws is None else draws[part, :_MIX], scale
-            )
-            for part in (slice(start, start + count) for start in range(0, len(indices), count))
-        ]
+        tasks = []
+        for start in range(0, len(indices), count):
+            part = slice(start, start + count)
+            part_draws = None if draws is None else draws[part, :_MIX]
+            tasks.append(threads.submit(partial(self._fill_slots, slots[part], indices[part], part_draws, scale)))
         read = RawBatch(images if planes else images.permute(0, 3, 1, 2), torch.from_numpy(self.strata[index]), changes)
-        return PendingBatch(tasks, partial(_pin_batch, read) if pinned else lambda: read)
+        return PendingBatch(tasks, partial(pin_batch, read, to.device))  # the images are pinned already
 
     def _normalizer(self, to: BatchFormat) -> LookupNormalizer:
         """Return the normalizer that the threads use. It is cached."""
@@ -198,10 +202,12 @@ class ImageSamples:
 
     def finish_batch(self, read: RawBatch, to: BatchFormat, *, training: bool) -> tuple[Tensor, Tensor]:
         """Return normalized images and their targets. In training, apply random erasing, Mixup and CutMix."""
-        images = read.inputs
+        images, targets = read.inputs, read.targets
         if not images.is_floating_point():
             images = (images - to.mean).div_(to.std)
-        return self._mixing.mix(images, read.targets, read.changes) if training else (images, read.targets)
+        if training:
+            images, targets = self._mixing.mix(images, targets, read.changes)
+        return to.lay_out(images), targets
 
 
 def _unreadable_advice(config: ImageFolders) -> str:
@@ -209,12 +215,6 @@ def _unreadable_advice(config: ImageFolders) -> str:
         f"To see all that cannot be read: structlearn data verify {shlex.quote(config.root)}; remove them, or pack "
         f"the folder, which leaves them out"
     )
-
-
-def _pin_batch(read: RawBatch) -> RawBatch:
-    """Move a batch's small tensors to pinned memory, where its images already are."""
-    changes = None if read.changes is None else read.changes.pin_memory()
-    return RawBatch(read.inputs, read.targets.pin_memory(), changes)
 
 
 def image_size_at(config: ImageFolders, epoch: int) -> int:

@@ -1,25 +1,26 @@
 """The interface between samples that are read lazily and the loader that prefetches them.
 
-For each batch, ``StreamingLoader`` calls, in this order:
+For each batch, ``PrefetchingLoader`` calls, in this order:
 
-1. ``LazySamples.start_batch``, several batches ahead, which submits tasks to the loader's threads;
-2. ``PendingBatch.wait``, and then copies the ``RawBatch`` to the device;
+1. ``LazySamples.start_batch``, several batches ahead, which submits tasks to the reader threads;
+2. ``PendingBatch.result`` once they have ended, and then copies that tree of tensors to the device;
 3. ``LazySamples.finish_batch``, which does the remaining work there.
 
 To stream another kind of record from disk, implement ``LazySamples``.
 """
 
-from collections.abc import Callable, Sequence
-from concurrent.futures import Executor, Future, wait
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, Self
+from typing import NamedTuple, Protocol, Self
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from structlearn.hpc.data.reading.prefetch import PendingBatch
+from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import TargetScaler
+from structlearn.tasks.batch_tree import Batch
 
 
 class RawBatch(NamedTuple):
@@ -31,30 +32,6 @@ class RawBatch(NamedTuple):
     """Parameters of the augmentation that runs on the device, one row per sample; None: there is none."""
 
 
-class PendingBatch:
-    """A batch that threads are still reading.
-
-    Args:
-        tasks: the threads' tasks.
-        result: returns the batch once all tasks are done.
-    """
-
-    def __init__(self, tasks: Sequence[Future[Any]], result: Callable[[], RawBatch]) -> None:
-        self._tasks, self._result = tasks, result
-
-    def wait(self) -> RawBatch:
-        """Wait for the batch. An error in a thread is raised here."""
-        wait(self._tasks)  # wake up once, not per task: each wake-up takes a core and the GIL from the threads
-        for task in self._tasks:
-            task.result()
-        return self._result()
-
-    def cancel(self) -> None:
-        """Cancel the tasks that have not started yet."""
-        for task in self._tasks:
-            task.cancel()
-
-
 @dataclass(frozen=True, eq=False)
 class BatchFormat:
     """The device, normalization and memory format of batches.
@@ -63,6 +40,7 @@ class BatchFormat:
         device: the device.
         mean: subtracted from the inputs; on the device.
         std: divides the inputs afterwards; on the device.
+        normalizes: whether `mean` and `std` change anything, known without asking the device.
         channels_last: whether images use torch's channels-last memory format.
         scaler: standardizes regression targets; on the device. None: they are not standardized.
     """
@@ -70,8 +48,15 @@ class BatchFormat:
     device: torch.device
     mean: Tensor
     std: Tensor
+    normalizes: bool
     channels_last: bool = False
     scaler: TargetScaler | None = None
+
+    def lay_out(self, values: Tensor) -> Tensor:
+        """Return a tensor with four axes in the memory format of images, and any other as it is."""
+        if values.dim() != 4:
+            return values
+        return values.contiguous(memory_format=torch.channels_last if self.channels_last else torch.contiguous_format)
 
 
 class SampleSet(Protocol):
@@ -99,21 +84,29 @@ class SampleSet(Protocol):
 
 
 class LazySamples(SampleSet, Protocol):
-    """Pairs of inputs and targets that are read when a batch needs them, by several threads."""
+    """Samples that threads read when a batch needs them."""
+
+    @property
+    def reader(self) -> ReaderThreads | None:
+        """The threads in which all parts must be read, a batch in each; None: the loader starts its own."""
+
+    @property
+    def shards_by_batch(self) -> bool:
+        """Whether ranks evaluate whole batches, so that padding and random masks do not depend on their number."""
 
     def start_batch(
-        self, index: npt.NDArray[np.int64], epoch: int | None, threads: Executor, to: BatchFormat
+        self, index: npt.NDArray[np.int64], epoch: int | None, threads: ReaderThreads, to: BatchFormat
     ) -> PendingBatch:
         """Start reading the samples of a batch.
 
         Args:
             index: the samples' indices, in batch order.
             epoch: the training epoch, which determines the augmentation; None: no augmentation.
-            threads: the executor that does the work.
+            threads: the threads that do the work. ``start_reading`` gives them a batch as one task.
             to: the format of the batch. For a CUDA device it is read into pinned memory.
         """
         ...
 
-    def finish_batch(self, read: RawBatch, to: BatchFormat, *, training: bool) -> tuple[Tensor, Tensor]:
-        """Return the model inputs and targets of a batch that has been read and moved to its device."""
+    def finish_batch(self, read: Batch, to: BatchFormat, *, training: bool) -> Batch:
+        """Return what the task gets of a batch that has been read and moved to its device."""
         ...

@@ -12,9 +12,9 @@ from torch.utils.data import Subset
 
 from structlearn.hpc.config.sections.data import CustomData, Tabular
 from structlearn.hpc.data.custom.map_style import MapStyleSamples
-from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.prior_training import legacy_reading_note
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
 from structlearn.hpc.data.sample_history import SampleHistory, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices

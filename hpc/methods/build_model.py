@@ -13,7 +13,6 @@ from structlearn import models
 from structlearn.hpc.config.checks.pretrained_checks import SAFETENSORS
 from structlearn.hpc.config.sections.model import NON_BUILDER_KEYS, CustomModel, ModelConfig
 from structlearn.hpc.config.shadowed_options import takes_option
-from structlearn.hpc.data.custom.rng import preserve_torch_rngs, seed_torch_rngs
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.optim.name_patterns import matches_any, names_by_parameter
 from structlearn.hpc.user_code import call_user_function, load_user_function
@@ -22,6 +21,7 @@ from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.seeding import seed_for
 from structlearn.spellings import released_value
 from structlearn.structure import Plan, Structure
+from structlearn.torch_utils.restore_state import current_device, preserve_rng_state, seed_generators
 
 WIDTHS_KEY: Final = "initial_widths"
 """The entry of a run's metadata with the widths that its model was narrowed to before training, by coupled set. A run
@@ -47,8 +47,8 @@ def build_model(config: ModelConfig, data: DataSizes, seed: int) -> nn.Module:
         ConfigError: the network does not fit the data, or the user's function cannot be used.
     """
     quiet = nullcontext() if pretrained_path(config) is None else without_load_report(config)
-    with quiet, preserve_torch_rngs():
-        seed_torch_rngs(seed_for(seed, "init"))
+    with quiet, preserve_rng_state(current_device()):
+        seed_generators(current_device(), seed_for(seed, "init"))
         model = _build_custom(config, data) if isinstance(config, CustomModel) else _build_builtin(config, data)
     if (scale := _run_level_option(config, "residual_scale")) not in (None, "none"):
         try:

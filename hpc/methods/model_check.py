@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import CustomModel
-from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
 from structlearn.hpc.task.model_call import ModelCall

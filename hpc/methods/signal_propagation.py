@@ -9,7 +9,7 @@ from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.calibration_batch import FixedBatches, calibration_inputs, saliency_batch_indices
-from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods import build_training
 from structlearn.hpc.methods.model_check import check_model

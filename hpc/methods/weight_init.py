@@ -9,7 +9,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import calibration_inputs
-from structlearn.hpc.data.custom.rng import seeded_global_rngs
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.build_model import init_name, pretrained_path
 from structlearn.initialisation import STARTS, initialise

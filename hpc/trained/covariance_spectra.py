@@ -15,8 +15,8 @@ from structlearn.checks import check_choice
 from structlearn.hpc import data
 from structlearn.hpc.console import print_line
 from structlearn.hpc.data.calibration_batch import FixedBatches
-from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.trained.trained_model import TrainedModel
@@ -69,7 +69,7 @@ class RunSpectra:
         config = replace(config, batch_size=min(config.batch_size, self.samples), placement="host")
         loader = data.build_loader(
             replace(dataset, train=source, scaler=network.scaler), config, network.device, seed=0, rank=0,
-            world_size=1, cores=count_cpu_cores(),
+            world_size=1, cores=count_cpu_cores(), deadline_s=network.config.compute.deadline_s,
         )  # fmt: skip
         order = make_generator(seed, "spectrum", 1).permutation(len(source))[: self.samples]
         self.batches = FixedBatches(loader, np.array_split(order, -(-self.samples // config.batch_size)))

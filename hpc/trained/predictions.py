@@ -16,10 +16,10 @@ from structlearn.hpc.config.sections.data import CustomData, TextFiles
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.prediction_inputs import read_prediction_inputs
+from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.batcher import Batcher, is_tensor_pair, sole_input
 from structlearn.hpc.data.trees.class_numbering import RENUMBERED_KEY
 from structlearn.hpc.data.trees.prediction_samples import JSON_LINES, SampleCollator, open_samples
-from structlearn.hpc.data.trees.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.tree_dataset import load_collate
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.task.model_call import ForwardFn

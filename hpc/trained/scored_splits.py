@@ -20,9 +20,9 @@ from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.console import print_line
 from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MapStyleSamples
-from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.input_conversion import input_converter
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
 from structlearn.hpc.data.tables.target_classes import spell_as_trained

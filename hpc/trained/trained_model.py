@@ -169,5 +169,8 @@ class TrainedModel:
             about.get("input_type", "int64" if about["task"] == "sequence" else "float32"), scaler=scaler,
         )  # fmt: skip
         config = replace(config, batch_size=min(config.batch_size, len(samples)), placement="host")
-        loader = data.build_loader(dataset, config, self.device, seed=0, rank=0, world_size=1, cores=count_cpu_cores())
+        loader = data.build_loader(
+            dataset, config, self.device, seed=0, rank=0, world_size=1, cores=count_cpu_cores(),
+            deadline_s=self.config.compute.deadline_s,
+        )  # fmt: skip
         return loader.evaluation_batches("test", whole=True, batch_size=self.evaluation_batch_size)

@@ -155,11 +155,18 @@ def preserve_python_rng_state() -> Iterator[None]:
         np.random.set_state(numpy_state)  # noqa: NPY002 - as above
 
 
-def seed_generators(network: nn.Module, seed: int) -> None:
+def seed_generators(network: nn.Module | torch.device, seed: int) -> None:
     """Seed the generators that :func:`preserve_rng_state` restores. `torch.manual_seed` would seed every GPU."""
     torch.default_generator.manual_seed(seed)
     for device in _cuda_devices(network):
         torch.cuda.default_generators[device.index].manual_seed(seed)
+
+
+def current_device() -> torch.device:
+    """Return the GPU that `.cuda()` means in this thread, or the CPU if CUDA is not in use. It does not start CUDA."""
+    if torch.cuda.is_initialized():
+        return torch.device("cuda", torch.cuda.current_device())
+    return torch.device("cpu")
 
 
 def _cuda_devices(owner: nn.Module | torch.device) -> set[torch.device]:

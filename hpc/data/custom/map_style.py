@@ -2,8 +2,8 @@
 
 import zlib
 from collections.abc import Callable
-from concurrent.futures import Executor
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final, Self
 
 import numpy as np
@@ -13,13 +13,16 @@ from torch import Tensor
 
 from structlearn.hpc.data import constant_baseline
 from structlearn.hpc.data.custom.masks import MaskCounts
-from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.custom.user_dataset import UserDataset
-from structlearn.hpc.data.lazy_samples import BatchFormat, PendingBatch, RawBatch
+from structlearn.hpc.data.lazy_samples import BatchFormat, RawBatch
+from structlearn.hpc.data.reading.prefetch import PendingBatch, pin_batch
+from structlearn.hpc.data.reading.reader_threads import ReaderThreads
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows, splitmix64
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.errors import RunError
 from structlearn.seeding import per_sample_uniforms
+from structlearn.tasks.batch_tree import Batch
 
 SAMPLES_PER_TASK: Final = 8
 """Samples that a thread takes from a batch at once."""
@@ -37,6 +40,9 @@ class MapStyleSamples:
         origin: the dataset.
         indices: the samples' indices in it.
     """
+
+    reader = None
+    shards_by_batch = False
 
     def __init__(self, origin: UserDataset, indices: npt.NDArray[np.int64]) -> None:
         self.origin, self.indices = origin, indices
@@ -100,19 +106,16 @@ class MapStyleSamples:
             return self._collate(self._read_samples(*self._indices_and_seeds(index, None)), self.indices[index])
 
     def start_batch(
-        self, index: npt.NDArray[np.int64], epoch: int | None, threads: Executor, to: BatchFormat
+        self, index: npt.NDArray[np.int64], epoch: int | None, threads: ReaderThreads, to: BatchFormat
     ) -> PendingBatch:
         """Start reading a batch. The dataset's random numbers depend only on the seed, the epoch and the sample."""
         chosen, draws = self._indices_and_seeds(index, epoch)
         parts = [slice(start, start + SAMPLES_PER_TASK) for start in range(0, len(chosen), SAMPLES_PER_TASK)]
-        tasks = [threads.submit(self._read_samples, chosen[part], draws[part]) for part in parts]
+        tasks = [threads.submit(partial(self._read_samples, chosen[part], draws[part])) for part in parts]
 
-        def joined() -> RawBatch:  # also runs in the pool; it cannot deadlock, since it waits only for earlier tasks
+        def joined() -> Batch:  # also runs in the pool; it cannot deadlock, since it waits only for earlier tasks
             read = self._collate([sample for task in tasks for sample in task.result()], chosen)
-            if to.device.type == "cuda":
-                with torch.cuda.device(to.device):  # a new thread starts on device 0: keep off a device of another rank
-                    return RawBatch(read.inputs.pin_memory(), read.targets.pin_memory())
-            return read
+            return pin_batch(read, to.device)
 
         last = threads.submit(joined)
         return PendingBatch([*tasks, last], last.result)
@@ -120,7 +123,7 @@ class MapStyleSamples:
     def finish_batch(self, read: RawBatch, to: BatchFormat, *, training: bool) -> tuple[Tensor, Tensor]:
         """Return the model inputs and targets."""
         inputs = read.inputs if read.inputs.dtype == torch.int64 else (read.inputs - to.mean).div_(to.std)
-        return inputs, loss_targets(read.targets, to.scaler)
+        return to.lay_out(inputs), loss_targets(read.targets, to.scaler)
 
     def _indices_and_seeds(self, index: npt.NDArray[np.int64], epoch: int | None) -> tuple[list[int], list[int]]:
         """Return the samples' indices in the user's dataset, and the random seed for each."""

@@ -18,15 +18,15 @@ from structlearn.hpc.data.custom.arrays import (
     to_tensor,
 )
 from structlearn.hpc.data.custom.class_names import encode_classes, is_subset, stored_targets
-from structlearn.hpc.data.custom.current_gpu import gpu_initializer
 from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MapStyleSamples
 from structlearn.hpc.data.custom.masks import MaskCounts, fit_mask_encoding
-from structlearn.hpc.data.custom.rng import seeded_global_rngs
 from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task
 from structlearn.hpc.data.custom.user_dataset import MapStyleDataset, UserDataset
 from structlearn.hpc.data.dataset import PartName, RawDataset
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import PriorTraining
+from structlearn.hpc.data.reading.reader_threads import gpu_initializer
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 

@@ -16,10 +16,10 @@ from structlearn.hpc.data.custom.arrays import (
 )
 from structlearn.hpc.data.custom.class_names import is_subset
 from structlearn.hpc.data.custom.masks import MaskCounts, MaskEncoding, to_masks
-from structlearn.hpc.data.custom.rng import ThreadLocalRng
 from structlearn.hpc.data.custom.target_encoding import regression_targets, sequence_targets
 from structlearn.hpc.data.dataset import PartName, Task
 from structlearn.hpc.data.multilabel_targets import multilabel_targets
+from structlearn.hpc.data.reading.rng import ThreadLocalRng
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.user_code import user_error_location
 

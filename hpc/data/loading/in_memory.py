@@ -4,11 +4,11 @@ Samples are kept either on the device, so that a step only selects rows, or on t
 ahead of the step. Both give bit-identical batches.
 """
 
+import math
 import os
-from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from itertools import repeat
 from typing import Any, Literal
 
@@ -22,45 +22,10 @@ from structlearn.hpc.data.dataset import DataSet, PartName, TensorSamples
 from structlearn.hpc.data.loading.batch_loader import EVALUATION_BATCH, Batch, BatchLoader
 from structlearn.hpc.data.loading.crop_and_flip import crop_and_flip, draw_crops_and_flips
 from structlearn.hpc.data.loading.sample_order import evaluation_stretches, rank_shard, rank_stretches
+from structlearn.hpc.data.reading.prefetch import DeviceCopier, read_ahead, start_reading
+from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.seeding import make_generator
-
-
-def prefetch_batches(
-    samples: TensorSamples, batches: Iterable[Tensor], ahead: int, device: torch.device
-) -> Generator[Batch, None, None]:
-    """Yield batches by their indices. A thread prepares the next ones while the caller works.
-
-    An error in the thread is raised here, when its batch is due. When the generator ends or is closed, the thread
-    finishes its current batch and is joined.
-
-    Args:
-        samples: the samples; only that one thread accesses them.
-        batches: 1-D int64 indices for each batch.
-        ahead: number of batches that may be ready or in preparation beyond the current one.
-        device: the batches' next destination. For a CUDA device they are put into pinned memory, so that the caller
-            need not wait for the copies.
-    """
-
-    def gather_batch(index: Tensor) -> Batch:
-        inputs, targets = samples[index]
-        if device.type != "cuda":
-            return inputs, targets
-        with torch.cuda.device(device):  # a new thread starts on device 0: keep off a device of another rank
-            return inputs.pin_memory(), targets.pin_memory()
-
-    waiting: deque[Future[Batch]] = deque()
-    with ThreadPoolExecutor(1, thread_name_prefix="structlearn-data") as thread:
-        try:
-            for index in batches:
-                waiting.append(thread.submit(gather_batch, index))
-                if len(waiting) > ahead:
-                    yield waiting.popleft().result()
-            while waiting:
-                yield waiting.popleft().result()
-        finally:
-            for future in waiting:
-                future.cancel()
 
 
 class InMemoryLoader(BatchLoader):
@@ -123,6 +88,7 @@ class InMemoryLoader(BatchLoader):
         )
         self._storage_device = device if self._resident else torch.device("cpu")
         self._parts = {name: part.to(self._storage_device) for name, part in self._parts.items()}
+        self._copier = DeviceCopier(device)
         self._normalized_train = self._normalize_train()
         self._cache_bytes = _memory_budget(device, world_size) // 4 if keep and device.type == "cpu" else 0
         self._evaluation_cache: dict[str, tuple[tuple[range, int], list[Batch]]] = {}
@@ -212,11 +178,15 @@ class InMemoryLoader(BatchLoader):
                 inputs, targets = samples[chosen]
                 yield self._preprocess(inputs, change), targets
             return
-        # The copies run on the CUDA stream of the steps: from pinned memory they are short, and need no events.
-        with closing(prefetch_batches(samples, index, self._config.prefetch, self._device)) as ahead:
-            for (inputs, targets), change in zip(ahead, changes, strict=False):
-                moved = inputs.to(self._device, non_blocking=True)
-                yield self._preprocess(moved, change), targets.to(self._device, non_blocking=True)
+        with closing(self._copier.to_device(self._read_ahead(samples, index))) as on_device:
+            for (inputs, targets), change in zip(on_device, changes, strict=False):
+                yield self._preprocess(inputs, change), targets
+
+    def _read_ahead(self, samples: TensorSamples, index: Iterable[Tensor]) -> Generator[Batch, None, None]:
+        """Yield batches that a thread selects on the host. It ends with the generator."""
+        with closing(ReaderThreads(self._config.name, 1, math.inf, runs_user_code=False)) as thread:
+            started = (start_reading(partial(samples.__getitem__, chosen), thread, self._device) for chosen in index)
+            yield from read_ahead(started, thread, self._config.prefetch)
 
     def _preprocess(self, inputs: Tensor, change: Tensor | None) -> Tensor:
         """Turn stored samples into model inputs."""

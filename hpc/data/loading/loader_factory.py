@@ -1,5 +1,7 @@
 """The choice of a dataset's loader."""
 
+import math
+
 import torch
 
 from structlearn.hpc.config.sections.data import (
@@ -10,11 +12,9 @@ from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.data.dataset import DataSet, TensorSamples
 from structlearn.hpc.data.loading.batch_loader import BatchLoader
 from structlearn.hpc.data.loading.in_memory import InMemoryLoader
+from structlearn.hpc.data.loading.prefetching_loader import PrefetchingLoader
 from structlearn.hpc.data.loading.stream_loader import StreamLoader
-from structlearn.hpc.data.loading.streaming import StreamingLoader
-from structlearn.hpc.data.loading.tree_loader import TreeLoader
 from structlearn.hpc.data.trees.stream import StreamSamples
-from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.errors import ConfigError
 from structlearn.tasks.batch_tree import iter_tensors
 
@@ -30,9 +30,10 @@ def build_loader(
     channels_last: bool = False,
     sharing: int = 1,
     cores: int = 1,
+    deadline_s: float = math.inf,
     keep: bool = False,
 ) -> BatchLoader:
-    """Return one rank's loader for a dataset: in-memory, or streaming for samples that are read lazily.
+    """Return one rank's loader for a dataset: in-memory, or prefetching for samples that are read lazily.
 
     Args:
         dataset: the samples.
@@ -44,6 +45,7 @@ def build_loader(
         channels_last: return images in torch's channels-last memory format.
         sharing: number of ranks that share the device.
         cores: number of this rank's cores, each of which gets a reader thread.
+        deadline_s: how long those threads may take for a few samples. Custom data has that of its ``ReadLimits``.
         keep: whether evaluation batches may be cached, because nothing modifies them in place.
 
     Raises:
@@ -64,12 +66,9 @@ def build_loader(
         raise ConfigError(
             f"data.placement: device is for data in memory, and {dataset.name} gives samples one by one; leave it out"
         )
-    if isinstance(dataset.train, TreeSamples | StreamSamples):
-        return (TreeLoader if isinstance(dataset.train, TreeSamples) else StreamLoader)(
-            dataset, config.batch_size, device, seed=seed, rank=rank, world_size=world_size,
-            channels_last=channels_last, ahead=config.prefetch,
-        )  # fmt: skip
-    return StreamingLoader(
+    loader = StreamLoader if isinstance(dataset.train, StreamSamples) else PrefetchingLoader
+    return loader(
         dataset, config.batch_size, device, seed=seed, rank=rank, world_size=world_size, channels_last=channels_last,
         threads=(isinstance(config, ImageFolders | CustomData) and config.threads) or cores, ahead=config.prefetch,
+        deadline_s=deadline_s,
     )  # fmt: skip

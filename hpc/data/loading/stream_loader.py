@@ -7,23 +7,21 @@ Rejected: a shard of the stream for each rank. It saves reading, but the batches
 and shards of unequal length would need a message in every step to agree on the end.
 """
 
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from functools import cached_property, partial
 from itertools import count
-from typing import TYPE_CHECKING, Self
+from typing import Self, cast
 
 import numpy as np
 
-from structlearn.hpc.data.loading.tree_loader import TreeLoader
+from structlearn.hpc.data.loading.prefetching_loader import PrefetchingLoader
+from structlearn.hpc.data.reading.prefetch import read_ahead, start_reading
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.stream import PassStart, StreamCursor, StreamSamples
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.seeding import seed_for
 from structlearn.tasks.batch_tree import Batch
-
-if TYPE_CHECKING:
-    from concurrent.futures import Future
 
 _COLLATE_KEY = 3
 """Key of the collate function's seeds. Those below it seed the streams of the three parts."""
@@ -31,16 +29,17 @@ _Read = tuple[Batch, PassStart]
 
 
 class _Feed:
-    """An open stream, and the batches that are being read ahead with their positions."""
+    """An open stream, and the batches that are being read ahead from it."""
 
-    def __init__(self, samples: StreamSamples, ahead: int) -> None:
+    def __init__(self, samples: StreamSamples) -> None:
         self.cursor = StreamCursor(samples)
-        self.waiting: deque[tuple[int, Callable[[], _Read]]] = deque()
-        self.futures: deque[Future[_Read]] = deque(maxlen=ahead + 1)
+        self.batches: Generator[_Read, None, None] | None = None
+        self.next_number: int | None = None
+        """Number of the batch that `batches` yields next; None: they cannot be continued."""
 
 
-class StreamLoader(TreeLoader):
-    """Load batches of ``StreamSamples``. The arguments are those of ``TreeLoader``."""
+class StreamLoader(PrefetchingLoader):
+    """Load batches of ``StreamSamples``. The arguments are those of ``PrefetchingLoader``."""
 
     _offset = 0
     """The position at step 0. It is not 0 after a resume with a global batch of another size."""
@@ -49,13 +48,16 @@ class StreamLoader(TreeLoader):
 
     @property
     def _train(self) -> StreamSamples:
-        assert isinstance(self._dataset.train, StreamSamples)
-        return self._dataset.train
+        return cast("StreamSamples", self._parts["train"])
+
+    @cached_property
+    def _head(self) -> TreeSamples:
+        return TreeSamples.of(self._train.head, "train", self._train.batcher)
 
     @cached_property
     def _feed(self) -> _Feed:
         """The stream that training reads. It stays open from one call of `training_batches` to the next."""
-        return _Feed(self._train, self._ahead)
+        return _Feed(self._train)
 
     @property
     def _global_batch(self) -> int:
@@ -76,36 +78,32 @@ class StreamLoader(TreeLoader):
         """Let step `step` continue at a saved position, whatever the size of the global batch was."""
         self._offset = state["position"] - step * self._global_batch
         self._last_pass = PassStart(state["pass"], state["pass_start"])
+        self._feed.next_number = None
 
     def training_batches(self, step: int) -> Iterator[Batch]:
         """Yield this rank's training batches endlessly, skipping the first ``step`` steps."""
         feed = self._feed
         for number in count(step * self._accumulation_steps):
-            if feed.waiting and feed.waiting[0][0] != self._position(number):
-                feed.waiting.clear()
-                for future in feed.futures:
-                    future.cancel()
-            while len(feed.waiting) <= self._ahead:
-                position = self._position(number + len(feed.waiting))
-                task = partial(self._read_pinned, feed.cursor, position, self._last_pass)
-                feed.waiting.append((position, self._start(task, feed.futures)))
-            batch, self._last_pass = feed.waiting.popleft()[1]()
-            yield self._to_device(batch)
+            if feed.batches is None or feed.next_number != number:
+                if feed.batches is not None:
+                    feed.batches.close()
+                # A copy without the feed reads them: a reference cycle would keep the threads and the stream alive.
+                twin = self.for_rank(self._rank, self._world_size)
+                feed.batches = twin._read_stream(feed.cursor, count(number), self._last_pass)  # noqa: SLF001
+            feed.next_number = None  # an error ends the generator
+            batch, self._last_pass = next(feed.batches)
+            feed.next_number = number + 1
+            yield batch
 
     def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
         """Return the epoch's training batches from step ``start`` on, from an iterator of their own."""
-        cursor, first = StreamCursor(self._train), epoch * self.steps_per_epoch
-        numbers = range(*(self._accumulation_steps * each for each in (first + start, first + self.steps_per_epoch)))
-
-        def read_batch(number: int) -> Batch:
-            return self._read(cursor, self._position(number), PassStart())[0]
-
-        return self._prefetch(partial(read_batch, number) for number in numbers)
+        per_epoch = self.steps_per_epoch * self._accumulation_steps
+        numbers = range(epoch * per_epoch + start * self._accumulation_steps, (epoch + 1) * per_epoch)
+        return (batch for batch, _ in self._read_stream(StreamCursor(self._train), numbers, PassStart()))
 
     def indexed_batches(self, batches: Sequence[Indices]) -> Iterator[Batch]:
         """Return batches of the stream's first samples. The indices are taken modulo the number of those."""
-        head = TreeSamples.of(self._train.head, "train", self._batcher)
-        return self._prefetch(partial(head.read_batch, index % len(head)) for index in batches)
+        return self._read_batches(self._head, (index % len(self._head) for index in batches), None)
 
     def first_batch(self) -> Batch:
         """Return a batch of the stream's first samples, without opening it."""
@@ -119,11 +117,18 @@ class StreamLoader(TreeLoader):
         first += self._offset if first + self._offset >= 0 else 0  # below 0 where a lottery ticket starts again
         return first + (self._rank * self._accumulation_steps + within) * self._batch_size
 
-    def _read(self, cursor: StreamCursor, position: int, known: PassStart) -> _Read:
-        samples, last_pass = cursor.read(position, self._batch_size, known)
-        draw = seed_for(self._batcher.seed, "data", _COLLATE_KEY, position)
-        return self._batcher.make_batch(samples, draw, f"the batch at sample {position} of the stream"), last_pass
+    def _read_stream(
+        self, cursor: StreamCursor, numbers: Iterable[int], known: PassStart
+    ) -> Generator[_Read, None, None]:
+        """Yield the batches with these numbers on the device, each with the pass of its last sample."""
+        tasks = (partial(self._read, cursor, self._position(number), known) for number in numbers)
+        started = (start_reading(task, self._threads, self._format.device) for task in tasks)
+        with closing(self._copier.to_device(read_ahead(started, self._threads, self._ahead))) as on_device:
+            for batch, last_pass in on_device:
+                yield self._head.finish_batch(batch, self._format, training=True), last_pass
 
-    def _read_pinned(self, cursor: StreamCursor, position: int, known: PassStart) -> _Read:
-        batch, last_pass = self._read(cursor, position, known)
-        return self._pinned(lambda: batch), last_pass
+    def _read(self, cursor: StreamCursor, position: int, known: PassStart) -> _Read:
+        batcher = self._train.batcher
+        samples, last_pass = cursor.read(position, self._batch_size, known)
+        draw = seed_for(batcher.seed, "data", _COLLATE_KEY, position)
+        return batcher.make_batch(samples, draw, f"the batch at sample {position} of the stream"), last_pass

@@ -10,8 +10,8 @@ from torch import Tensor
 from structlearn.hpc.data.custom.arrays import to_input_tensor
 from structlearn.hpc.data.custom.masks import MaskEncoding, to_masks
 from structlearn.hpc.data.dataset import Task
+from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.collate import CollateError, make_plain, stack_samples
-from structlearn.hpc.data.trees.reader_threads import ReaderThreads
 from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.user_code import user_error_location
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX

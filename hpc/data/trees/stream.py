@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.trees.batcher import Batcher
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
@@ -175,6 +176,11 @@ class StreamSamples:
     def batcher(self) -> Batcher:
         """What makes the batches."""
         return self.stream.batcher
+
+    @property
+    def reader(self) -> ReaderThreads:
+        """The thread in which the user's code runs."""
+        return self.batcher.reader
 
     def select(self, index: Tensor, /) -> NoReturn:
         """Raise RunError: a stream has no samples by index."""

@@ -13,10 +13,10 @@ from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.masks import WHITE, MaskCounts, fit_mask_encoding
 from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.prior_training import PriorTraining
+from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import Batcher, is_tensor_pair
 from structlearn.hpc.data.trees.class_numbering import RENUMBERED_KEY, ScannedTargets, number_classes
-from structlearn.hpc.data.trees.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.stream import StreamSamples, UserStream, is_stream
 from structlearn.hpc.data.trees.stream_split import SCANNED_SAMPLES, ReadLimits, read_evaluation_stream
 from structlearn.hpc.data.trees.targets import TARGET_AXES, ClassScan, declared_classes, infer_tree_task, stored_classes

@@ -1,6 +1,7 @@
 """Samples of any structure that are read by index: from a map-style dataset, a list, or columns."""
 
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, Self
 
 import numpy as np
@@ -9,16 +10,19 @@ from torch.utils.data import Subset
 
 from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MAX_HASHED_SAMPLES
 from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.lazy_samples import BatchFormat
+from structlearn.hpc.data.reading.prefetch import PendingBatch, start_reading
+from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.sample_hashing import Keys, splitmix64
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.trees.batcher import Batcher
+from structlearn.hpc.data.trees.batcher import Batcher, sole_input
 from structlearn.hpc.data.trees.columns import Columns
 from structlearn.hpc.data.trees.stream import UserStream
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree, split_sample
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.user_code import user_error_location
 from structlearn.seeding import per_sample_uniforms
-from structlearn.tasks.batch_tree import Batch
+from structlearn.tasks.batch_tree import Batch, map_tensors
 
 MAX_HASHED_BYTES: Final = 1 << 26
 """Limit on a dataset that is read once to hash its inputs. Samples of larger ones are recognized by index."""
@@ -71,6 +75,16 @@ class TreeSamples:
         """Whether reading a sample runs none of the user's code."""
         return type(self.dataset) in {list, Columns}
 
+    @property
+    def reader(self) -> ReaderThreads:
+        """The threads in which the user's code runs."""
+        return self.batcher.reader
+
+    @property
+    def shards_by_batch(self) -> bool:
+        """Whether ranks evaluate whole batches."""
+        return True
+
     def select(self, index: Tensor) -> Self:
         """Return the samples with these indices."""
         return replace(self, indices=self.indices[index.numpy()])
@@ -102,6 +116,19 @@ class TreeSamples:
             return np.array([hash_tree(split_sample(each)[0]) for each in samples], np.uint64)
 
         return self.batcher.reader.call(read_keys)
+
+    def start_batch(self, index: Indices, epoch: int | None, threads: ReaderThreads, to: BatchFormat) -> PendingBatch:
+        """Start reading a batch."""
+        return start_reading(partial(self.read_batch, index, epoch), threads, to.device)
+
+    def finish_batch(self, read: Batch, to: BatchFormat, *, training: bool) -> Batch:
+        """Normalize the inputs of a batch on its device, and give its images their memory format."""
+        if to.normalizes:
+            inputs = sole_input(read)
+            read = map_tensors(lambda tensor: (tensor - to.mean).div_(to.std) if tensor is inputs else tensor, read)
+        if to.channels_last:
+            read = map_tensors(lambda tensor: to.lay_out(tensor) if tensor.is_floating_point() else tensor, read)
+        return read
 
     def read_batch(self, index: Indices, epoch: int | None = None) -> Batch:
         """Read and collate samples, in a reader thread. Random numbers depend on seed, epoch and samples only."""

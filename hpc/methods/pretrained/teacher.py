@@ -15,7 +15,6 @@ from structlearn import methods
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.teacher_checks import names_function
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.data.custom.rng import preserve_torch_rngs, seed_torch_rngs
 from structlearn.hpc.data.dataset import DataSet, fingerprints_match
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole
 from structlearn.hpc.data.standardization import TargetScaler
@@ -28,6 +27,7 @@ from structlearn.methods.method import Method
 from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.seeding import seed_for
 from structlearn.torch_utils.model_outputs import find_logits
+from structlearn.torch_utils.restore_state import current_device, preserve_rng_state, seed_generators
 
 Affine = tuple[Tensor, Tensor]
 """A scale and a shift."""
@@ -46,7 +46,7 @@ def distillation_methods(
         if not isinstance(each, methods.distill):
             continue
         key, given = f"regularizers.{number}.teacher", str(each.teacher)
-        with preserve_torch_rngs():
+        with preserve_rng_state(current_device()):
             if names_function(given):
                 teacher = _from_function(key, given, dataset, config.seed)
             else:
@@ -67,7 +67,7 @@ def _from_function(key: str, given: str, dataset: DataSet, seed: int) -> nn.Modu
     taken: dict[str, Any] = {}
     with suppress(TypeError, ValueError):  # some C functions have no signature
         taken = {name: value for name, value in sizes.items() if name in inspect.signature(function).parameters}
-    seed_torch_rngs(seed_for(seed, "teacher"))
+    seed_generators(current_device(), seed_for(seed, "teacher"))
     try:
         teacher = function(**taken)
     except Exception as error:

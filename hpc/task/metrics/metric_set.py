@@ -14,7 +14,6 @@ import torch
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import RESERVED_NAMES, Mode, mode_by_name
-from structlearn.hpc.data.custom.rng import preserve_torch_rngs
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.errors import RunError
 from structlearn.hpc.task.custom_task import CustomTask
@@ -27,6 +26,7 @@ from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.user_code import user_error_location
 from structlearn.tasks.batch_tree import describe_tree
+from structlearn.torch_utils.restore_state import current_device, preserve_rng_state
 
 MAX_STATE_BYTES: Final = 2**31
 """Most bytes that all metrics may keep of one evaluation, over all ranks. One rank needs a few times as much."""
@@ -162,7 +162,7 @@ class MetricSet:
     def _guard(self, entry: MetricEntry, batch: Predictions | None = None) -> Iterator[None]:
         """Keep the error of a metric's code as a message. Keep its random numbers from changing the training's."""
         try:
-            with preserve_torch_rngs():
+            with preserve_rng_state(current_device()):
                 yield
         except UnsuitedMetricError as error:
             self._error = f"{entry.title} {error}"

@@ -116,8 +116,9 @@ class PointEvaluator:
         """Return training batches from a step on, with the first run's batch size and augmentation."""
         config, device = self._first.config.data, self._first.device
         loader = data.build_loader(
-            self._dataset, config, device, seed=self._seed, rank=0, world_size=1, cores=count_cpu_cores()
-        )
+            self._dataset, config, device, seed=self._seed, rank=0, world_size=1, cores=count_cpu_cores(),
+            deadline_s=self._first.config.compute.deadline_s,
+        )  # fmt: skip
         return loader.training_batches(step)
 
     def _iter_until_stop(self, stop: StopRequest, batches: Iterable[Batch]) -> Iterator[Batch]:

@@ -226,9 +226,11 @@ def test_too_few_samples_for_a_step() -> None:
 
 
 def test_leaving_an_epoch_early_ends_the_thread() -> None:
-    for _ in feed(config(placement="host")).epoch_batches(0):
+    before, loader = set(threading.enumerate()), feed(config(placement="host"))
+    for _ in loader.epoch_batches(0):
+        assert set(threading.enumerate()) - before
         break
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("structlearn-data")]
+    assert not set(threading.enumerate()) - before
 
 
 def test_auto_keeps_what_is_too_large_for_the_device_on_the_host(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,7 @@
 
 import threading
 import time
+from typing import Any
 
 import pytest
 import torch
@@ -9,7 +10,9 @@ from devices import DEVICE
 from torch import Tensor
 from waiting import wait_until
 
-from structlearn.hpc.data.loading.in_memory import prefetch_batches
+from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data.dataset import DataSet, TensorSamples
+from structlearn.hpc.data.loading.in_memory import InMemoryLoader
 
 
 class Slow:
@@ -34,13 +37,23 @@ class Slow:
 INDICES = [torch.tensor([i]) for i in range(10)]
 
 
-def workers() -> list[threading.Thread]:
-    return [thread for thread in threading.enumerate() if thread.name.startswith("structlearn-data")]
+def read_ahead(samples: Any, ahead: int) -> Any:
+    rows = TensorSamples(torch.zeros(1, 1), torch.zeros(1, 1))
+    dataset = DataSet("rows", "regression", rows, rows, rows, (1,), 1, torch.zeros(1), torch.ones(1), ("y",))
+    config = CustomData(name="mine:load", batch_size=1, placement="host", prefetch=ahead)
+    return InMemoryLoader(dataset, config, DEVICE, seed=0, rank=0, world_size=1)._read_ahead(samples, INDICES)
 
 
-def test_in_order_in_another_thread() -> None:
+@pytest.fixture
+def workers() -> Any:
+    """A function that returns the living threads that the test has started."""
+    before = set(threading.enumerate())
+    return lambda: set(threading.enumerate()) - before
+
+
+def test_in_order_in_another_thread(workers: Any) -> None:
     samples = Slow()
-    assert [inputs.item() for inputs, _ in prefetch_batches(samples, INDICES, 3, DEVICE)] == list(range(10))
+    assert [inputs.item() for inputs, _ in read_ahead(samples, 3)] == list(range(10))
     assert samples.threads
     assert threading.current_thread() not in samples.threads
     assert not workers()
@@ -48,7 +61,7 @@ def test_in_order_in_another_thread() -> None:
 
 def test_works_ahead_but_not_further_than_told() -> None:
     samples = Slow()
-    batches = prefetch_batches(samples, INDICES, 3, DEVICE)
+    batches = read_ahead(samples, 3)
     next(batches)
     wait_until(lambda: len(samples.asked) >= 4)
     time.sleep(0.02)
@@ -56,17 +69,17 @@ def test_works_ahead_but_not_further_than_told() -> None:
     batches.close()
 
 
-def test_closing_early_ends_the_thread() -> None:
-    batches = prefetch_batches(Slow(), INDICES, 2, DEVICE)
+def test_closing_early_ends_the_thread(workers: Any) -> None:
+    batches = read_ahead(Slow(), 2)
     next(batches)
     assert workers()
     batches.close()
     assert not workers()
 
 
-def test_an_error_in_the_consumer_ends_the_thread() -> None:
+def test_an_error_in_the_consumer_ends_the_thread(workers: Any) -> None:
     def consume() -> None:
-        for _ in prefetch_batches(Slow(), INDICES, 2, DEVICE):
+        for _ in read_ahead(Slow(), 2):
             raise KeyError
 
     with pytest.raises(KeyError):
@@ -74,11 +87,11 @@ def test_an_error_in_the_consumer_ends_the_thread() -> None:
     assert not workers()
 
 
-def test_an_error_in_the_thread_comes_in_its_place() -> None:
+def test_an_error_in_the_thread_comes_in_its_place(workers: Any) -> None:
     got = []
     with pytest.raises(OSError, match="disk failed"):
-        got.extend(inputs.item() for inputs, _ in prefetch_batches(Slow(fail_at=4), INDICES, 2, DEVICE))
-    batches = prefetch_batches(Slow(fail_at=4), INDICES, 2, DEVICE)
+        got.extend(inputs.item() for inputs, _ in read_ahead(Slow(fail_at=4), 2))
+    batches = read_ahead(Slow(fail_at=4), 2)
     assert [next(batches)[0].item() for _ in range(4)] == [0, 1, 2, 3]
     with pytest.raises(OSError, match="disk failed"):
         next(batches)

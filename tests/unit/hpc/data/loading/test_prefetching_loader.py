@@ -1,8 +1,9 @@
 """Samples that are read when they are needed come in the order of those in memory, from threads that end."""
 
+import random
 import threading
 import time
-from concurrent.futures import Executor
+from functools import partial
 from itertools import islice
 
 import numpy as np
@@ -11,15 +12,18 @@ import torch
 from devices import DEVICE
 
 from structlearn.hpc.data.dataset import DataSet
-from structlearn.hpc.data.lazy_samples import PendingBatch, RawBatch
+from structlearn.hpc.data.lazy_samples import RawBatch
+from structlearn.hpc.data.loading.prefetching_loader import PrefetchingLoader
 from structlearn.hpc.data.loading.sample_order import rank_batches
-from structlearn.hpc.data.loading.streaming import StreamingLoader
+from structlearn.hpc.data.reading.prefetch import PendingBatch
+from structlearn.hpc.errors import RunError
 
 
 class Numbers:
     """Samples whose input is their number and, in training, the epoch."""
 
-    strata = None
+    strata = reader = None
+    shards_by_batch = False
 
     def __init__(self, numbers, broken=None):
         self.numbers, self.broken, self.read = torch.as_tensor(numbers), broken, []
@@ -40,10 +44,10 @@ class Numbers:
         self.read.append(number)
         return [float(number), -1.0 if epoch is None else float(epoch)]
 
-    def start_batch(self, index, epoch, threads: Executor, to):
+    def start_batch(self, index, epoch, threads, to):
         assert to.device == DEVICE
         numbers = self.numbers[torch.from_numpy(index)].tolist()
-        tasks = [threads.submit(self.one, number, epoch) for number in numbers]
+        tasks = [threads.submit(partial(self.one, number, epoch)) for number in numbers]
         return PendingBatch(
             tasks,
             lambda: RawBatch(torch.tensor([task.result() for task in tasks]), torch.tensor(numbers), torch.ones(1)),
@@ -53,10 +57,10 @@ class Numbers:
         return read.inputs * to.mean * (to.std if training else 1), read.targets
 
 
-def stream(train=range(23), valid=range(100, 703), rank=0, ranks=1, broken=None, **more):
+def stream(train=range(23), valid=range(100, 703), rank=0, ranks=1, broken=None, threads=3, **more):
     parts = (Numbers(list(train), broken), Numbers(list(valid)), Numbers([]))
     data = DataSet("numbers", "regression", *parts, (2,), 1, torch.tensor(1.0), torch.tensor(2.0), ("y",))
-    return StreamingLoader(data, 4, DEVICE, seed=3, rank=rank, world_size=ranks, threads=3, **more)
+    return PrefetchingLoader(data, 4, DEVICE, seed=3, rank=rank, world_size=ranks, threads=threads, **more)
 
 
 def readers():
@@ -102,7 +106,8 @@ def test_an_epoch_that_is_left_early_reads_no_further():
     next(batches)
     batches.close()
     items = feed._parts["train"]
-    feed._threads.shutdown(wait=True)
+    feed._threads.call(lambda: None)  # queued behind all others
+    feed._threads.close()
     assert len(items.read) < 101 * 4, "what had not begun was still read"
     assert np.isin(items.read, range(4000)).all()
 
@@ -118,8 +123,35 @@ def test_its_threads_end_with_it():
     feed = stream()
     list(feed.epoch_batches(0))
     own = set(readers()) - before
-    assert 1 <= len(own) <= 3  # a pool starts a thread only when none is idle
+    assert len(own) == 3
     del feed
     for each in own:
         each.join(30)
     assert not own & set(readers())
+
+
+def test_samples_that_hang_fail_at_the_deadline(monkeypatch):
+    released = threading.Event()
+    monkeypatch.setattr(Numbers, "one", lambda *_: released.wait(60))
+    feed = stream(deadline_s=0.05)
+    with pytest.raises(RunError, match=r"numbers gave no sample for 0\.05 s.*compute\.deadline_s"):
+        next(feed.epoch_batches(0))
+    released.set()
+
+
+def test_its_own_thread_does_not_undo_what_the_training_draws_meanwhile():
+    threads, released = stream(threads=1)._threads, threading.Event()
+    began = threading.Event()
+    task = threads.submit(lambda: (began.set(), released.wait(60)))
+    assert began.wait(60)
+    random.random()
+    state = random.getstate()
+    released.set()
+    threads.result(task)
+    assert random.getstate() == state
+
+
+def test_ranks_evaluate_whole_batches_if_the_samples_ask_for_it(monkeypatch):
+    monkeypatch.setattr(Numbers, "shards_by_batch", True)
+    shards = [stream(valid=range(10), rank=rank, ranks=4).evaluation_batches("valid") for rank in range(4)]
+    assert [[y.tolist() for _, y in shard] for shard in shards] == [[], [[0, 1, 2, 3]], [[4, 5, 6, 7]], [[8, 9]]]

@@ -1,20 +1,28 @@
-"""The threads in which a user's datasets, streams and collate function run, with a deadline for every wait."""
+"""The threads that read samples, with a deadline for every wait.
+
+Unlike torch's DataLoader there are no worker processes: forking after MPI has started is unsafe, and a process that
+imports MPI by accident ends the run. Reading and decoding images releases the GIL, so threads use all cores.
+"""
 
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future, wait
-from contextlib import AbstractContextManager, nullcontext
-from queue import SimpleQueue
+from contextlib import AbstractContextManager, nullcontext, suppress
+from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
 
 import torch
 
-from structlearn.hpc.data.custom.current_gpu import gpu_initializer
-from structlearn.hpc.data.custom.rng import ThreadLocalRng, preserve_torch_rngs, seed_torch_rngs
+from structlearn.hpc.data.reading.rng import ThreadLocalRng
 from structlearn.hpc.errors import RunError
-from structlearn.torch_utils.restore_state import preserve_python_rng_state
+from structlearn.torch_utils.restore_state import (
+    current_device,
+    preserve_python_rng_state,
+    preserve_rng_state,
+    seed_generators,
+)
 
 T = TypeVar("T")
 _Tasks = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]
@@ -28,25 +36,31 @@ class ReaderThreads:
 
     Args:
         name: name of the data in errors.
-        count: number of threads. A single one restores the generators of Python and numpy after each task.
-        deadline_s: how long a wait may last without a call of :meth:`report_progress`.
+        count: number of threads.
+        deadline_s: how long a wait may last while none of its tasks ends and nothing calls :meth:`report_progress`.
+        runs_user_code: whether tasks may draw from the generators of Python and numpy. A single thread then restores
+            them after each task.
 
     Attributes:
         exclusive: whether the user's code needs torch's global generator, as ``torch.manual_seed`` does. Dropout draws
             from that one, so tasks must then run only while the training thread waits for them.
     """
 
-    def __init__(self, name: str, count: int, deadline_s: float) -> None:
+    def __init__(self, name: str, count: int, deadline_s: float, *, runs_user_code: bool = True) -> None:
         self.count, self.exclusive = count, False
-        self._name, self._deadline_s, self._last_progress = name, deadline_s, 0.0
+        self._name, self._deadline_s, self._has_progressed = name, deadline_s, False
         self._tasks: _Tasks = SimpleQueue()
-        arguments = self._tasks, count == 1, gpu_initializer()
+        arguments = self._tasks, runs_user_code and count == 1, gpu_initializer()
         threads = [
             threading.Thread(target=_work, args=arguments, name="structlearn-read", daemon=True) for _ in range(count)
         ]
         for thread in threads:
             thread.start()
-        weakref.finalize(self, _stop, self._tasks, threads, threading.get_ident())
+        self._finalizer = weakref.finalize(self, _stop, self._tasks, threads, threading.get_ident())
+
+    def close(self) -> None:
+        """End the threads now. Otherwise they end with this object."""
+        self._finalizer()
 
     def submit(self, task: Callable[[], T]) -> Future[T]:
         """Queue a task."""
@@ -56,29 +70,37 @@ class ReaderThreads:
 
     def report_progress(self) -> None:
         """Restart the deadline. A task that reads many samples calls this as they arrive."""
-        self._last_progress = time.monotonic()
+        self._has_progressed = True
 
-    def result(self, future: Future[T]) -> T:
-        """Wait for a task, and return its result or raise its error. Raises RunError at the deadline."""
-        began = time.monotonic()
-        while not future.done():
-            left = max(began, self._last_progress) + self._deadline_s - time.monotonic()
-            if left <= 0:
+    def wait(self, tasks: Iterable[Future[Any]]) -> None:
+        """Wait until all tasks have ended. Raises RunError at the deadline."""
+        running = {task for task in tasks if not task.done()}
+        # Intervals are counted instead of reading a clock, which goes on while the job is suspended.
+        interval_s, silent_s = min(1.0, self._deadline_s / 10), 0.0
+        while running:
+            if silent_s >= self._deadline_s:
                 raise RunError(
                     f"{self._name} gave no sample for {self._deadline_s:g} s; find out what it waits for or, if it is "
                     f"that slow, raise compute.deadline_s"
                 )
-            wait([future], left)
+            self._has_progressed = False
+            # Wake up once, not per task: each wake-up takes a core and the GIL from the threads.
+            ended, running = wait(running, interval_s)
+            silent_s = 0.0 if ended or self._has_progressed else silent_s + interval_s
+
+    def result(self, future: Future[T]) -> T:
+        """Wait for a task, and return its result or raise its error. Raises RunError at the deadline."""
+        self.wait([future])
         return future.result()
 
     def call(self, task: Callable[[], T]) -> T:
         """Run a task and wait for it. torch's global generators are left as they are."""
-        with preserve_torch_rngs():
+        with preserve_rng_state(current_device()):
             return self.result(self.submit(task))
 
     def detect_global_rng(self, task: Callable[[], object]) -> None:
         """Run a task, and set :attr:`exclusive` if it has touched torch's global generator."""
-        with preserve_torch_rngs():
+        with preserve_rng_state(current_device()):
             torch.rand(1)  # no seed gives the state after this
             before = torch.get_rng_state()
             self.result(self.submit(task))
@@ -89,8 +111,19 @@ class ReaderThreads:
         private = ThreadLocalRng(seed)
         if not self.exclusive:
             return private
-        seed_torch_rngs(seed)
+        seed_generators(current_device(), seed)
         return nullcontext()
+
+
+def gpu_initializer() -> Callable[[], None]:
+    """Return a function that gives another thread this thread's GPU. A new thread is on GPU 0, that of another rank."""
+    device = current_device()
+
+    def initialize() -> None:
+        if device.type == "cuda":
+            torch.cuda.set_device(device)
+
+    return initialize
 
 
 def _work(tasks: _Tasks, restores: bool, initialize: Callable[[], None]) -> None:
@@ -114,8 +147,12 @@ def _run(future: Future[T], task: Callable[[], T], context: AbstractContextManag
 
 def _stop(tasks: _Tasks, threads: list[threading.Thread], owner: int) -> None:
     """End the threads. The process aborts if it exits while one of them is inside torch, so they get some time."""
+    with suppress(Empty):
+        while True:
+            tasks.get_nowait()  # nothing waits for these any more
     for _ in threads:
         tasks.put(None)
-    end = time.monotonic() + _EXIT_WAIT_S
-    for thread in threads if threading.get_ident() == owner else ():
-        thread.join(max(0.0, end - time.monotonic()))
+    if threading.get_ident() == owner:
+        end = time.monotonic() + _EXIT_WAIT_S
+        for thread in threads:
+            thread.join(max(0.0, end - time.monotonic()))

@@ -14,8 +14,12 @@ import numpy as np
 import torch
 from torch.overrides import TorchFunctionMode
 
-from structlearn.hpc.data.custom.current_gpu import current_gpu
-from structlearn.torch_utils.restore_state import preserve_python_rng_state
+from structlearn.torch_utils.restore_state import (
+    current_device,
+    preserve_python_rng_state,
+    preserve_rng_state,
+    seed_generators,
+)
 
 _RANDOM_FUNCTIONS: Final = frozenset(
     {torch.rand, torch.randn, torch.randint, torch.randperm, torch.normal, torch.bernoulli, torch.multinomial}
@@ -30,25 +34,10 @@ _RANDOM_LIKE_FUNCTIONS: Final[Mapping[Any, str]] = {torch.rand_like: "uniform_",
 
 
 @contextmanager
-def preserve_torch_rngs() -> Iterator[None]:
-    """Restore torch's global generators on exit: the CPU's, and that of this rank's GPU."""
-    gpu = current_gpu()
-    with torch.random.fork_rng(devices=[] if gpu is None else [gpu]):
-        yield
-
-
-def seed_torch_rngs(seed: int) -> None:
-    """Seed the generators that :func:`preserve_torch_rngs` restores. `torch.manual_seed` would seed every GPU."""
-    torch.default_generator.manual_seed(seed)
-    if current_gpu() is not None:
-        torch.cuda.manual_seed(seed)
-
-
-@contextmanager
 def seeded_global_rngs(seed: int) -> Iterator[None]:
     """Seed the global generators, and restore their states on exit. For the main thread only."""
-    with preserve_torch_rngs(), preserve_python_rng_state():
-        seed_torch_rngs(seed)
+    with preserve_rng_state(current_device()), preserve_python_rng_state():
+        seed_generators(current_device(), seed)
         _seed_python_and_numpy(seed)
         yield
 
