@@ -18,7 +18,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.gloo_communicator import GlooCommunicator
 from structlearn.hpc.comm.rendezvous import Library, start_store
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
-from structlearn.hpc.config.checks.backend_checks import is_asynchronous, launcher_problems
+from structlearn.hpc.config.checks.backend_checks import launcher_problems
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.console import print_line
 from structlearn.hpc.errors import EXIT_STOPPED, ConfigError, RankTimeoutError, RunError
@@ -67,7 +67,7 @@ def select_backend(
         else:
             debug = " (NCCL_DEBUG=INFO shows more)" if library == "nccl" and on_gpu else ""
             raise RunError(f"compute.backend: got {backend}, but {'; '.join([started, *hidden])}{debug}; use auto")
-    if is_asynchronous(config.exchange) and (on_gpu or name != "MPI"):
+    if config.exchange.is_asynchronous and (on_gpu or name != "MPI"):
         reasons.append(f"the messages of {config.exchange.name} always go through MPI and the host")
     if on_gpu:
         reasons += [configure_device_pointers(config, comm, device)] if name == "MPI" else []

@@ -20,7 +20,6 @@ import torch
 from structlearn.hpc.accelerator.device_setup import device_identity
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import FlatBuffer
-from structlearn.hpc.config.checks.backend_checks import is_asynchronous
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import NoExchange
 from structlearn.hpc.errors import RunError
@@ -66,7 +65,7 @@ def devices_mutually_visible(comm: Communicator, device: torch.device) -> bool:
 
 def uses_allreduce(config: Config) -> bool:
     """Return whether the strategy blocks on sums. Otherwise trials, which may crash a library, are skipped."""
-    return not is_asynchronous(config.exchange) and not isinstance(config.exchange, NoExchange)
+    return not config.exchange.is_asynchronous and not isinstance(config.exchange, NoExchange)
 
 
 def device_pointers_work(comm: Communicator, device: torch.device) -> bool:

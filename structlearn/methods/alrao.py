@@ -6,12 +6,13 @@ from pydantic import Field, Strict, model_validator
 from pydantic_core import ArgsKwargs
 
 from structlearn import method_defaults as defaults
-from structlearn.methods.method import Method, Setting
+from structlearn.methods.method import Setting
+from structlearn.methods.optimizer_method import OptimizerMethod
 from structlearn.methods.options import Count, Flag, Fraction, NonNegative, Positive, Text, section
 from structlearn.methods.task_kinds import refuse_tasks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from torch import nn
 
@@ -23,7 +24,7 @@ WIDE_ADAM_INTERVAL: Final = {"lr_min": defaults.ALRAO_LR_MIN, "lr_max": 0.1}
 
 
 @section
-class AllRates(Method):
+class AllRates(OptimizerMethod):
     """Options common to both forms of Alrao: a random learning rate for every unit, and several output layers (heads).
 
     The optimizer's ``lr`` is a factor on all rates.
@@ -58,7 +59,9 @@ class AllRates(Method):
     units with too high a rate from diverging; null: no limit, as in Wolinski 2020.
     """
 
-    key = "optimizer"
+    has_own_loss = True
+    has_lr_per_unit = True
+    supports_groups = False
     stream = "heads"
     last = True  # it wraps the whole model
 
@@ -78,9 +81,30 @@ class AllRates(Method):
             head=self.head, theta=self.theta, per=self.per, same=setting.keeps(model),
         )  # fmt: skip
 
-    def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":
+    def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":  # type: ignore[override]
         """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         raise NotImplementedError
+
+    def optimizer_class(self) -> "type[PerUnit]":
+        """Return the base class of optimizers with a rate for every unit."""
+        from structlearn.alrao import PerUnit
+
+        return PerUnit
+
+    def build(self, model: "nn.Module", groups: "Iterable[Any]", seed: int | None, rank: int = 0) -> "PerUnit":
+        """Return the optimizer, which finds the units in the model."""
+        import torch
+
+        from structlearn.seeding import seed_for
+
+        if seed is None:
+            return self.optimizer(model, int(torch.randint(2**62, (), device="cpu")))
+        return self.optimizer(model, seed_for(seed, "rates", rank) if self.differs_by_rank else seed_for(seed, "rates"))
+
+    @property
+    def differs_by_rank(self) -> bool:
+        """Whether each rank draws its own rates, which only a run offers."""
+        return False
 
     def _optimizer_options(self, seed: int) -> dict[str, Any]:
         names = ("lr_min", "lr_max", "frozen", "weight_decay", "decay", "clip_units")
@@ -106,7 +130,7 @@ class alrao(AllRates):
     nesterov: Flag = False
     """Use Nesterov's form of momentum."""
 
-    def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":
+    def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":  # type: ignore[override]
         """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         from structlearn.alrao import SGD
 
@@ -145,7 +169,7 @@ class alrao_adam(AllRates):
         completed = WIDE_ADAM_INTERVAL | given
         return ArgsKwargs(values.args, completed) if isinstance(values, ArgsKwargs) else completed
 
-    def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":
+    def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":  # type: ignore[override]
         """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         from structlearn.alrao import Adam
 

@@ -36,6 +36,7 @@ class ema(EmaOptions, Method):
     name: Literal["ema"] = "ema"
 
     key = ""
+    averages_weights = True
     last = True  # the average is that of weights after all changes
 
     def act(self, model: "nn.Module", setting: Setting) -> "MovingAverage":

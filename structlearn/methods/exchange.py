@@ -4,16 +4,26 @@ from typing import Annotated, Literal
 
 from pydantic import Field, Strict
 
+from structlearn.methods.facts import MethodFacts
 from structlearn.methods.method import Method
 from structlearn.methods.options import Count, PathText, Positive, section
 
 Compression = Literal["none", "bf16", "int8", "sign"]
 
 
-class ExchangeMethod(Method):
-    """Base class of the methods by which ranks share their weights. :mod:`structlearn.hpc.exchange` implements them."""
+class ExchangeOptions(MethodFacts):
+    """Base class of the options of all exchanges, also of those that only a run offers."""
 
     key = "exchange"
+
+    @property
+    def has_dedicated_server(self) -> bool:
+        """Whether rank 0 is a parameter server that does not train."""
+        return False
+
+
+class ExchangeMethod(ExchangeOptions, Method):
+    """Base class of the methods by which ranks share their weights. :mod:`structlearn.hpc.exchange` implements them."""
 
 
 @section
@@ -130,3 +140,5 @@ class gossip(ExchangeMethod):
     """Swap differences of the trained weights with fixed neighbors, in 16, 8 or 1 bit each, with error feedback. A rank
     has up to four neighbors, or two with `peers: ring`.
     """
+
+    is_asynchronous = True

@@ -31,6 +31,8 @@ To add a method:
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
+from structlearn.methods.facts import MethodFacts
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
@@ -106,7 +108,7 @@ class MissingArgumentError(ValueError):
     """A method needs an argument of `prepare` that was not given."""
 
 
-class Method:
+class Method(MethodFacts):
     """Base class of training methods: the options, and the hooks that apply the method to a model.
 
     A subclass is decorated with :func:`~structlearn.methods.options.section`, declares its options as fields, and
@@ -117,10 +119,6 @@ class Method:
     in its checkpoints. The hook's `answer` changes only ``run.export_model()``, not the result of a run.
     """
 
-    name: str
-    """Name of the method, by default that of its class."""
-    key: ClassVar[str] = "regularizers"
-    """The section of a run's configuration that accepts the method; empty if none does."""
     stream: ClassVar[Literal["pruning", "heads"]] = "pruning"
     """The random stream from which :meth:`convert` draws new weights, if the training has a seed."""
     first: ClassVar[bool] = False
@@ -128,20 +126,13 @@ class Method:
     last: ClassVar[bool] = False
     """Whether to apply the method after the others, because it wraps the whole model or uses their results."""
 
-    undecayed: ClassVar[str] = ""
-    """Description of the method's parameters that must not have weight decay; empty if there are none."""
-
     def __init_subclass__(cls) -> None:
         """Default `name` to the class name, unless `name` is a field."""
         super().__init_subclass__()
-        option = any("name" in vars(each).get("__annotations__", {}) for each in cls.__mro__ if each is not Method)
-        if not option and not hasattr(cls, "name"):
+        bases = [base for base in cls.__mro__ if base is not MethodFacts]
+        is_option = any("name" in vars(base).get("__annotations__", {}) for base in bases)
+        if not is_option and not hasattr(cls, "name"):
             cls.name = cls.__name__
-
-    @property
-    def has_auto_strength(self) -> bool:
-        """Whether the method's strength is `auto`."""
-        return False
 
     def overridden_options(self) -> "Iterator[tuple[str, str]]":
         """Yield (option, reason) for each option that another option overrides. New trainings reject these.

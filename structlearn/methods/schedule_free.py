@@ -3,7 +3,8 @@
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from structlearn import method_defaults as defaults
-from structlearn.methods.method import Method, Setting
+from structlearn.methods.method import Setting
+from structlearn.methods.optimizer_method import OptimizerMethod
 from structlearn.methods.options import Fraction, Natural, NonNegative, Positive, initial_decay, section
 
 if TYPE_CHECKING:
@@ -18,7 +19,7 @@ AUTO_SETTING: Final[dict[str, Any]] = {"lr": 1.0, "betas": (0.9, 0.99), "warmup_
 
 
 @section
-class ScheduleFreeMethod(Method):
+class ScheduleFreeMethod(OptimizerMethod):
     """Options common to `auto` and `schedule_free`. Both evaluate and export an average of the weights."""
 
     weight_decay: NonNegative | Literal["auto"] = 0.0
@@ -27,14 +28,25 @@ class ScheduleFreeMethod(Method):
     """Parameters that weight decay acts on. all: every one; weights: neither biases nor the scales and shifts of
     normalizations."""
 
-    key = "optimizer"
-    last = True  # it sees the gradients after penalties and masks
+    averages_weights = True
+    can_reset = False  # the average is in the optimizer's state
+
+    @property
+    def needs_validation(self) -> bool:
+        """Whether `weight_decay` is `auto`."""
+        return self.weight_decay == "auto"
+
+    def optimizer_class(self) -> "type[ScheduleFreeAdamW]":
+        """Return the class of the optimizer."""
+        from structlearn.schedule_free import ScheduleFreeAdamW
+
+        return ScheduleFreeAdamW
 
     def optimizer(self, parameters: "Iterable[Any]") -> "ScheduleFreeAdamW":
         """Return the optimizer for parameters or parameter groups."""
-        from structlearn.schedule_free import ScheduleFreeAdamW
-
-        return ScheduleFreeAdamW(parameters, weight_decay=initial_decay(self.weight_decay), **self._optimizer_options())
+        return self.optimizer_class()(
+            parameters, weight_decay=initial_decay(self.weight_decay), **self._optimizer_options()
+        )
 
     def _optimizer_options(self) -> dict[str, Any]:
         raise NotImplementedError
@@ -73,6 +85,8 @@ class auto(ScheduleFreeMethod):
     """
 
     name: Literal["auto"] = "auto"
+
+    chooses_lr = True
 
     def _optimizer_options(self) -> dict[str, Any]:
         return AUTO_SETTING

@@ -40,6 +40,7 @@ class swa(SwaOptions, Method):
     """Total number of optimizer steps; for a lottery ticket, those of one level."""
 
     key = ""
+    averages_weights = True
     last = True  # the mean is that of weights after all changes
 
     def act(self, model: "nn.Module", setting: Setting) -> "UniformAverage":

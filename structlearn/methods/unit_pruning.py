@@ -59,6 +59,11 @@ class UnitRemoval(Method):
         """The size to prune to, by cuts between steps; None if the method cuts at the ends of epochs."""
         return None
 
+    @property
+    def needs_validation(self) -> bool:
+        """Whether the validation score decides when pruning ends."""
+        return self.size_target is None
+
     def shrinks(self, *, sgd: bool) -> bool:
         """Return whether the method takes proximal steps, given whether the optimizer is torch's SGD."""
         return False

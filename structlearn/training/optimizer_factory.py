@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-import torch
 from torch.optim import SGD, Optimizer
 
 from structlearn import method_defaults as defaults
-from structlearn.methods.alrao import AllRates
+from structlearn.methods.optimizer_method import find_optimizer_method
 from structlearn.methods.options import initial_decay
-from structlearn.methods.schedule_free import ScheduleFreeMethod
-from structlearn.seeding import seed_for
 from structlearn.training.compatibility import is_scaled
 from structlearn.weight_decay import make_param_groups, no_decay_parameters
 
@@ -39,15 +36,13 @@ def create_optimizer(
             f"run.optimizer makes the optimizer itself; give the class and its options: "
             f"run.optimizer(torch.optim.{type(factory).__name__}, lr=...)"
         )
-    own = next((each for each in methods if isinstance(each, AllRates | ScheduleFreeMethod)), None)
+    trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    groups = make_param_groups(trainable, no_decay_parameters(model, optimizer_decay(methods, decay)))
+    own = find_optimizer_method(methods)
     if own is not None:
         if factory is not None or options or decay != "all":
             raise ValueError(f"{own.name} has an optimizer of its own; call optimizer() without arguments")
-        if isinstance(own, AllRates):
-            return own.optimizer(
-                model, int(torch.randint(2**62, (), device="cpu")) if seed is None else seed_for(seed, "rates")
-            )
-        factory = own.optimizer
+        return own.build(model, groups, seed)
     if factory is None:
         scaled = any(map(is_scaled, methods))
         lr = defaults.SCALED_SGD_LR if scaled else defaults.SGD_LR
@@ -55,10 +50,10 @@ def create_optimizer(
         factory, options = SGD, {"lr": lr, "momentum": momentum, **options}
     if "weight_decay" in options:
         options = {**options, "weight_decay": initial_decay(options["weight_decay"])}
-    trainable = [each for each in model.parameters() if each.requires_grad]
-    return factory(make_param_groups(trainable, no_decay_parameters(model, optimizer_decay(methods, decay))), **options)
+    return factory(groups, **options)
 
 
 def optimizer_decay(methods: Sequence[Method], given: Decay) -> Decay:
     """Return the parameters that weight decay applies to: as given, unless a method has its own optimizer."""
-    return next((method.decay for method in methods if isinstance(method, ScheduleFreeMethod)), given)
+    own = find_optimizer_method(methods)
+    return given if own is None else own.decay

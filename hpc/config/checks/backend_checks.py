@@ -3,14 +3,9 @@
 from collections.abc import Iterator
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.exchange import Downpour, Easgd, ExchangeConfig, Gossip
+from structlearn.hpc.config.sections.exchange import Easgd
 from structlearn.hpc.machine.cores_and_mpi import count_cuda_devices
 from structlearn.hpc.machine.launcher import needs_mpi_message
-
-
-def is_asynchronous(exchange: ExchangeConfig) -> bool:
-    """Return whether a strategy sends messages between single ranks, which only MPI carries."""
-    return isinstance(exchange, Gossip | Downpour) or (isinstance(exchange, Easgd) and exchange.mode == "async")
 
 
 def backend_problems(config: Config, local_ranks: int | None) -> Iterator[str]:
@@ -31,7 +26,7 @@ def launcher_problems(config: Config, torch_launcher: str, world_size: int) -> I
     """Check that nothing needs MPI if ``torch_launcher`` (torchrun; empty if none) has started the ranks."""
     if not torch_launcher:
         return
-    if is_asynchronous(config.exchange):
+    if config.exchange.is_asynchronous:
         what = f"exchange.name: {config.exchange.name}{' with mode: async' * isinstance(config.exchange, Easgd)}"
         yield needs_mpi_message(what, torch_launcher, world_size, "Use sync, persyn, or easgd with mode: sync")
     if config.compute.backend == "mpi":

@@ -5,7 +5,7 @@ from typing import Annotated, Final, Literal
 from pydantic import Field, Strict, Tag
 
 from structlearn.hpc.config.sections.named_unions import name_discriminator
-from structlearn.methods.exchange import gossip, local_sgd
+from structlearn.methods.exchange import ExchangeOptions, gossip, local_sgd
 from structlearn.methods.options import Count, Positive, section
 
 HOST_BUCKET_MB: Final = 2.0
@@ -13,7 +13,7 @@ NCCL_BUCKET_MB: Final = 25.0
 
 
 @section
-class NoExchange:
+class NoExchange(ExchangeOptions):
     """Every rank trains independently; the run's result is the model of rank 0."""
 
     name: Literal["none"] = "none"
@@ -24,7 +24,7 @@ class NoExchange:
 
 
 @section
-class Sync:
+class Sync(ExchangeOptions):
     """All-reduce the gradients at every step, overlapped with backward, as in DDP (Blot 2018, algorithm 1).
 
     With `compress: powersgd`:
@@ -77,7 +77,7 @@ Gossip = gossip
 
 
 @section
-class Easgd:
+class Easgd(ExchangeOptions):
     """Pull the ranks and a center variable towards each other every ``tau`` steps (EASGD; Blot 2018, section 2.3.3.2).
 
     The center variable is the run's result.
@@ -107,9 +107,19 @@ class Easgd:
     never.
     """
 
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether there is a parameter server."""
+        return self.mode == "async"
+
+    @property
+    def has_dedicated_server(self) -> bool:
+        """Whether rank 0 is a parameter server that does not train."""
+        return self.is_asynchronous and self.master == "own"
+
 
 @section
-class Downpour:
+class Downpour(ExchangeOptions):
     """Send each rank's updates to a parameter server, and continue from its weights (Blot 2018, section 2.3.3.3).
 
     Ranks do so asynchronously. The server's weights are the run's result.
@@ -131,9 +141,16 @@ class Downpour:
     never.
     """
 
+    is_asynchronous = True
+
+    @property
+    def has_dedicated_server(self) -> bool:
+        """Whether rank 0 is a parameter server that does not train."""
+        return self.master == "own"
+
 
 @section
-class AutoExchange:
+class AutoExchange(ExchangeOptions):
     """Measure the step, the link and the ranks' speeds at the start, and choose an exchange that suits them.
 
     It takes the first of these that adds less than 10 % to a step:
@@ -172,9 +189,6 @@ ExchangeConfig = Annotated[
 ]
 
 
-def count_workers(exchange: ExchangeConfig, ranks: int) -> int:
+def count_workers(exchange: ExchangeOptions, ranks: int) -> int:
     """Return the number of ranks that train: all, unless rank 0 is a dedicated parameter server."""
-    if isinstance(exchange, Easgd) and exchange.mode == "sync":
-        return ranks
-    dedicated = isinstance(exchange, Easgd | Downpour) and exchange.master == "own" and ranks > 1
-    return ranks - dedicated
+    return ranks - 1 if exchange.has_dedicated_server and ranks > 1 else ranks

@@ -9,6 +9,7 @@ from structlearn import method_defaults as defaults
 from structlearn import methods
 from structlearn.hpc.config.sections.custom_code import IMPORT_PATH, CustomSection, collect_options
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
+from structlearn.methods.facts import MethodFacts
 from structlearn.methods.options import Count, Flag, Fraction, Natural, NonNegative, Positive, Text, section
 from structlearn.spellings import value_aliases
 
@@ -50,7 +51,7 @@ class ParamGroup:
 
 
 @section
-class OptimizerSection:
+class OptimizerSection(MethodFacts):
     """Keys common to all optimizers. The update rules are those of torch.optim."""
 
     weight_decay: NonNegative | Literal["auto"] = 0.0
@@ -78,6 +79,18 @@ class OptimizerSection:
     after them. Otherwise each module with a weight matrix or filters is a layer, with the normalization after it. The
     order is that in which the model registers its modules; if its forward pass has another, use `groups`. The record's
     `lr` is that of the top layer with parameters in no group. null: none. Not with Alrao or `prodigy`."""
+
+    key = "optimizer"
+
+    @property
+    def needs_validation(self) -> bool:
+        """Whether `weight_decay` is `auto`."""
+        return self.weight_decay == "auto"
+
+    @property
+    def drops_heads(self) -> bool:
+        """Whether copies of the output layer are removed during the run."""
+        return False
 
 
 @section
@@ -155,6 +168,16 @@ class PerUnit(OptimizerSection):
     """Steps between two entries of the copies' posterior probabilities in the record's /alrao; null: only at the ends
     of epochs."""
 
+    @property
+    def differs_by_rank(self) -> bool:
+        """Whether each rank draws its own rates."""
+        return self.rates == "per_rank"
+
+    @property
+    def drops_heads(self) -> bool:
+        """Whether `drop_heads_after` is given."""
+        return self.drop_heads_after is not None
+
 
 @section
 class Alrao(PerUnit, methods.alrao):
@@ -230,6 +253,9 @@ class Prodigy(OptimizerSection):
     """Use Adam's bias correction."""
     safeguard_warmup: Flag = False
     """Keep a warm-up from inflating the estimate."""
+
+    can_reset = False
+    chooses_lr = True
 
 
 @section
