@@ -25,5 +25,5 @@ repos:
         name: lint-imports
         entry: lint-imports
         language: system
-        files: ^(structlearn|hpc|jobs|analysis)/.*\.py$|^(setup|_structlearn_aliases)\.py$|^pyproject\.toml$
+        files: ^(structlearn|hpc|jobs|analysis)/.*\.py$|^(setup|_structlearn_aliases)\.py$|^\.importlinter$
         pass_filenames: false

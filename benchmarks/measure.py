@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from structlearn.hpc.process_setup import keep_freed_memory
+from structlearn.hpc.startup.process_setup import keep_freed_memory
 from structlearn.hpc.trained.latency import processor_name
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 

@@ -7,7 +7,7 @@ from typing import Any
 import typer
 from website.entries import Entry, markdown
 
-from structlearn.hpc.errors import EXIT_STOPPED, ConfigError, RunError
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.jobs.cli import app
 from structlearn.jobs.cli.override_command import OverrideCommand
 

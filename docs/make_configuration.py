@@ -11,6 +11,7 @@ from pydantic import TypeAdapter
 from website.entries import Entry, markdown
 from website.schema_text import Schema, choice_names, describe_type, show_value, subsections
 
+from structlearn.arguments.spellings import ALIASES, KeyAlias
 from structlearn.hpc.config.data_files.locate import PUBLISHED_DATASETS
 from structlearn.hpc.config.derived_defaults import REDUCED_LR, SCALED_LAYER_LRS, SIGMOID_LR
 from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
@@ -21,7 +22,6 @@ from structlearn.jobs.sweep.expansion import MAX_RUNS, Sweep
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.script_runs import ScriptOptions
 from structlearn.methods.options import add_field_descriptions
-from structlearn.spellings import ALIASES, KeyAlias
 
 GROUPS = {
     "What to train": ("data", "model", "task", "loss"),

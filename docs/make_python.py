@@ -155,7 +155,7 @@ def _extending() -> Iterator[Part]:
     yield from _top_level("extending")
     for name in (
         "methods.method.Method", "methods.options.section", "methods.method.Setting", "regularizers.Regularizer",
-        "step_hook.StepHook", "pruning.Pruner", "models.base.Residual",
+        "interfaces.step_hook.StepHook", "pruning.Pruner", "models.base.Residual",
     ):  # fmt: skip
         yield from _entry(name)
 

@@ -37,9 +37,9 @@ import numpy as np
 import torch
 from q_learning_parts import GAMES, SCALES, Learner, Memory, World
 
-from structlearn.checks import check_choice, check_count, check_interval, check_share
+from structlearn.arguments.checks import check_choice, check_count, check_interval, check_share
 from structlearn.models.activations import ACTIVATIONS
-from structlearn.seeding import make_generator, seed_for
+from structlearn.torch_utils.seeding import make_generator, seed_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

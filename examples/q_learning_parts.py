@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from structlearn import alrao
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 from structlearn.models import mlp
-from structlearn.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 if TYPE_CHECKING:
     from deep_q_learning import Settings

@@ -34,8 +34,8 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.data import DataSet, InMemoryLoader
 from structlearn.pruning import BnLasso, Norm, Pruner, ScaLP
-from structlearn.seeding import seed_for
 from structlearn.structure import Structure
+from structlearn.torch_utils.seeding import seed_for
 
 PRUNERS: dict[str, type[Pruner]] = {
     "scalp": ScaLP, "norm": Norm, "bn_lasso": BnLasso, "shrinknets": shrinknets.ShrinkNets,

@@ -27,8 +27,8 @@ from structlearn.analysis.experiment import save_measurements
 from structlearn.analysis.plots.sparsity_levels import levels
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.dotted_keys import flatten_keys
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.sweep.expansion import Sweep, SweepRun, iter_combinations, load_sweep
 from structlearn.jobs.sweep.sweep_folder import SweepFolder

@@ -13,9 +13,9 @@ from torch import Tensor
 
 from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.components import Components
 from structlearn.hpc.exchange import Pause
-from structlearn.hpc.run_state import RunState
+from structlearn.hpc.state.components import Components
+from structlearn.hpc.state.run_state import RunState
 from structlearn.schedule_free import AutoRate
 from structlearn.schedule_free.auto_rate import MAX_RECOVERIES
 from structlearn.schedule_free.rate_probe import PROBE_STEPS

@@ -11,13 +11,10 @@ import torch
 
 from structlearn.hpc.accelerator.narrow_convolutions import NarrowConvolutionGuard
 from structlearn.hpc.callbacks.callback_list import ENDED_BY_CALLBACK
-from structlearn.hpc.checkpoint_schedule import CheckpointSchedule
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.components import Components
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.divergence import DivergenceRecovery
-from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.exchange import Pause
 from structlearn.hpc.methods.adjust_strengths import adjust_strengths
 from structlearn.hpc.methods.pretrained.uncut_teacher import copy_teacher_if_due
@@ -26,7 +23,10 @@ from structlearn.hpc.methods.weight_averaging import batch_norm_inputs, use_eval
 from structlearn.hpc.reporting.phase_timer import PhaseTimer
 from structlearn.hpc.reporting.progress_display import ProgressDisplay
 from structlearn.hpc.reporting.reporter import Reporter
-from structlearn.hpc.run_state import RunState
+from structlearn.hpc.runtime.errors import RankTimeoutError, RunError
+from structlearn.hpc.state.checkpoint_schedule import CheckpointSchedule
+from structlearn.hpc.state.components import Components
+from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.gradient_accumulation import GradientAccumulator
 from structlearn.hpc.task.model_call import ForwardFn

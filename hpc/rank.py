@@ -18,16 +18,16 @@ from structlearn.hpc.comm.ulfm import UlfmCommunicator
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.done_marker import fingerprint_inputs, write_done_marker
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.machine.launcher import detect_launch
-from structlearn.hpc.process_setup import set_up_process
-from structlearn.hpc.rank_frame import rank_process, run_connected
 from structlearn.hpc.recovery.abort import abort_all_ranks, exit_on_device_failure
 from structlearn.hpc.recovery.stack_sampler import sampling_stack
 from structlearn.hpc.run_folder import read_status
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.startup.process_setup import set_up_process
+from structlearn.hpc.startup.rank_frame import rank_process, run_connected
 
 
 def run_rank(config: Config, stop: StopRequest, *, progress: str = "auto", as_json: bool = False) -> int:

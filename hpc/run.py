@@ -18,7 +18,6 @@ from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.auto_exchange.choice import apply_choice, choose_exchange, earlier_choice
 from structlearn.hpc.callbacks.build_callbacks import build_callbacks
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.components import Components, StopFlag
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import check_can_resume, check_same_experiment, freeze_config
@@ -27,17 +26,16 @@ from structlearn.hpc.config.identity import added_key_defaults, compute_run_id
 from structlearn.hpc.config.loading import config_to_dict, config_to_yaml
 from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.exchange import AutoExchange, Gossip, count_workers
 from structlearn.hpc.config.source_checksums import custom_source_checksums
-from structlearn.hpc.console import message_stream, print_line
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.data.split_overlap import overlap_warnings
 from structlearn.hpc.data.split_summary import describe_split
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import EXIT_STOPPED, ConfigError
 from structlearn.hpc.exchange import PauseSchedule
 from structlearn.hpc.exchange.gossip_peers import matrix_checksum
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
@@ -45,7 +43,6 @@ from structlearn.hpc.files.heartbeat import Heartbeat, remove_heartbeats_from
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.files.record_writer import RecordWriter
 from structlearn.hpc.files.software_versions import software_versions
-from structlearn.hpc.loggers import RunLoggers
 from structlearn.hpc.methods.build_model import is_sized_by_data
 from structlearn.hpc.methods.pretrained import data_inheritance, load_weights
 from structlearn.hpc.methods.run_model import build_run_model
@@ -54,6 +51,7 @@ from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
 from structlearn.hpc.recovery.resume import reason_not_resumable, restore_checkpoint
 from structlearn.hpc.reporting.final_table import print_final_report, print_final_tables
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
+from structlearn.hpc.reporting.loggers import RunLoggers
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, TeeDisplay, open_display
 from structlearn.hpc.run_folder import (
     CHECKPOINTS_DIR,
@@ -64,8 +62,10 @@ from structlearn.hpc.run_folder import (
     is_resumable,
     last_saved_epoch,
 )
-from structlearn.hpc.run_length import RunLength
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.console import message_stream, print_line
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.state.components import Components, StopFlag
 from structlearn.methods.sparsity import ticket
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 

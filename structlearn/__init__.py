@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from structlearn import methods as methods
     from structlearn.hpc.callbacks.callback import Callback as Callback
     from structlearn.hpc.callbacks.callback import CallbackContext as CallbackContext
-    from structlearn.hpc.errors import ConfigError as ConfigError
-    from structlearn.hpc.errors import RunError as RunError
     from structlearn.hpc.own_loop import DistributedTraining as DistributedTraining
+    from structlearn.hpc.runtime.errors import ConfigError as ConfigError
+    from structlearn.hpc.runtime.errors import RunError as RunError
     from structlearn.hpc.script.job import Job as Job
     from structlearn.hpc.script.job import job as job
     from structlearn.hpc.trained.predictions import predict as predict
@@ -52,10 +52,10 @@ __all__ = [
 _LAZY_IMPORTS: Final = {
     "Callback": "hpc.callbacks.callback",
     "CallbackContext": "hpc.callbacks.callback",
-    "ConfigError": "hpc.errors",
+    "ConfigError": "hpc.runtime.errors",
     "DistributedTraining": "hpc.own_loop",
     "Job": "hpc.script.job",
-    "RunError": "hpc.errors",
+    "RunError": "hpc.runtime.errors",
     "Training": "training",
     "evaluate": "hpc.trained.score_samples",
     "job": "hpc.script.job",

@@ -26,7 +26,7 @@ import pytest_timeout
 import torch
 from devices import ON_CUDA, SIMULATED
 
-from structlearn.hpc.stop_signals import STOP_SIGNALS
+from structlearn.hpc.runtime.stop_signals import STOP_SIGNALS
 
 ROOT = Path(__file__).parent.parent
 TRANSPORTS: dict[str, dict[str, str]] = runpy.run_path(str(ROOT / "tests" / "support" / "transports.py"))["TRANSPORTS"]

@@ -1,6 +1,6 @@
 """The process of one logger: it follows a run's record, and copies it to a tracker.
 
-`hpc/loggers.py` starts it, and describes the messages on its standard input and output.
+`hpc/reporting/loggers.py` starts it, and describes the messages on its standard input and output.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from structlearn.analysis.metric_columns import logged_modes, metric_columns, me
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.setting_labels import SettingLabels
-from structlearn.spellings import ALIASES, KeyAlias, value_aliases
+from structlearn.arguments.spellings import ALIASES, KeyAlias, value_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

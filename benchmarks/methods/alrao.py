@@ -36,7 +36,7 @@ from torch.profiler import ProfilerActivity, profile
 from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn import alrao, models
 from structlearn.alrao import Switch
-from structlearn.unit_table import build_unit_table
+from structlearn.inspection.unit_table import build_unit_table
 
 HEADS = 10
 BATCH = 32

@@ -25,7 +25,7 @@ import torch
 import structlearn
 from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.landscape import work_sharing
 from structlearn.hpc.trained.landscape.point_evaluator import PointEvaluator
 from structlearn.hpc.trained.landscape.request import LandscapeRequest

@@ -22,7 +22,7 @@ from torch.nn.functional import cross_entropy
 import structlearn
 from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn import methods, models
-from structlearn.process_group import Collectives
+from structlearn.interfaces.process_group import Collectives
 from structlearn.sparse import weight_scores
 from structlearn.sparse.prunable_layers import prunable_layers
 

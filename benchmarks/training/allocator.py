@@ -15,7 +15,7 @@ import torch
 
 from benchmarks.measure import format_ratio, make_parser, publish_table
 from structlearn import models
-from structlearn.hpc.process_setup import keep_freed_memory
+from structlearn.hpc.startup.process_setup import keep_freed_memory
 
 CASES = {"mlp": ((1, 28, 28), 128), "lenet": ((1, 28, 28), 128), "resnet18": ((3, 224, 224), 4)}
 KEEP = {"BENCHMARK_KEEP": "1"}

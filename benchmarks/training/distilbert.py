@@ -27,7 +27,7 @@ from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import load_raw_values, resolve_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "tasks"
 STEPS, WARM_UP_ROUNDS, LR = 2, 2, 5e-5

@@ -48,7 +48,7 @@ from structlearn.hpc.files.record_writer import RecordWriter
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 # ruff: noqa: SLF001 - parts of the engine are what is measured
 

@@ -26,7 +26,7 @@ from structlearn.analysis.experiment import make_run_parser, save_measurements
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.sections.data import ImageFiles
 from structlearn.hpc.data import DataSet, InMemoryLoader, TensorSamples, load_dataset
-from structlearn.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 HERE = Path(__file__).parent
 DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")

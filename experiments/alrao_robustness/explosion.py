@@ -19,7 +19,7 @@ from structlearn.analysis.experiment import save_measurements
 from structlearn.hpc import data
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.data import InMemoryLoader
-from structlearn.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 HERE = Path(__file__).parent
 STEPS: Final = 60

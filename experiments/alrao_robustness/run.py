@@ -27,7 +27,7 @@ from structlearn.hpc import data
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.data import DataSet, InMemoryLoader
-from structlearn.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 HERE = Path(__file__).parent
 COLUMNS = [

@@ -36,7 +36,7 @@ from structlearn.hpc.exchange.gossip_peers import GossipDraws
 from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy
 from structlearn.hpc.exchange.study.mixing_matrices import Floats, is_due
 from structlearn.hpc.exchange.study.replay import EventKind
-from structlearn.seeding import make_generator, seed_for
+from structlearn.torch_utils.seeding import make_generator, seed_for
 
 HERE = Path(__file__).parent
 DEADLINE_S = 120.0

@@ -30,7 +30,7 @@ from structlearn.hpc.exchange.study.mixing_matrices import (
     Tick,
 )
 from structlearn.hpc.exchange.study.simulator import expected_consensus_error, persyn_moments, simulate_consensus_error
-from structlearn.seeding import make_generator
+from structlearn.torch_utils.seeding import make_generator
 
 HERE = Path(__file__).parent
 

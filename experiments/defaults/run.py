@@ -36,10 +36,10 @@ def train(values: dict[str, Any], comm: Any, run_dir: Path) -> dict[str, Any]:
     """Train one run on the ranks that there are, and return its results, or the reason why it is refused."""
     from structlearn.hpc.config.checks.all_checks import check_config
     from structlearn.hpc.config.loading import resolve_config
-    from structlearn.hpc.errors import ConfigError
     from structlearn.hpc.run import train_run
     from structlearn.hpc.run_folder import read_status
-    from structlearn.hpc.stop_signals import StopRequest
+    from structlearn.hpc.runtime.errors import ConfigError
+    from structlearn.hpc.runtime.stop_signals import StopRequest
 
     began = time.perf_counter()
     try:

@@ -32,7 +32,7 @@ from structlearn.initialisation.depth_correlation import correlation_gaps, gap_c
 from structlearn.initialisation.residual_scaling import scale_residuals
 from structlearn.models.activations import activation_gain, activation_layer
 from structlearn.models.base import Residual
-from structlearn.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 HERE = Path(__file__).parent
 DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")

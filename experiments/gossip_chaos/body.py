@@ -37,7 +37,7 @@ from structlearn.hpc.exchange import push_sum
 from structlearn.hpc.exchange.messages.exchanged_tensors import weights_and_buffers
 from structlearn.hpc.exchange.messages.slices import slice_views
 from structlearn.hpc.exchange.study.replay import EventKind
-from structlearn.seeding import make_generator
+from structlearn.torch_utils.seeding import make_generator
 
 EXACT = 1e-6
 """Largest move of the weighted mean, relative to its largest value, where weights travel as they are."""

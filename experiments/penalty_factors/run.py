@@ -34,8 +34,8 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.data import DataSet, InMemoryLoader
 from structlearn.pruning import Norm
-from structlearn.seeding import seed_for
 from structlearn.structure import Structure
+from structlearn.torch_utils.seeding import seed_for
 
 sys.path.append(str(Path(__file__).parents[1]))
 

@@ -23,8 +23,8 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.pruning import BnLasso, Pruner, ScaLP
 from structlearn.pruning.phase_schedule import PhaseSchedule
-from structlearn.seeding import seed_for
 from structlearn.structure import Structure
+from structlearn.torch_utils.seeding import seed_for
 
 sys.path.append(str(Path(__file__).parents[1]))
 

@@ -20,7 +20,7 @@ from structlearn import models
 from structlearn.analysis.experiment import make_run_parser
 from structlearn.hpc.config import yaml_io
 from structlearn.regularizers import Dropout, Regularizer, Reve, Shade
-from structlearn.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 sys.path.append(str(Path(__file__).parents[1]))
 

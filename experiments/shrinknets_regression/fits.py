@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, one_hot
 
 from structlearn.pruning import Norm, Pruner
-from structlearn.seeding import make_generator, seed_for
 from structlearn.shrinknets import ShrinkNets, Switch
 from structlearn.structure import Structure
+from structlearn.torch_utils.seeding import make_generator, seed_for
 
 DEAD = 1e-3  # a column whose norm is less is dead (ShrinkNets draft, section 4.4: if all its weights are)
 

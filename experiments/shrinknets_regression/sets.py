@@ -11,7 +11,7 @@ from torch import Tensor
 
 from structlearn.hpc.data.stratified_sampling import hold_out
 from structlearn.hpc.data.tables.table_file import read_table
-from structlearn.seeding import make_generator
+from structlearn.torch_utils.seeding import make_generator
 
 Array = npt.NDArray[Any]
 HELD_OUT = 0.2  # of all rows, for validation; and as many for the test

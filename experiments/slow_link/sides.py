@@ -24,7 +24,7 @@ from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data.loading.sample_order import rank_batches
 from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import EXCHANGE_FILE
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -40,7 +40,7 @@ from structlearn.hpc.data import DataSet, InMemoryLoader
 from structlearn.hpc.data.dataset import TensorSamples
 from structlearn.models.base import Net, plain_convnet
 from structlearn.regularizers import Dropout, Regularizer, Reve, Shade
-from structlearn.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 HERE = Path(__file__).parent
 

@@ -24,7 +24,7 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data import DataSet, InMemoryLoader
 from structlearn.initialisation import NoEdgeError, edge_of_chaos, initialise, report
-from structlearn.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 sys.path.append(str(Path(__file__).parents[1]))
 

@@ -22,9 +22,9 @@ from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.data.tables.frame_converter import TableOptions
 from structlearn.hpc.data.tables.table_file import read_table
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run import train_run
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 HERE = Path(__file__).parent
 

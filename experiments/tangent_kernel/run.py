@@ -28,7 +28,7 @@ from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data import InMemoryLoader
 from structlearn.initialisation import edge_of_chaos
 from structlearn.models.activations import activation_layer
-from structlearn.seeding import make_generator, seed_for
+from structlearn.torch_utils.seeding import make_generator, seed_for
 
 HERE = Path(__file__).parent
 DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from structlearn.hpc.config.loading import load_config
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 RUN_DIR, VICTIM, STEP, DELAY_S = Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4])
 RANK = int(os.environ["OMPI_COMM_WORLD_RANK"])

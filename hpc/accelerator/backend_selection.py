@@ -20,9 +20,9 @@ from structlearn.hpc.comm.rendezvous import Library, start_store
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.checks.backend_checks import launcher_problems
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import EXIT_STOPPED, ConfigError, RankTimeoutError, RunError
 from structlearn.hpc.machine.interconnect import SLINGSHOT_ADVICE, slingshot_problem
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RankTimeoutError, RunError
 
 TRIAL_TIMEOUT_S: Final = 120.0
 """Longest time for NCCL or gloo to start and pass the trial."""

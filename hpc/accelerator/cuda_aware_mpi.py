@@ -22,7 +22,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import FlatBuffer
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import NoExchange
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 _TEST_SIZES: Final = (7, 2**22)
 """Sizes of the tested messages: a short one, and a long one, which libraries send in another way."""

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 import torch
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 _NO_KERNEL: Final = re.compile(r"no kernel image|invalid device function|NoBinaryForGpu|ARCH_MISMATCH", re.IGNORECASE)
 _BUSY: Final = re.compile(r"out of memory|ALLOC_FAILED|busy or unavailable", re.IGNORECASE)

@@ -30,11 +30,11 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import AutoExchange
 from structlearn.hpc.data import BatchLoader
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.methods.run_model import RunModel
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, EXCHANGE_FILE, has_results
+from structlearn.hpc.runtime.errors import RunError
 
 Choice = dict[str, Any]
 

@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from structlearn.hpc.callbacks.callback import HOOKS, implements
 from structlearn.hpc.config.sections.callbacks import CallbackSection
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.config.user_code import call_user_function, user_error_location
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
-from structlearn.hpc.user_code import call_user_function, user_error_location
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 _OTHER_NAMES: Final = {
     "on_fit_start": "on_train_start",

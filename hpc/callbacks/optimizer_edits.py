@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from structlearn.hpc.callbacks.callback import CallbackContext
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 _UNFREEZE_ADVICE: Final = (
     "to train parameters only from some step on, give them an entry of optimizer.groups with lr: 0, and let the "

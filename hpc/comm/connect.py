@@ -5,8 +5,8 @@ from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.pmi_relay import short_pmi_lines
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.comm.watchdog import Watchdog
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.machine.launcher import LaunchInfo, detect_launch, world_size_mismatch
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 
 def connect_ranks(deadline_s: float, reason: str = "", kind: type[MpiCommunicator] | None = None) -> Communicator:

@@ -14,8 +14,8 @@ from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, P
 from structlearn.hpc.comm.deadlines import ConnectionLostError, call_with_deadline, set_exit_alarm
 from structlearn.hpc.comm.rendezvous import Rendezvous
 from structlearn.hpc.comm.torch_group import GroupAllToAll, PendingWork, TorchGroup
-from structlearn.hpc.errors import ConfigError, RankTimeoutError
 from structlearn.hpc.machine.launcher import needs_mpi_message
+from structlearn.hpc.runtime.errors import ConfigError, RankTimeoutError
 
 _CPU: Final = torch.device("cpu")
 _CLAIM_TIMEOUT_S: Final = 5.0

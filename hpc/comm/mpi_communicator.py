@@ -24,8 +24,8 @@ from structlearn.hpc.comm.deadlines import ConnectionLostError, rank_timeout, se
 from structlearn.hpc.comm.large_counts import split_for_mpi
 from structlearn.hpc.comm.mpi_all_to_all import MpiAllToAll
 from structlearn.hpc.comm.mpi_channel import MpiChannel
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi
+from structlearn.hpc.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

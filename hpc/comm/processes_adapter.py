@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.process_group import Collectives
+from structlearn.interfaces.process_group import Collectives
 
 
 class RankProcesses(Collectives):

@@ -10,7 +10,7 @@ from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, P
 from structlearn.hpc.comm.deadlines import call_with_deadline
 from structlearn.hpc.comm.rendezvous import Library, Rendezvous
 from structlearn.hpc.comm.torch_group import GroupAllToAll, TorchGroup
-from structlearn.hpc.errors import RankTimeoutError
+from structlearn.hpc.runtime.errors import RankTimeoutError
 
 _TRIAL_SIZES: Final = (7, 2**20)
 """A short message and a long one, which libraries send in another way."""

@@ -26,7 +26,7 @@ import numpy as np
 from structlearn.hpc.comm.deadlines import set_exit_alarm
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.watchdog import Watchdog
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 FT_ENABLE_VARIABLE: Final = "OMPI_MCA_mpi_ft_enable"
 """Environment variable that mpiexec --with-ft ulfm sets to 1 for its ranks."""

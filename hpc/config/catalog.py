@@ -19,7 +19,7 @@ from structlearn.hpc.config.sections.model import (
     ModelConfig,
 )
 from structlearn.hpc.config.sections.named_unions import section_names, section_types
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.options import field_docstrings
 
 CUSTOM_NAME: Final = "package.module:function"

@@ -8,8 +8,8 @@ configuration gives every key, so no rule applies to it.
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
-from structlearn import method_defaults as defaults
 from structlearn import methods
+from structlearn.arguments import method_defaults as defaults
 from structlearn.hpc.config.default_sets import active_rules
 from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.pretrained_stem import STEM_KEY, stem_for_weights

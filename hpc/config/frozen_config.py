@@ -11,7 +11,6 @@ from structlearn.hpc.config.identity import compute_run_id, identity_differences
 from structlearn.hpc.config.loading import config_from_stored, config_to_yaml, resolve_config, resolve_for_resume
 from structlearn.hpc.config.resume_rules import config_changes, describe_changes, is_changeable, resume_objection
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.errors import DISK_FULL_ERRNOS, ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import (
     CHECKPOINTS_DIR,
@@ -24,6 +23,7 @@ from structlearn.hpc.run_folder import (
     is_resumable,
     read_status,
 )
+from structlearn.hpc.runtime.errors import DISK_FULL_ERRNOS, ConfigError, RunError
 
 
 def load_frozen_config(run_dir: Path) -> Config | None:

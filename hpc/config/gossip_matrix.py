@@ -3,7 +3,7 @@
 import math
 from pathlib import Path
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 Matrix = tuple[tuple[float, ...], ...]
 

@@ -8,7 +8,7 @@ import os
 from collections.abc import Mapping
 from typing import Any, Final
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 RUNG_VARIABLE: Final = "STRUCTLEARN_RUNG"
 ENDED_BY_RUNG: Final = "rung"

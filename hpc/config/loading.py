@@ -10,6 +10,7 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
+from structlearn.arguments.spellings import ALIASES, KeyAlias, ValueAlias
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.default_sets import (
     LAST_UNNUMBERED,
@@ -27,10 +28,9 @@ from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY
 from structlearn.hpc.config.sections.optimizer import ParamGroup
 from structlearn.hpc.config.user_input import normalize_input
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.options import add_field_descriptions
-from structlearn.spellings import ALIASES, KeyAlias, ValueAlias
 
 
 @cache

@@ -6,7 +6,7 @@ from typing import Any
 
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.user_input import find_value_alias, match_spelling, resolve_key_alias
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def parse_overrides(arguments: Sequence[str]) -> list[tuple[str, Any]]:

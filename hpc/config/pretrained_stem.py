@@ -12,8 +12,8 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import IMAGE_FILES
 from structlearn.hpc.config.sections.model import IMAGENET_SIDE, AlexNet, Convolutional, Vgg
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, MANIFEST_FILE
+from structlearn.hpc.runtime.errors import ConfigError
 
 STEM_KEY: Final = "model.stem"
 MAX_HEADER_BYTES: Final = 100_000_000

@@ -1,8 +1,8 @@
 """Normalize what users type to the spelling and types that the sections expect.
 
-Letter case, hyphens and underscores in names do not matter, and the aliases in ``structlearn.spellings`` become the
-released spellings. An unquoted word such as 042, yes or 1:30 is interpreted by the type of its key. ``~`` and ``$HOME``
-are expanded in paths. A run's frozen configuration is not normalized.
+Letter case, hyphens and underscores in names do not matter, and the aliases in ``structlearn.arguments.spellings``
+become the released spellings. An unquoted word such as 042, yes or 1:30 is interpreted by the type of its key. ``~``
+and ``$HOME`` are expanded in paths. A run's frozen configuration is not normalized.
 """
 
 import json
@@ -15,6 +15,7 @@ from typing import Any, Literal, get_args, get_origin
 
 from pydantic import Discriminator
 
+from structlearn.arguments.spellings import ValueAlias, key_aliases, value_aliases
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.named_unions import (
     field_types,
@@ -27,7 +28,6 @@ from structlearn.hpc.config.shadowed_options import keep_shadowed_options
 from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.config.yaml_limits import decimal_comma_advice
 from structlearn.methods.options import PATH_MARKER
-from structlearn.spellings import ValueAlias, key_aliases, value_aliases
 
 _BOOLEANS = {"yes": True, "on": True, "no": False, "off": False}
 

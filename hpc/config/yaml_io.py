@@ -8,7 +8,7 @@ from typing import Any, Final
 import yaml
 
 from structlearn.hpc.config.yaml_limits import MAX_BYTES, YamlStructureError, verify_structure
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 class UnquotedWord(str):

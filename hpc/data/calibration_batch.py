@@ -12,9 +12,9 @@ from torch import Tensor
 
 from structlearn.hpc.data.dataset import DataSet, TensorSamples
 from structlearn.hpc.data.loading.batch_loader import Batch, BatchLoader
-from structlearn.hpc.errors import ConfigError
-from structlearn.seeding import make_generator
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.tasks.batch_tree import describe_tree, iter_tensors, split_batch
+from structlearn.torch_utils.seeding import make_generator
 
 SAMPLE_BOUNDS: Final = (8, 256)
 """Minimum and maximum number of calibration samples."""

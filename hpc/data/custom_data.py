@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.config.user_code import call_user_function
 from structlearn.hpc.data.custom.arrays import is_array
 from structlearn.hpc.data.custom.user_dataset import NotAPairError
 from structlearn.hpc.data.custom.user_function import RETURN_ADVICE, is_array_pair, pair_or_dataset, read_pairs
@@ -19,9 +20,8 @@ from structlearn.hpc.data.trees.columns import Columns, is_columns
 from structlearn.hpc.data.trees.stream import is_stream
 from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits
 from structlearn.hpc.data.trees.tree_dataset import read_trees
-from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.user_code import call_user_function
-from structlearn.seeding import seed_for
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.torch_utils.seeding import seed_for
 
 PART_NAMES: Final[Mapping[str, PartName]] = {
     "train": "train", "valid": "valid", "val": "valid", "validation": "valid", "test": "test",

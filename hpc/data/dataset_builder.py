@@ -34,9 +34,9 @@ from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits, split_stream
 from structlearn.hpc.data.trees.tree_dataset import example_batch, training_batches_on_host
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
-from structlearn.hpc.errors import ConfigError
-from structlearn.seeding import make_generator
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.tasks.batch_tree import describe_tree, map_tensors
+from structlearn.torch_utils.seeding import make_generator
 
 STATISTICS_SAMPLES: Final = 1000
 """Samples of a map-style dataset from which its mean and standard deviation are computed."""

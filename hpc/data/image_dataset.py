@@ -16,7 +16,6 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from structlearn.buffer_pool import BufferPool
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, CustomImages, ImageColumns, ImageFolders, ImageNet
@@ -28,7 +27,6 @@ from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.reading.prefetch import PendingBatch, pin_batch
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import configured_mean_std
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.bit_depth import PixelRanges, describe_ranges, range_fits
 from structlearn.hpc.images.color import LookupNormalizer, color_jitter
 from structlearn.hpc.images.content_hash import Keys, content_keys, keys_checksum
@@ -49,7 +47,9 @@ from structlearn.hpc.images.packed_file import PackedFile
 from structlearn.hpc.images.split_folders import normalize_name
 from structlearn.hpc.images.trivial_augment import trivial_augment
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
-from structlearn.seeding import per_sample_uniforms
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.torch_utils.buffer_pool import BufferPool
+from structlearn.torch_utils.seeding import per_sample_uniforms
 
 STATISTICS_IMAGES: Final = 1000
 """Images from which mean and standard deviation are computed; a quarter as many if they have more than 8 bits."""

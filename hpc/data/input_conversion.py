@@ -13,8 +13,8 @@ from torch import Tensor
 
 from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError
 
 ValueRange = Literal["bytes", "bytes/255", "unit"]
 """Integers from 0 to 255; those divided by 255; other numbers from 0 to 1."""

@@ -14,7 +14,6 @@ from structlearn.hpc.config.data_files.image_roots import is_pattern
 from structlearn.hpc.config.data_files.locate import is_table
 from structlearn.hpc.config.sections.data import DataConfig, TextFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.console import print_line
 from structlearn.hpc.data.custom import arrays
 from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.input_conversion import input_converter
@@ -24,7 +23,8 @@ from structlearn.hpc.data.tables.column_roles import TableSchema
 from structlearn.hpc.data.tables.frame_converter import TableOptions, format_count
 from structlearn.hpc.data.tables.table_file import Table, read_table, table_from_frame
 from structlearn.hpc.data.tables.tabular_dataset import encode_table
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 class PredictionInputs(NamedTuple):

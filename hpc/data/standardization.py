@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.config.sections.data_common import MeanStd, channel_problems
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 _BLOCK_VALUES: Final = 1 << 16  # numbers that fit into a CPU's cache
 

@@ -19,7 +19,7 @@ from structlearn.hpc.data.pretrained_data import PretrainedData
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.sample_history import Roles, SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices, Split, hold_out
-from structlearn.seeding import make_generator
+from structlearn.torch_utils.seeding import make_generator
 
 
 class Partition(NamedTuple):

@@ -13,7 +13,6 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.exchange import Gossip as GossipConfig
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange import push_sum
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.gossip_peers import GossipDraws, build_peer_selector, matrix_checksum
@@ -42,6 +41,7 @@ from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.messages.progress_thread import TransportOptions
 from structlearn.hpc.exchange.messages.slices import slice_views, split_slices, tensor_aligned_ends
 from structlearn.hpc.exchange.study.replay import EventKind
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.schedule_free import ScheduleFreeAdamW
 
 NUM_INBOXES = 2

@@ -7,7 +7,7 @@ import numpy as np
 
 from structlearn.hpc.config.gossip_matrix import read_gossip_matrix
 from structlearn.hpc.config.sections.exchange import Gossip
-from structlearn.seeding import make_generator
+from structlearn.torch_utils.seeding import make_generator
 
 _DRAWS_PER_BLOCK = 1024  # creating a generator in every step would cost as much as a small step
 

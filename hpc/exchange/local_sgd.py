@@ -10,7 +10,6 @@ from torch.optim import Optimizer
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all
 from structlearn.hpc.config.sections.exchange import PerSyn as PerSynConfig
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
     init_leads,
@@ -24,6 +23,7 @@ from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, frozen_n
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.outer_optimizer import OuterOptimizer
 from structlearn.hpc.exchange.synchronous_base import SynchronousExchange
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 
 if TYPE_CHECKING:

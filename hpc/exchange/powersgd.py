@@ -27,8 +27,8 @@ from structlearn.hpc.exchange.messages.low_rank import MatrixBatch, matrix_shape
 from structlearn.hpc.exchange.messages.ordered_means import MeanBuffer, OrderedMeans
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.strategy import Exchange
-from structlearn.seeding import make_generator
 from structlearn.torch_utils.averaging_rules import real_view
+from structlearn.torch_utils.seeding import make_generator
 
 MIN_BUCKET_NUMEL: Final = 5000
 """Entries of P that are worth a message of their own: 20 kB, which take 1.6 ms at 100 Mbit/s."""

@@ -18,9 +18,9 @@ from structlearn.hpc.config.data_files.locate import is_table, locate_data_files
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, LOGS_DIR, RECORD_FILE, STATUS_FILE, is_locked
+from structlearn.hpc.runtime.errors import ConfigError
 
 DONE_MARKER: Final = Path(LOGS_DIR, "seal")
 MAX_FILES: Final = 1000

@@ -5,10 +5,10 @@ from pathlib import Path
 
 from torch import Tensor
 
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.run_folder import MASKS_DIR
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 
 def save_masks(run_dir: Path, level: int, masks: Mapping[str, Tensor]) -> None:

@@ -7,9 +7,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.files.writer_thread import WriterThread
+from structlearn.hpc.runtime.errors import RunError
 
 if TYPE_CHECKING:
     from concurrent.futures import Future

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.fence import confirm_ownership, write_fence
 from structlearn.hpc.locks.lease import POLL_S, PRESUMED_DEAD_S, TAKEOVER_S, Lease
 from structlearn.hpc.run_folder import LOCK_FILE
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 _tokens: Final[dict[Path, str]] = {}
 """The token in the lock file of each folder that this rank trains in. It is kept when another rank becomes rank 0."""

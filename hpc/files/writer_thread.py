@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from queue import SimpleQueue
 from typing import Any, Final, TypeVar
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 MIN_DEADLINE_S: Final = 60.0
 """Minimum deadline for the disk, however short the deadline for other ranks is."""

@@ -19,7 +19,6 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.images.decode import ImageError
 from structlearn.hpc.images.file_scan import SETTLED_NS
 from structlearn.hpc.images.image_folder import ImageFolder
@@ -29,6 +28,7 @@ from structlearn.hpc.images.packed_file import PackedFile
 from structlearn.hpc.images.tar_shards import TarShards
 from structlearn.hpc.images.thread_map import map_in_threads
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.errors import ConfigError
 
 Keys = npt.NDArray[np.uint64]
 Gather = Callable[[Any, str], list[Any]]

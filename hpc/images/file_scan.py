@@ -12,9 +12,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.images.decode import image_format
 from structlearn.hpc.images.image_source import NameArray
+from structlearn.hpc.runtime.errors import ConfigError
 
 _LEGACY_ENDINGS: Final = ("jpg", "jpeg", "jpe", "png", "webp", "bmp", "ppm", "pgm", "tif", "tiff", "gif")
 IMAGE_EXTENSIONS: Final = (*_LEGACY_ENDINGS, "jfif", "avif", "jp2", "pbm", "pnm", "dib")

@@ -10,7 +10,6 @@ from typing import Final
 
 import numpy as np
 
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.file_scan import (
     IMAGE_EXTENSIONS,
     LAYOUT_ADVICE,
@@ -21,6 +20,7 @@ from structlearn.hpc.images.file_scan import (
 )
 from structlearn.hpc.images.image_source import ImageListing, NameArray
 from structlearn.hpc.images.split_folders import find_layout, normalize_name
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 __all__ = ["ClassGroup", "ImageFolder", "build_listing", "format_some", "list_classes", "open_folder"]
 

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import numpy as np
 
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.images.file_scan import FolderNode, format_some, scan_images
 from structlearn.hpc.images.image_folder import ClassGroup, ImageFolder, build_listing, list_classes
 from structlearn.hpc.images.image_source import ImageListing, NameArray
+from structlearn.hpc.runtime.errors import ConfigError
 
 TRAIN: Final = ("train", "ILSVRC2012_img_train")
 VALIDATION: Final = ("val", "ILSVRC2012_img_val", "valid", "validation")

@@ -11,7 +11,6 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.images.bit_depth import black_and_white, valid_min_max
 from structlearn.hpc.images.decode import (
     ImageError,
@@ -25,6 +24,7 @@ from structlearn.hpc.images.image_folder import ImageFolder
 from structlearn.hpc.images.image_source import ImageSource
 from structlearn.hpc.images.packed_file import PackedFile
 from structlearn.hpc.images.thread_map import map_in_threads
+from structlearn.hpc.runtime.errors import RunError
 
 FILES_PER_TASK: Final = 100
 """Files that a thread checks in one task."""

@@ -22,11 +22,11 @@ from typing import Any, Final, Literal
 
 import numpy as np
 
-from structlearn.hpc.console import format_bytes
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.images.packed_file import PackedFile, is_same_file
 from structlearn.hpc.images.thread_map import map_in_threads
 from structlearn.hpc.locks.flock import acquire_flock
+from structlearn.hpc.runtime.console import format_bytes
+from structlearn.hpc.runtime.errors import RunError
 
 POLL_EVERY_S: Final = 2.0
 """Seconds between two gathers of the copies' status."""

@@ -6,7 +6,6 @@ from typing import TypeVar
 
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern, is_shard
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, ImageColumns
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.file_scan import FolderNode, format_some
 from structlearn.hpc.images.image_folder import ImageFolder, open_folder
 from structlearn.hpc.images.image_source import ImageListing, ImageSource
@@ -21,6 +20,7 @@ from structlearn.hpc.images.path_table import (
 )
 from structlearn.hpc.images.split_folders import split_from_name
 from structlearn.hpc.images.tar_shards import TarShards, find_shards
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 __all__ = ["ImageListing", "ImageSource", "describe_listing", "open_images", "open_unlabelled"]
 

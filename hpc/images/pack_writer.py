@@ -22,13 +22,13 @@ import h5py
 import numpy as np
 import numpy.typing as npt
 
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.content_hash import keys_checksum
 from structlearn.hpc.images.image_source import ImageListing
 from structlearn.hpc.images.packed_file import is_same_file
 from structlearn.hpc.images.thread_map import map_in_threads
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.locks.flock import acquire_flock
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 IMAGES_OFFSET: Final = 4096
 """Offset of the first image in the file."""

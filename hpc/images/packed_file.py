@@ -39,9 +39,9 @@ import h5py
 import numpy as np
 import numpy.typing as npt
 
-from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.hdf5_unlocked import open_unlocked
 from structlearn.hpc.images.image_source import ImageListing, NameArray
+from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 FORMAT: Final = "structlearn images"
 VERSION: Final = 1

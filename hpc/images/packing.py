@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.content_hash import content_key, content_keys, keys_checksum
 from structlearn.hpc.images.decode import ImageError
 from structlearn.hpc.images.image_source import ImageListing, ImageSource
@@ -19,6 +18,7 @@ from structlearn.hpc.images.pack_writer import IMAGES_OFFSET, PreparedImage, ope
 from structlearn.hpc.images.packed_file import FORMAT, VERSION, PackedFile
 from structlearn.hpc.images.recoding import Recoding
 from structlearn.hpc.images.thread_map import map_in_threads
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 __all__ = ["PackResult", "Recoding", "pack_images"]
 

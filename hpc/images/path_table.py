@@ -11,7 +11,6 @@ import numpy as np
 
 from structlearn.hpc.config.data_files.locate import is_table
 from structlearn.hpc.config.sections.data_images import ImageColumns
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.images.file_scan import common_folder, format_some, has_image_suffix, is_system_name
 from structlearn.hpc.images.image_folder import ImageFolder
 from structlearn.hpc.images.image_source import ImageListing, NameArray
@@ -25,6 +24,7 @@ from structlearn.hpc.images.labelled_listing import (
     parts_of_files,
 )
 from structlearn.hpc.images.split_folders import split_from_name
+from structlearn.hpc.runtime.errors import ConfigError
 
 Columns = dict[str, list[str]]
 """The cells of each column as text; empty where they are missing."""

@@ -8,8 +8,8 @@ import re
 import unicodedata
 from typing import Final, NamedTuple
 
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.images.file_scan import LAYOUT_ADVICE, FolderNode, format_some, scan_images
+from structlearn.hpc.runtime.errors import ConfigError
 
 STANDARD_NAMES: Final = {
     "train": "train",

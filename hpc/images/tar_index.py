@@ -15,10 +15,10 @@ from collections import Counter
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.file_scan import SETTLED_NS, has_image_suffix, is_system_name
 from structlearn.hpc.images.labelled_listing import LABEL_NAMES, fold_name
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 CACHE_FOLDER: Final = "~/.cache/structlearn/tar-index-1"
 CACHE_FROM_IMAGES: Final = 500

@@ -9,7 +9,6 @@ from typing import Final
 import numpy as np
 
 from structlearn.hpc.config.data_files.image_roots import is_shard
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.file_scan import (
     IMAGE_EXTENSIONS,
     common_folder,
@@ -27,6 +26,7 @@ from structlearn.hpc.images.labelled_listing import (
 )
 from structlearn.hpc.images.split_folders import MAX_WRAPPERS, split_from_name
 from structlearn.hpc.images.tar_index import read_tar_index
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 LABEL_ADVICE: Final = (
     "needed: beside each image KEY.jpg its class in KEY.cls, KEY.txt or KEY.json (under the key label, or the one that "

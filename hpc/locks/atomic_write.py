@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
-from structlearn.hpc.errors import DISK_FULL_ERRNOS
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.locks.lease import TAKEOVER_S, Lease
+from structlearn.hpc.runtime.errors import DISK_FULL_ERRNOS
 
 
 def write_atomically(path: Path, content: str | bytes, *, durable: bool = True) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 RANKS_VARIABLE: Final = "STRUCTLEARN_RANKS"
 """Environment variable of ranks that ``structlearn train --ranks N`` started."""

@@ -14,10 +14,10 @@ from structlearn.budget import StepPruner, TargetPruner
 from structlearn.budget.cut_schedule import PRUNING_SHARE
 from structlearn.budget.step_pruner import Progress
 from structlearn.hpc.comm.processes_adapter import RankProcesses
+from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.structured_pruning import UnitCuts
-from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan

@@ -10,18 +10,18 @@ from typing import Any, Final, Protocol
 from torch import nn
 
 from structlearn import models
+from structlearn.arguments.spellings import released_value
 from structlearn.hpc.config.checks.pretrained_checks import SAFETENSORS
 from structlearn.hpc.config.sections.model import NON_BUILDER_KEYS, CustomModel, ModelConfig
 from structlearn.hpc.config.shadowed_options import takes_option
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.config.user_code import call_user_function, load_user_function
 from structlearn.hpc.methods.optim.name_patterns import matches_any, names_by_parameter
-from structlearn.hpc.user_code import call_user_function, load_user_function
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.initialisation import STARTS, scale_residuals
 from structlearn.rebuild.transformers_models import disable_hub_kernels
-from structlearn.seeding import seed_for
-from structlearn.spellings import released_value
 from structlearn.structure import Plan, Structure
 from structlearn.torch_utils.restore_state import current_device, preserve_rng_state, seed_generators
+from structlearn.torch_utils.seeding import seed_for
 
 WIDTHS_KEY: Final = "initial_widths"
 """The entry of a run's metadata with the widths that its model was narrowed to before training, by coupled set. A run

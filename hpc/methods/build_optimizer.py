@@ -30,7 +30,7 @@ from structlearn.hpc.config.sections.optimizer import (
     RmsProp,
     Sgd,
 )
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.config.user_code import load_user_function, load_user_object, user_error_location
 from structlearn.hpc.methods.optim.freezing import describe_frozen
 from structlearn.hpc.methods.optim.optimizer_trial import try_optimizer
 from structlearn.hpc.methods.optim.parameter_groups import (
@@ -39,11 +39,11 @@ from structlearn.hpc.methods.optim.parameter_groups import (
     describe_groups,
     divide_parameters,
 )
-from structlearn.hpc.user_code import load_user_function, load_user_object, user_error_location
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.methods.options import initial_decay
 from structlearn.methods.schedule_free import ScheduleFreeMethod
-from structlearn.seeding import seed_for
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
+from structlearn.torch_utils.seeding import seed_for
 from structlearn.torch_utils.sparse_gradients import densify_gradients
 from structlearn.training import Training
 from structlearn.training.compatibility import check_optimizer

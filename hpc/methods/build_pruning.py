@@ -11,12 +11,12 @@ from structlearn.budget import StepPruner
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.methods.budget_pruning import BudgetPruning
 from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.methods.structured_pruning import StructuredPruning
 from structlearn.hpc.run_folder import is_resumable
-from structlearn.hpc.run_length import RunLength
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.size_target import SizeTarget
 from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.pruning import Pruner

@@ -12,15 +12,15 @@ from structlearn.hpc.config.sections.data import TextFiles
 from structlearn.hpc.config.sections.model import CustomModel, ModelConfig, TokenModel
 from structlearn.hpc.config.sections.pruning import MaskFile
 from structlearn.hpc.config.sections.regularization import CustomMethod
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.config.user_code import call_user_function
 from structlearn.hpc.methods import build_model
 from structlearn.hpc.methods.build_model import DataSizes
 from structlearn.hpc.methods.module_modes import enter_training_mode
 from structlearn.hpc.methods.optim.freezing import check_head_is_trained, freeze_parameters
 from structlearn.hpc.methods.sparsity_levels import MaskFromFile
 from structlearn.hpc.methods.weight_averaging import RunSwa
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.model_call import ModelCall
-from structlearn.hpc.user_code import call_user_function
 from structlearn.methods.method import Method, Setting, Task
 from structlearn.models.lstm import Recurrent
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch

@@ -17,8 +17,8 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, CustomSchedule
-from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.user_code import load_user_function, user_error_location
+from structlearn.hpc.config.user_code import load_user_function, user_error_location
+from structlearn.hpc.runtime.errors import ConfigError
 
 LENGTH_PARAMETERS: Final = ("total_steps", "num_training_steps", "T_max", "total_iters", "max_steps", "num_steps")
 """Parameters that get the length of the run, if they have no value and no default other than None."""

@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from structlearn.arguments.sizes import find_size
+from structlearn.folding.output_rescaling import rescale_outputs
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.frozen_config import load_frozen_config
@@ -15,18 +17,16 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.pruning import budget_sizes
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, narrow_model, without_load_report
 from structlearn.hpc.methods.build_training import build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.task.task_setup import needs_trial_batch
 from structlearn.methods.unit_pruning import UnitRemoval
-from structlearn.output_rescaling import rescale_outputs
 from structlearn.regularizers import Regularizers
-from structlearn.sizes import find_size
 from structlearn.structure import Plan, Structure
 from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.model_traits import model_traits

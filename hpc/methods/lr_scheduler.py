@@ -24,8 +24,8 @@ from structlearn.hpc.config.sections.lr_schedule import (
     WsdSchedule,
     goes_by_step,
 )
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.custom_scheduler import CustomScheduler
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 class Patience:

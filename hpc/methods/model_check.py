@@ -9,8 +9,8 @@ from torch import Tensor, nn
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.task.task_setup import needs_trial_batch
 from structlearn.methods.method import Task

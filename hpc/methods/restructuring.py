@@ -6,10 +6,10 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.score import Score
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan

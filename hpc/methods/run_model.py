@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
 from structlearn.hpc.methods.build_optimizer import build_checked_optimizer
@@ -26,7 +27,6 @@ from structlearn.hpc.methods.pretrained.teacher import distillation_methods
 from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.methods.sparsity_levels import SparsityLevels
 from structlearn.hpc.methods.weight_init import init_weights
-from structlearn.hpc.run_length import RunLength
 from structlearn.hpc.task.batch_notes import batch_notes
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
@@ -47,8 +47,8 @@ from structlearn.hpc.task.task_setup import (
     needs_trial_batch,
     saliency_criterion,
 )
-from structlearn.seeding import seed_for
 from structlearn.structure.unit_merging import MERGING_SAMPLES
+from structlearn.torch_utils.seeding import seed_for
 from structlearn.training import Training
 from structlearn.training.uncut_teacher import declare_trained_outputs
 

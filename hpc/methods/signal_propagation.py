@@ -10,17 +10,17 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.calibration_batch import FixedBatches, calibration_inputs, saliency_batch_indices
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods import build_training
 from structlearn.hpc.methods.model_check import check_model
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.data_inheritance import inherit_data_settings
 from structlearn.hpc.methods.sparsity_levels import choose_masks
 from structlearn.hpc.methods.weight_init import init_weights
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.initialisation import Report, report
-from structlearn.process_group import Collectives
-from structlearn.seeding import seed_for
+from structlearn.interfaces.process_group import Collectives
+from structlearn.torch_utils.seeding import seed_for
 from structlearn.training.task_losses import TASK_LOSSES
 
 

@@ -10,17 +10,17 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.config.sections.pruning import MaskFile
 from structlearn.hpc.data.calibration_batch import FixedBatches
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.files import mask_files
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.restructuring import Restructuring
-from structlearn.hpc.run_length import RunLength
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.interfaces.process_group import Collectives
 from structlearn.methods.method import Setting
 from structlearn.methods.options import section
-from structlearn.process_group import Collectives
 from structlearn.pruning.cut_decision import Decision
 from structlearn.sparse import Given, Sparsifier, Ticket
 from structlearn.sparse.mask_selection import MaskChoice

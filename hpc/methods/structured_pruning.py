@@ -7,11 +7,11 @@ from typing import Any, Generic, TypeVar
 import torch
 from torch.optim import Optimizer
 
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.restructuring import Restructuring
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.score import Score
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision, decide_cut

@@ -10,12 +10,12 @@ from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import calibration_inputs
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.build_model import init_name, pretrained_path
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.initialisation import STARTS, initialise
 from structlearn.initialisation.residual_scaling import unfold_residuals
 from structlearn.models.activations import activation_layer
-from structlearn.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 
 def init_weights(config: Config, network: nn.Module, dataset: DataSet, loader: BatchLoader, comm: Communicator) -> None:

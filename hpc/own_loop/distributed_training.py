@@ -26,12 +26,12 @@ from structlearn.hpc.own_loop.exit_guard import ExitGuard
 from structlearn.hpc.own_loop.option_checks import check_exchange_options, check_transport, find_difference
 from structlearn.hpc.own_loop.rank_group import RankGroup
 from structlearn.hpc.own_loop.replica import Replica, allocate_sent_state
+from structlearn.interfaces.process_group import ignore_default_group
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.methods.ema import MovingAverage
 from structlearn.methods.exchange import gossip, local_sgd
 from structlearn.methods.method import Method, Setting
-from structlearn.process_group import ignore_default_group
 from structlearn.schedule_free import ScheduleFreeAverage
-from structlearn.step_hook import StepHook
 from structlearn.structure import Cut
 from structlearn.torch_utils.averaging_rules import averaged_tensors, is_averaged
 from structlearn.torch_utils.example_inputs import Example

@@ -8,8 +8,8 @@ from contextlib import contextmanager, nullcontext
 import torch
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import RankTimeoutError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import RankTimeoutError
 
 
 class ExitGuard:

@@ -29,12 +29,12 @@ from dataclasses import replace
 from typing import Any, Final, Protocol
 
 from structlearn.hpc.comm.communicator import Communicator, PendingMax
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.messages.progress_thread import POLL_S
 from structlearn.hpc.exchange.strategy import ExchangeCounters
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
+from structlearn.hpc.runtime.errors import RunError
 
 FINISH: Final = "finish"
 UPDATE: Final = "update"

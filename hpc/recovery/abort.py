@@ -13,12 +13,12 @@ from typing import Final
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.ulfm import UlfmCommunicator
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import EXIT_STOPPED, RANK_LOST_MESSAGE, ConfigError, RankTimeoutError, RunError
 from structlearn.hpc.files.heartbeat import PROCESS_GONE, describe_last_heartbeats, find_unresponsive_ranks
 from structlearn.hpc.machine.launcher import LaunchInfo, WorldSizeMismatchError, detect_launch
-from structlearn.hpc.resource_errors import explain_disk_error, explain_memory_error
+from structlearn.hpc.recovery.resource_errors import explain_disk_error, explain_memory_error
 from structlearn.hpc.run_folder import LOGS_DIR, has_results, is_resumable, read_status, write_final_status
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, RANK_LOST_MESSAGE, ConfigError, RankTimeoutError, RunError
 
 PROCESS_EXIT_WAIT_S: Final = 0.3
 """Longest wait, in seconds, for the process of a lost rank to disappear."""

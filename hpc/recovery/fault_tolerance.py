@@ -23,15 +23,15 @@ from pathlib import Path
 from typing import Any
 
 from structlearn.hpc.comm.ulfm import UlfmCommunicator
-from structlearn.hpc.components import Components
-from structlearn.hpc.console import print_line
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import RankTimeoutError
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.recovery.resume import continue_with_survivors
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement, agree_among_survivors
 from structlearn.hpc.reporting.json_summary import summarize_run
 from structlearn.hpc.reporting.progress_display import ProgressDisplay
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import RankTimeoutError
+from structlearn.hpc.state.components import Components
 
 
 class FaultTolerantRun:

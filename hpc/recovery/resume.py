@@ -7,13 +7,11 @@ from typing import Any
 from structlearn.hpc import exchange
 from structlearn.hpc.auto_exchange.choice import apply_choice
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.components import Components
 from structlearn.hpc.config.frozen_config import load_previous_config
 from structlearn.hpc.config.resume_rules import ConfigChange, config_changes, resume_objection
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.dataset import fingerprints_match
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.methods.code_change_probe import probes_differ
@@ -22,7 +20,9 @@ from structlearn.hpc.methods.weight_averaging import find_weight_average, join_a
 from structlearn.hpc.recovery.merge_ranks import load_consensus, load_merged_average, load_schedule_free_mean
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement
 from structlearn.hpc.run_folder import INHERITED_FILE
-from structlearn.hpc.run_state import RunProgress, RunState, build_schedule
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.state.components import Components
+from structlearn.hpc.state.run_state import RunProgress, RunState, build_schedule
 from structlearn.schedule_free import ScheduleFreeAverage
 
 

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.files.heartbeat import HEARTBEAT_EVERY_S, add_stack_sample, heartbeat_path, write_first_heartbeat
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.stack_activity import Activity, Stack, classify_stack, find_user_line
+from structlearn.hpc.runtime.errors import RankTimeoutError, RunError
+from structlearn.hpc.runtime.stack_activity import Activity, Stack, classify_stack, find_user_line
 
 SAMPLES_PER_DEADLINE: Final = 8
 _READING_ACTIVITIES: Final = frozenset({Activity.DATA, Activity.BATCH, Activity.EVALUATION})

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import metric_scores
-from structlearn.hpc.console import SafeOutput, message_stream, print_line
 from structlearn.hpc.reporting.learning_failure import learning_failure_advice
 from structlearn.hpc.reporting.progress_display import format_duration
 from structlearn.hpc.run_folder import RECORD_FILE
+from structlearn.hpc.runtime.console import SafeOutput, message_stream, print_line
 
 if TYPE_CHECKING:
     from collections.abc import Callable

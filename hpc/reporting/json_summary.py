@@ -36,15 +36,15 @@ import time
 from collections.abc import Mapping
 from typing import Any, Final
 
-from structlearn.hpc.components import Components
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.config.sections.pruning import budget_sizes
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.live_scores import live_scores
 from structlearn.hpc.reporting.final_table import build_final_table as build_final_table  # noqa: PLC0414 - offered here, too
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
-from structlearn.hpc.run_state import RunState
+from structlearn.hpc.reporting.live_scores import live_scores
+from structlearn.hpc.state.components import Components
+from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.task.task import Task
 
 _CHOICE_KEYS: Final = ("label", "reason", "measured")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, Protocol, TextIO, cast
 
-from structlearn.hpc.console import SafeOutput, print_line, redraw_last_line
+from structlearn.hpc.runtime.console import SafeOutput, print_line, redraw_last_line
 
 if TYPE_CHECKING:  # a job without a terminal starts sooner without rich
     from rich.console import Console

@@ -4,10 +4,10 @@ import math
 import time
 from typing import Final
 
-from structlearn.hpc.components import Components
 from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_metrics
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, format_duration
-from structlearn.hpc.run_state import RunState
+from structlearn.hpc.state.components import Components
+from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.task.score import Score
 
 _MAX_SHOWN_METRICS: Final = 6

@@ -13,11 +13,11 @@ from typing import Any, Final
 
 import torch
 
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
 from structlearn.hpc.files.checkpoints.state_tree import unflatten_state
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.script.ranks import ScriptRanks
 from structlearn.hpc.script.script_state import decode_state, encode_state
 

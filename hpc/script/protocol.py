@@ -30,9 +30,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
-from structlearn.hpc.errors import EXIT_STOPPED
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CONFIG_COPY, CONFIG_FILE, LOGS_DIR, MESSAGES_DIR, METRICS_LOG, STOP_FILE
+from structlearn.hpc.runtime.errors import EXIT_STOPPED
 
 RUN_DIR_VARIABLE: Final = "STRUCTLEARN_RUN_DIR"
 ATTEMPT_VARIABLE: Final = "STRUCTLEARN_ATTEMPT"

@@ -15,9 +15,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 DEADLINE_S: Final = 1800.0
 """Longest wait for another rank, as in torch.distributed: rank 0 may be evaluating alone."""

@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 _GENERATORS: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any, Any], Any]]]] = {
     torch.Generator: (torch.Generator.get_state, torch.Generator.set_state),

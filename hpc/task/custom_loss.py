@@ -8,9 +8,9 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.config.sections.loss import Loss
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.config.user_code import call_user_function, load_user_function, user_error_location
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.attribute_mover import AttributeMover
-from structlearn.hpc.user_code import call_user_function, load_user_function, user_error_location
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 _TENSOR_OPTIONS: Final = ("weight", "pos_weight")

@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.config.user_code import user_error_location
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.attribute_mover import AttributeMover
 from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task
-from structlearn.hpc.user_code import user_error_location
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
 from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, split_batch

@@ -16,13 +16,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.custom_loss import CustomLoss
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.seeding import seed_for
 from structlearn.tasks.batch_tree import map_tensors
 from structlearn.torch_utils.reductions import accumulation_dtype
 from structlearn.torch_utils.restore_state import preserve_attributes, preserve_rng_state, trial_pass
+from structlearn.torch_utils.seeding import seed_for
 
 LossFunction = Callable[[Tensor, Tensor], Tensor]
 

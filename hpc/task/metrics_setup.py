@@ -13,7 +13,7 @@ from structlearn.hpc.config.checks.metric_checks import unknown_monitor_message
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, Monitor
 from structlearn.hpc.data import BatchLoader, DataSet
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
 from structlearn.hpc.task.metrics import metric_set

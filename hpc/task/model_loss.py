@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.hpc.task.target_kinds import TARGET_KINDS, TOP_K

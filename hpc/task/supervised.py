@@ -12,7 +12,7 @@ from torch import Tensor
 
 from structlearn.alrao import Alrao
 from structlearn.alrao.model_wrapper import LOSS_BOUND_FACTOR
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.loss_reduction import MAX_VALUES, TRIAL_SAMPLES, Reduction, detect_reduction, trial_targets
 from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
 from structlearn.hpc.task.output_batches import (

@@ -19,8 +19,8 @@ from structlearn.hpc.data import BatchLoader, DataSet, TensorSamples, constant_b
 from structlearn.hpc.data.custom.map_style import MapStyleSamples
 from structlearn.hpc.data.dataset import Samples
 from structlearn.hpc.data.standardization import loss_targets
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import SAMPLES_FILE, is_resumable
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.loss_reduction import Reduction, detect_reduction, preserve_loss_state, trial_targets
 from structlearn.hpc.task.supervised import SupervisedTask

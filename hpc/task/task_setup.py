@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from structlearn.alrao import Alrao
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.task import TaskSection
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.config.user_code import call_user_function, user_error_location
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.custom_task import CustomTask
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
@@ -20,7 +21,6 @@ from structlearn.hpc.task.model_loss import ModelLossTask
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.target_kinds import TARGET_KINDS
 from structlearn.hpc.task.task import Task
-from structlearn.hpc.user_code import call_user_function, user_error_location
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
 from structlearn.tasks.batch_tree import Batch, describe_tree, label_key, map_tensors, split_batch

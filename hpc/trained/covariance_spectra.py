@@ -11,19 +11,19 @@ from typing import Any, Final
 import numpy as np
 
 from structlearn import spectrum
-from structlearn.checks import check_choice
+from structlearn.arguments.checks import check_choice
 from structlearn.hpc import data
-from structlearn.hpc.console import print_line
 from structlearn.hpc.data.calibration_batch import FixedBatches
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.trained.trained_model import TrainedModel
-from structlearn.seeding import make_generator, seed_for
 from structlearn.spectrum import denoising, sample_covariance
 from structlearn.spectrum.model_features import FeatureRows, Layer
 from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.seeding import make_generator, seed_for
 
 DEFAULT_SAMPLES: Final = 2000
 """Default number of samples, if the data have that many."""

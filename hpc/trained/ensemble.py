@@ -16,11 +16,11 @@ from typing import Any
 import numpy as np
 
 from structlearn.hpc.config.sections.data import TextFiles
-from structlearn.hpc.console import print_line
 from structlearn.hpc.data.dataset import PartName, TensorSamples
 from structlearn.hpc.data.sample_history import SampleRole, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.target_kinds import TARGET_KINDS
 from structlearn.hpc.trained.output_mean import OutputMean
 from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score, task_of_outputs

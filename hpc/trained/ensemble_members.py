@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.user_paths import expand_user_path
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import CONFIG_FILE, SWEEP_DIR, read_status
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError
 
 RunFolders = Path | str | Iterable[Path | str]
 """The folder of a run or of a sweep, or those of several runs."""

@@ -5,10 +5,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from structlearn.hpc.errors import RunError
+from structlearn.folding.output_equivalence import ReferenceOutputs
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.trained.export_formats import EXPORT_FORMATS, ExportableModel, RunFile, export_context
 from structlearn.hpc.trained.export_inputs import DynamicAxes, doubled, nearby, resize_inputs, single
-from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.tasks.batch_tree import describe_tree, iter_tensors
 from structlearn.torch_utils.backend_precision import full_precision
 

@@ -54,8 +54,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from structlearn.batch_norm_merging import MergedBatchNorm
-from structlearn.hpc.errors import RunError
+from structlearn.folding.batch_norm_merging import MergedBatchNorm
+from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.methods.pretrained.load_weights import (
@@ -64,11 +64,11 @@ from structlearn.hpc.methods.pretrained.load_weights import (
     RECONFIGURED_KEY,
     encode_merged_norms,
 )
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.trained.export_inputs import DynamicAxes, Inputs, ModelSignature, TensorInterface
 from structlearn.hpc.trained.export_recurrent import Placeholders, onnx_operators, replace_placeholders
 from structlearn.hpc.trained.preprocessors import PreprocessorSource
 from structlearn.hpc.trained.pruned_folder import PRUNED_KEY, describe_pruned
-from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.pruned_shape import resized_buffers
 from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.structure.uncut_sizes import was_cut

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple, Self
 import torch
 from torch import Tensor, nn
 
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.methods.final_model import FinishedRun
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.task_setup import TaskData, build_task
 from structlearn.tasks.batch_tree import iter_tensors, map_tensors
 from structlearn.torch_utils.model_outputs import find_logits

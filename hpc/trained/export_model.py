@@ -13,14 +13,16 @@ import torch
 from torch import Tensor, nn
 
 from structlearn import __version__
-from structlearn.batch_norm_merging import MergedBatchNorm, merge_batch_norms
+from structlearn.folding.batch_norm_merging import MergedBatchNorm, merge_batch_norms
+from structlearn.folding.output_equivalence import ReferenceOutputs
+from structlearn.folding.output_rescaling import rescale_by_hook, rescale_outputs
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.sections.data import CustomData, Tabular
 from structlearn.hpc.config.sections.model import CustomModel
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.methods.build_model import describe_model
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.trained.export_check import root_cause, write_most_dynamic
 from structlearn.hpc.trained.export_formats import ExportableModel, layer_widths
 from structlearn.hpc.trained.export_inputs import DynamicAxes, ModelSignature, find_signature, resize_inputs
@@ -29,8 +31,6 @@ from structlearn.hpc.trained.export_weights import write_weights
 from structlearn.hpc.trained.peft_models import has_adapters
 from structlearn.hpc.trained.preprocessors import HUB_OPTIONS, ImageInputs, PreprocessorSource, save_preprocessor
 from structlearn.hpc.trained.transformers_folder import name_outputs, presents_as_transformer
-from structlearn.output_equivalence import ReferenceOutputs
-from structlearn.output_rescaling import rescale_by_hook, rescale_outputs
 from structlearn.tasks.batch_tree import describe_tree, iter_tensors, map_tensors
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.model_traits import model_traits

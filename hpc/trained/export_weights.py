@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 from safetensors.torch import load_file
 from torch import nn
 
-from structlearn.hpc.errors import RunError
+from structlearn.folding.output_equivalence import ReferenceOutputs
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.trained.export_check import write_checked
 from structlearn.hpc.trained.export_formats import ExportableModel, layer_widths, write_safetensors
 from structlearn.hpc.trained.export_inputs import select_outputs
@@ -27,7 +28,6 @@ from structlearn.hpc.trained.transformers_folder import (
     unwrap_transformer,
     write_configs,
 )
-from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.stock_model import stock_model
 from structlearn.rebuild.transformers_models import (
     building_quietly,

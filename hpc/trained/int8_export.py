@@ -23,8 +23,8 @@ from torch import Tensor
 from structlearn.hpc import data
 from structlearn.hpc.config.sections.data import TextFiles
 from structlearn.hpc.data.trees.stream import StreamSamples
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.model_call import ForwardFn, ModelCall
 from structlearn.hpc.task.target_kinds import TARGET_KINDS
 from structlearn.hpc.trained.export_check import root_cause, write_most_dynamic
@@ -35,8 +35,8 @@ from structlearn.hpc.trained.latency import LATENCY_BATCH_SIZE, MAX_CPU_SAMPLE_M
 from structlearn.hpc.trained.preprocessors import save_preprocessor
 from structlearn.hpc.trained.scored_splits import splits_to_score, task_of_outputs
 from structlearn.hpc.trained.trained_model import TrainedModel
-from structlearn.seeding import make_generator
 from structlearn.tasks.batch_tree import Batch, iter_tensors, map_tensors
+from structlearn.torch_utils.seeding import make_generator
 
 CALIBRATION_SAMPLES: Final = 512
 TIMING_ROUNDS, TIMING_SECONDS = 7, 0.02

@@ -30,9 +30,9 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.config.frozen_config import load_frozen_config
-from structlearn.hpc.console import print_line
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.trained.export_formats import ExportableModel
 from structlearn.hpc.trained.export_inputs import Inputs
 from structlearn.tasks.batch_tree import iter_tensors, map_tensors

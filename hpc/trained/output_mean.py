@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.model_call import ForwardFn, require_logits
 from structlearn.hpc.task.recurrent_state import RecurrentState
 from structlearn.hpc.task.target_kinds import TARGET_KINDS

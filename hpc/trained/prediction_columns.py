@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.custom_task import CustomTask
 from structlearn.hpc.task.model_call import ForwardFn
 from structlearn.hpc.task.target_kinds import TARGET_KINDS

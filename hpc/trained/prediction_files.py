@@ -27,8 +27,8 @@ import numpy as np
 import numpy.typing as npt
 from numpy.lib import format as npy
 
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import open_atomically
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 Arrays = dict[str, npt.NDArray[Any]]

@@ -21,7 +21,7 @@ from structlearn.hpc.data.trees.batcher import Batcher, is_tensor_pair, sole_inp
 from structlearn.hpc.data.trees.class_numbering import RENUMBERED_KEY
 from structlearn.hpc.data.trees.prediction_samples import JSON_LINES, SampleCollator, open_samples
 from structlearn.hpc.data.trees.tree_dataset import load_collate
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.model_call import ForwardFn
 from structlearn.hpc.trained.ensemble import Ensemble
 from structlearn.hpc.trained.ensemble_members import RunFolders, find_members

@@ -38,6 +38,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.torch import save_file
 from torch import nn
 
+from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.trained.preprocessors import PreprocessorSource, save_preprocessor
@@ -49,7 +50,6 @@ from structlearn.hpc.trained.transformers_folder import (
     load_like,
     presents_as_transformer,
 )
-from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.pruned_shape import PrunedShape, all_tensors, describe_shape, restore_pruned, tied_names
 from structlearn.rebuild.stock_model import reference_outputs, stock_model
 from structlearn.rebuild.transformers_models import building_quietly, dtype_key, is_transformers_model, uncut_config

@@ -6,7 +6,7 @@ from os import PathLike
 from typing import Any
 
 from structlearn.hpc.config.user_paths import expand_user_path
-from structlearn.hpc.console import print_line
+from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.trained.ensemble import score_ensemble
 from structlearn.hpc.trained.ensemble_members import RunFolders, find_members
 from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score

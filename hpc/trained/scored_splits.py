@@ -18,7 +18,6 @@ from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, TextFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.user_input import normalize_input
-from structlearn.hpc.console import print_line
 from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MapStyleSamples
 from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.input_conversion import input_converter
@@ -29,8 +28,9 @@ from structlearn.hpc.data.tables.target_classes import spell_as_trained
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.image_folder import format_some
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.metrics.metric_set import build_metrics
 from structlearn.hpc.task.model_call import ForwardFn
@@ -38,8 +38,8 @@ from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.seeding import seed_for
 from structlearn.tasks.batch_tree import Batch, label_key, split_batch
+from structlearn.torch_utils.seeding import seed_for
 
 
 @dataclass(frozen=True)

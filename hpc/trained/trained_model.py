@@ -16,18 +16,18 @@ from structlearn.hpc import data
 from structlearn.hpc.accelerator.gpu_check import default_device
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
-from structlearn.hpc.console import print_line
+from structlearn.hpc.config.user_code import user_error_location
 from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained import data_inheritance
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.task.task_setup import TaskData, build_task
-from structlearn.hpc.user_code import user_error_location
 from structlearn.tasks.batch_tree import Batch, map_tensors
 from structlearn.torch_utils.restore_state import preserve_rng_state, use_buffer_copies
 

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from torch import nn
 
+from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.hpc.trained.peft_models import has_adapters, without_adapters
-from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.transformers_models import building_quietly, dtype_key, inner_transformers
 
 STOCK_FILE: Final = "model.safetensors"

@@ -7,10 +7,10 @@ from typing import Annotated
 import typer
 
 from structlearn import __version__
-from structlearn.hpc.console import print_line, redirect_to_devnull
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.machine.launcher import detect_launch
-from structlearn.hpc.resource_errors import explain_disk_error, explain_memory_error
+from structlearn.hpc.recovery.resource_errors import explain_disk_error, explain_memory_error
+from structlearn.hpc.runtime.console import print_line, redirect_to_devnull
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.cli import analysis_commands, epilogs, model_epilogs, run_commands, sweep_commands
 from structlearn.jobs.cli.data_commands import data, data_info, data_pack, data_sets, data_verify
 from structlearn.jobs.cli.override_command import OverrideCommand

@@ -10,8 +10,8 @@ from typing import Annotated, Any, Literal
 
 import typer
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.cli.shared_options import JsonFlag, override_args
 
 

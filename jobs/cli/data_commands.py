@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.cli.model_epilogs import DATA_PACK
 from structlearn.jobs.cli.path_expansion import PathExpandingTyper
 from structlearn.jobs.cli.shared_options import JsonFlag

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 # Copies of ClusterName (jobs/clusters/backends.py) and ProgressMode (hpc/config/run_config.py). Importing those would
 # load the whole configuration schema, and --help would take a second.

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.cli.shared_options import Cluster, JsonFlag, override_args
 
 

@@ -8,8 +8,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, Literal, Protocol, cast
 
-from structlearn.hpc.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.jobs.clusters import local, slurm
 from structlearn.jobs.clusters.debug import run_once
 from structlearn.jobs.clusters.slurmjob import SlurmJob

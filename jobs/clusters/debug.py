@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import IO
 
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
-from structlearn.hpc.console import SafeOutput, print_line
-from structlearn.hpc.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.run_folder import CONFIG_FILE, LOGS_DIR, OUTPUT_LOG
-from structlearn.hpc.stop_signals import StopRequest, end_with_parent
+from structlearn.hpc.runtime.console import SafeOutput, print_line
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.clusters.launchers import launcher_of
 from structlearn.jobs.ranks.job_controller import classify_attempt, newest_checkpoint_name
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables

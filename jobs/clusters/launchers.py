@@ -10,8 +10,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Protocol
 
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import CONFIG_FILE
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command
 from structlearn.jobs.scripts.guard import NODE, guard_command
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run

@@ -17,8 +17,8 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.local_queue import LocalQueue, remove_stale_queues
 from structlearn.jobs.clusters.local_runner import LocalSubmission, heartbeat_path
 from structlearn.jobs.clusters.local_slots import SlotCount, SlotPool, machine_capacity

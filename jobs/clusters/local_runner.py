@@ -24,11 +24,11 @@ from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.machine.gpus import visible_devices_variable
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.clusters.launchers import launcher_of
 from structlearn.jobs.clusters.local_queue import LocalQueue, earlier_requests
 from structlearn.jobs.clusters.local_slots import HeldSlots, SlotCount, SlotPool, machine_capacity

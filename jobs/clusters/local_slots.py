@@ -23,9 +23,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.machine.cores_and_mpi import count_cuda_devices
 from structlearn.hpc.machine.gpus import visible_devices_variable
+from structlearn.hpc.runtime.errors import RunError
 
 FOLDER_VARIABLE: Final = "STRUCTLEARN_LOCAL"
 """Environment variable that overrides the folder of the slot files."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.sweep.job_names import CLUSTER_VARIABLE
 
 _TIMEOUT_S: Final = 300.0

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters import sbatch, slurm_cli
 from structlearn.jobs.clusters.slurm_cli import require_command, run_slurm_command
 from structlearn.jobs.sweep.job_names import (

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.sections.durations import parse_seconds
-from structlearn.hpc.console import print_line
+from structlearn.hpc.runtime.console import print_line
 from structlearn.jobs.ranks import probes
 from structlearn.jobs.sweep.resources import Resources
 

@@ -15,9 +15,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.jobs.clusters.launchers import launcher_of, srun_prefix
 from structlearn.jobs.clusters.slurm import submit_job
 from structlearn.jobs.clusters.slurm_cli import run_slurm_command

@@ -18,9 +18,9 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final, cast
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.run_folder import process_state, read_status
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
 from structlearn.jobs.clusters.run_watcher import SLURM_POLL_S
 from structlearn.jobs.sweep.attempts import CANCELLED, append_mark, read_attempts

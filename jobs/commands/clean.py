@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.halving_rung import paused_epoch
-from structlearn.hpc.console import format_bytes, print_line
 from structlearn.hpc.run_folder import (
     CHECKPOINT_NAME,
     CHECKPOINTS_DIR,
@@ -29,6 +28,7 @@ from structlearn.hpc.run_folder import (
     try_lock_folder,
     watch_locks,
 )
+from structlearn.hpc.runtime.console import format_bytes, print_line
 from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
 

@@ -7,9 +7,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import RECORD_FILE
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder

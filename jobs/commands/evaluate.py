@@ -12,9 +12,9 @@ from rich.table import Table
 
 from structlearn.hpc.config.overrides import parse_overrides
 from structlearn.hpc.config.sections.metrics import metric_scores
-from structlearn.hpc.console import SafeOutput, message_stream, print_line
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.console import SafeOutput, message_stream, print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.trained_run import (
     SPLIT_NAMES,
     check_ensemble_options,

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from structlearn.hpc.config.exchange_choice.candidates import MAX_COST
 from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload, push_rate
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.forecast.recommendation import (
     CAUTION,
     COMPRESSIONS,

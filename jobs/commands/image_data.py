@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TextIO, cast
 
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, ImageColumns
-from structlearn.hpc.console import SafeOutput, format_bytes, message_stream, print_line, redraw_last_line
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.console import SafeOutput, format_bytes, message_stream, print_line, redraw_last_line
+from structlearn.hpc.runtime.errors import RunError
 
 if TYPE_CHECKING:
     from structlearn.hpc.images.image_source import ImageSource

@@ -9,10 +9,10 @@ from typing import Any, Final
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.user_paths import expand_user_path
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.machine.launcher import detect_launch
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.landscape.request import LandscapeRequest
 from structlearn.hpc.trained.landscape.result_file import LANDSCAPE_FILE, LandscapeResult
 from structlearn.jobs.commands.trained_run import SPLIT_NAMES, check_run_and_packages

@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from structlearn.hpc.config.catalog import DatasetEntry, list_datasets, list_models
-from structlearn.hpc.console import SafeOutput, print_line
+from structlearn.hpc.runtime.console import SafeOutput, print_line
 
 
 def print_models(*, as_json: bool) -> int:

@@ -5,8 +5,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import LOGS_DIR, OUTPUT_LOG, STATUS_FILE
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.run_watcher import RunWatcher, SweepWatcher, is_run_folder, open_watcher
 from structlearn.jobs.commands.status_follow import watching_reader
 from structlearn.jobs.sweep.run_states import find_job_log, newest_jobs

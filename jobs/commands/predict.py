@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.trained_run import check_ensemble_options, check_run_and_packages
 
 OUTPUT_SUFFIXES: Final = (".csv", ".npz")

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import cast
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import ClusterName
 from structlearn.jobs.commands.submit import submit_runs
 from structlearn.jobs.sweep.halving_state import HalvingState

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import cast
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import CONFIG_FILE
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import ClusterName, query_run_states
 from structlearn.jobs.commands.submit import SUBMITTABLE_STATES, submit_runs
 from structlearn.jobs.commands.submit_search import continue_search

@@ -12,8 +12,8 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.loading import load_raw_values, resolve_config
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 
 class SignalReport(NamedTuple):

@@ -11,9 +11,9 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.trained_run import check_run_and_packages, format_table
 
 Part = Literal["train", "valid", "test"]

@@ -11,7 +11,7 @@ from typing import Final, TextIO
 from rich.console import Console, Group
 from rich.text import Text
 
-from structlearn.hpc.console import SafeOutput, print_line
+from structlearn.hpc.runtime.console import SafeOutput, print_line
 from structlearn.jobs.clusters.run_watcher import RunWatcher, Snapshot, is_run_folder, open_watcher
 from structlearn.jobs.commands import status_halving
 from structlearn.jobs.commands.status_follow import follow_runs

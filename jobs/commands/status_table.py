@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from structlearn.hpc.live_scores import shorten_curve
+from structlearn.hpc.reporting.live_scores import shorten_curve
 from structlearn.jobs.sweep.run_states import RunStatus, StateKind
 
 STATE_COLORS: Final[dict[str, str]] = {

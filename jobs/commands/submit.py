@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
 from structlearn.jobs.clusters.launchers import launcher_named
 from structlearn.jobs.clusters.sbatch import QueueFullError, check_log_folder

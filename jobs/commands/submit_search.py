@@ -3,8 +3,8 @@
 import sys
 from collections.abc import Sequence
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import ClusterName
 from structlearn.jobs.clusters.local import jobs_that_fit
 from structlearn.jobs.clusters.slurm_cli import pin_clusters

@@ -15,11 +15,11 @@ from typing import Any, Final, Literal
 
 from structlearn.hpc.config.data_files.locate import PUBLISHED_DATASETS, locate_data_files
 from structlearn.hpc.config.sections.data import ImageFiles
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, count_cuda_devices
 from structlearn.hpc.machine.gpus import torch_gpu_platform, visible_devices_variable
 from structlearn.hpc.machine.interconnect import SLINGSHOT_ADVICE, slingshot_problem
 from structlearn.hpc.machine.launcher import detect_launch
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.ranks import probes
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 from structlearn.jobs.ranks.probes import run_with_timeout

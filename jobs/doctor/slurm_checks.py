@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.backends import detect_mpi_plugin
 from structlearn.jobs.clusters.slurm_cli import (
     array_size_limit,

@@ -17,9 +17,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters import slurm
 from structlearn.jobs.clusters.backends import detect_mpi_plugin
 from structlearn.jobs.clusters.slurm_cli import cluster_environment, requested_clusters, require_command

@@ -6,9 +6,9 @@ from pathlib import Path
 from statistics import NormalDist, median
 from typing import Any, Final
 
-from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.hdf5_unlocked import open_unlocked
+from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import RECORD_FILE
+from structlearn.hpc.runtime.errors import ConfigError
 
 MAX_SPREAD: Final = 0.5
 """Largest relative spread of step times that a normal distribution can represent."""

@@ -18,10 +18,10 @@ from importlib import invalidate_caches
 from pathlib import Path
 from typing import IO, Final
 
-from structlearn.hpc.console import print_line
 from structlearn.hpc.machine.gpus import count_cuda_devices, torch_gpu_platform
-from structlearn.hpc.process_setup import set_up_process
-from structlearn.hpc.stop_signals import STOP_SIGNALS, end_with_parent
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.stop_signals import STOP_SIGNALS, end_with_parent
+from structlearn.hpc.startup.process_setup import set_up_process
 
 POLL_S: Final = 0.02
 """Seconds between two checks of whether a child has exited."""

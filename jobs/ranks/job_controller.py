@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE, paused_epoch
-from structlearn.hpc.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RunError
 from structlearn.hpc.run_folder import (
     CAPTURED_VARIABLE,
     LOGS_DIR,
@@ -23,7 +22,8 @@ from structlearn.hpc.run_folder import (
     read_status,
     write_final_status,
 )
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.ranks import fork_server
 from structlearn.jobs.ranks.requeue_limit import limit_requeues
 from structlearn.jobs.scripts.launch_file import is_script_run

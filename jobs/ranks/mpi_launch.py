@@ -13,10 +13,10 @@ from pathlib import Path
 from types import FrameType
 from typing import IO, Final, NamedTuple, TextIO
 
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.machine.launcher import RANKS_VARIABLE, TORCH_VARIABLES
-from structlearn.hpc.stop_signals import STOP_SIGNALS, StopRequest, end_with_parent
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import STOP_SIGNALS, StopRequest, end_with_parent
 
 _LAUNCHER_PREFIXES: Final = ("SLURM_", "PMI_", "PMIX_", "OMPI_")
 """Prefixes of the variables through which launchers tell a process its rank."""

@@ -23,11 +23,11 @@ from structlearn.hpc.config.loading import load_raw_values
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.run_config import ProgressMode
 from structlearn.hpc.config.user_paths import expand_user_path
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, ConfigError, RunError
 from structlearn.hpc.machine.launcher import RANKS_VARIABLE, detect_launch
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, is_resumable, read_status
-from structlearn.hpc.stop_signals import end_with_parent
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import end_with_parent
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
 from structlearn.jobs.ranks.start_training import is_done_without_checkpoint, run_training, summary_from_status
 

@@ -15,11 +15,9 @@ from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.config.loading import config_json_schema, config_to_yaml, load_raw_values
 from structlearn.hpc.config.resume_rules import config_changes, describe_changes
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.console import message_stream, print_line
-from structlearn.hpc.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RANK_LOST_MESSAGE, ConfigError, RunError
 from structlearn.hpc.files.done_marker import has_valid_done_marker
-from structlearn.hpc.live_scores import LIVE_SCORE_KEYS
 from structlearn.hpc.machine.launcher import LaunchInfo, detect_launch
+from structlearn.hpc.reporting.live_scores import LIVE_SCORE_KEYS
 from structlearn.hpc.run_folder import (
     RECORD_FILE,
     is_locked,
@@ -28,7 +26,9 @@ from structlearn.hpc.run_folder import (
     read_status,
     write_final_status,
 )
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.console import message_stream, print_line
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RANK_LOST_MESSAGE, ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.ranks.mpi_launch import check_mpiexec, check_rank_count, launch_ranks
 from structlearn.jobs.ranks.rank_monitor import RankMonitor
 

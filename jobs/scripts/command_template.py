@@ -13,7 +13,7 @@ from itertools import dropwhile, takewhile
 from pathlib import PurePath
 from typing import Any, Final, Literal, Self
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.process_tree import SHELLS
 
 _KEY: Final = r"[^\W\d][\w.-]*"

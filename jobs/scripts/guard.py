@@ -27,11 +27,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Final
 
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import EXIT_STOPPED
 from structlearn.hpc.run_folder import STOP_FILE
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import EXIT_STOPPED
+from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.hpc.script.protocol import ScriptLog, request_stop
-from structlearn.hpc.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants, live_children, terminate
 from structlearn.jobs.scripts.program_check import search_path

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
-from structlearn.hpc.errors import EXIT_STOPPED
+from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, ScriptLog
 from structlearn.jobs.scripts.rank_exits import RankExit
 

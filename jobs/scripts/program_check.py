@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePath
 from typing import Final
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.process_tree import SHELLS
 
 OWN_LAUNCHERS: Final = frozenset({"torchrun", "accelerate", "deepspeed", "mpiexec", "mpirun", "horovodrun"})

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.machine.launcher import TORCH_VARIABLES
+from structlearn.hpc.runtime.errors import RunError
 
 _PORTS: Final = range(20_000, 29_000)
 """Below the ports that Linux gives to outgoing connections, and below PyTorch's default."""

@@ -19,15 +19,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
-from structlearn.hpc.console import print_line
-from structlearn.hpc.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.files.heartbeat import HEARTBEAT_EVERY_S, Heartbeat
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
-from structlearn.hpc.loggers import RunLoggers
+from structlearn.hpc.reporting.loggers import RunLoggers
 from structlearn.hpc.run_folder import STOP_FILE, read_status, try_lock_folder
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.hpc.script.protocol import ScriptLog, begin_attempt, request_stop
-from structlearn.hpc.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import PAUSED, Outcome, decide_outcome, failure, first_unusual_exit
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants

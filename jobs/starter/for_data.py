@@ -10,7 +10,7 @@ from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.config.sections.data_images import CustomImages
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.starter.starter_file import StarterFile
 from structlearn.jobs.starter.training_file import TRAINING_FRACTION, DataKeys, training_file
 

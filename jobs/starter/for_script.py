@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.user_input import match_spelling
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.command_template import escape_placeholders
 from structlearn.jobs.scripts.script_options import ScriptOption, find_script_options
 from structlearn.jobs.starter.starter_file import StarterFile, comment, entry, yaml_value

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from structlearn.hpc.config.data_files.image_roots import is_pattern, is_shard
 from structlearn.hpc.config.data_files.locate import UNSUPPORTED_SUFFIXES, is_table
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.starter.for_data import digits_file, images_file, table_file, text_file
 from structlearn.jobs.starter.for_script import is_python, script_file
 from structlearn.jobs.starter.starter_file import StarterFile

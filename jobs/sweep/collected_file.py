@@ -51,10 +51,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final, Literal
 
-from structlearn.hpc.errors import RunError
-from structlearn.hpc.hdf5_unlocked import open_unlocked
 from structlearn.hpc.locks.atomic_write import sync_folder
+from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, STATUS_FILE
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.sweep.attempts import ATTEMPTS_FILE
 from structlearn.jobs.sweep.run_states import RunStatus
 from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, SUBMISSIONS_FILE, SweepFolder

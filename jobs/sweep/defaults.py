@@ -14,9 +14,9 @@ from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import resolve_for_resume
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import has_results
+from structlearn.hpc.runtime.errors import ConfigError
 
 DEFAULTS_FILE: Final = Path("sweep", "defaults.json")
 

@@ -18,7 +18,7 @@ from structlearn.hpc.config.error_messages import SWEEP_SECTIONS, explain_valida
 from structlearn.hpc.config.loading import load_raw_values
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep import site_preset
 from structlearn.jobs.sweep.defaults import load_defaults_version
 from structlearn.jobs.sweep.halving_rule import Halving, check_trial_count

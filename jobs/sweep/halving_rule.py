@@ -14,7 +14,7 @@ from pydantic import Field
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import CustomMetric, Mode, recorded_name
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.options import Count, Text, section
 from structlearn.methods.sparsity import ticket
 

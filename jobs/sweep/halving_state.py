@@ -14,10 +14,10 @@ from typing import Any, Final
 
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.config.sections.metrics import mode_by_name
-from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.hdf5_unlocked import open_unlocked
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.attempts import needs_manual_retry, read_attempts
 from structlearn.jobs.sweep.halving_rule import (
     Halving,

@@ -15,7 +15,7 @@ from structlearn.hpc.config.user_input import (
     resolve_key_alias,
 )
 from structlearn.hpc.config.yaml_io import UnquotedWord
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 _SECTIONS: Final = (*(each.name for each in fields(Config)), *SWEEP_SECTIONS)
 _CUSTOM_NAME: Final = re.compile(r"\w:[A-Za-z_]")

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from structlearn.hpc.config.dotted_keys import iter_dotted_items
 from structlearn.hpc.config.user_input import fold_spelling, match_spelling, normalize_input
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 DIGITS: Final = 4
 """Significant digits of a drawn number, not counting those that all numbers of its interval have in common."""

@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.halving_rung import paused_epoch
-from structlearn.hpc.console import print_line
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.console import print_line
 from structlearn.jobs.sweep.halving_state import HalvingState, resources_key
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.search.drawing import advance_search, runs_needing_workers, take_waiting_run

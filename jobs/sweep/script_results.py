@@ -4,7 +4,7 @@ import contextlib
 import math
 from pathlib import Path
 
-from structlearn.hpc.hdf5_unlocked import open_unlocked
+from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import RECORD_FILE
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 

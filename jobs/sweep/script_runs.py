@@ -24,9 +24,9 @@ from structlearn.hpc.config.sections.loggers import LoggersConfig, logger_proble
 from structlearn.hpc.config.sections.metrics import Mode, mode_by_name
 from structlearn.hpc.config.source_checksums import source_checksum
 from structlearn.hpc.config.user_input import match_spelling, normalize_input
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, LOGS_DIR, read_status
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.scripts.command_template import Argument, CommandTemplate
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.scripts.program_check import check_program, find_script, starts_own_ranks

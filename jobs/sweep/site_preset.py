@@ -11,7 +11,7 @@ from pydantic import TypeAdapter, ValidationError
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.error_messages import explain_validation_error
 from structlearn.hpc.config.user_input import normalize_input
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.resources import Resources
 
 PRESET_VARIABLE: Final = "STRUCTLEARN_SITE"

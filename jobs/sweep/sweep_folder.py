@@ -25,11 +25,11 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import append_line, write_atomically
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.run_folder import LOCK_FILE, SWEEP_DIR
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_kind import Run
 

@@ -16,7 +16,7 @@ from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.config.user_input import normalize_input
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.defaults import keep_begun_defaults
 from structlearn.jobs.sweep.halving_rule import Halving, losses_differ
 from structlearn.jobs.sweep.key_spelling import normalize_section_names, resolve_aliases

@@ -25,7 +25,7 @@ from structlearn.alrao.rate_pruning import Kept as Kept
 from structlearn.alrao.rate_pruning import narrow as narrow
 from structlearn.alrao.sgd import SGD as SGD
 from structlearn.alrao.switch_posterior import Switch as Switch
-from structlearn.checks import check_choice
+from structlearn.arguments.checks import check_choice
 
 OPTIMIZERS: Final = {"sgd": SGD, "adam": Adam}
 

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from structlearn import method_defaults as defaults
 from structlearn.alrao.array_backend import to_backend_array
 from structlearn.alrao.per_unit_optimizer import PerUnit
-from structlearn.checks import check_positive, check_share
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_positive, check_share
 
 if TYPE_CHECKING:
-    from structlearn.weight_decay import Decay
+    from structlearn.inspection.weight_decay import Decay
 
 
 class Adam(PerUnit):
@@ -31,7 +31,7 @@ class Adam(PerUnit):
         betas: Decay rates of the running averages of gradients and of their squares.
         eps: Added to the denominator.
         weight_decay: This factor times the weight is added to the gradient.
-        decay: Parameters that weight decay acts on: "all", or "weights" (:mod:`structlearn.weight_decay`).
+        decay: Parameters that weight decay acts on: "all", or "weights" (:mod:`structlearn.inspection.weight_decay`).
         frozen: Probability that a unit has the rate 0.
         seed: Seed for drawing the rates.
         clip_units: Longest step of a unit, relative to its weights (see :class:`PerUnit`); None: no limit.

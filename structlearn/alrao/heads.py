@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import linear
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 
 
 class Heads(nn.Module):

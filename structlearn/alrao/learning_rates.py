@@ -7,8 +7,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_count, check_interval, check_share
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_count, check_interval, check_share
 
 MAX_LEARNING_RATE: Final = defaults.ALRAO_LR_LIMIT
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from structlearn.alrao.array_backend import is_on_host, to_backend_array
-from structlearn.method_defaults import IGNORE_INDEX
+from structlearn.arguments.method_defaults import IGNORE_INDEX
 
 Task = Literal["classification", "regression"]
 

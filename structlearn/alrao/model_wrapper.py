@@ -12,13 +12,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from structlearn import method_defaults as defaults
 from structlearn.alrao.array_backend import is_on_host, to_backend_array
 from structlearn.alrao.heads import Heads
 from structlearn.alrao.mixture_loss import Task, head_log_weights, mixture_loss
 from structlearn.alrao.switch_posterior import Switch
-from structlearn.checks import check_choice
-from structlearn.fx_graph import last_layer
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice
+from structlearn.inspection.fx_graph import last_layer
 from structlearn.scala import Scaled, fold
 from structlearn.structure import Cut, Plan
 from structlearn.structure.coupled_sets import Axis

@@ -11,23 +11,23 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
-from structlearn import method_defaults as defaults
 from structlearn.alrao.array_backend import is_on_host, to_backend_array
 from structlearn.alrao.heads import Heads
 from structlearn.alrao.learning_rates import draw_rates, rate_grid
 from structlearn.alrao.model_wrapper import Alrao
 from structlearn.alrao.step_clipping import StepClipper
-from structlearn.checks import check_positive
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_positive
+from structlearn.inspection.unit_table import UnitTable, build_unit_table, max_abs_per_unit
+from structlearn.inspection.weight_decay import no_decay_parameters
 from structlearn.torch_utils.optimizer_traits import OptimizerTraits
 from structlearn.torch_utils.sparse_gradients import densify_gradients
-from structlearn.unit_table import UnitTable, build_unit_table, max_abs_per_unit
-from structlearn.weight_decay import no_decay_parameters
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from structlearn.inspection.weight_decay import Decay
     from structlearn.structure import Cut
-    from structlearn.weight_decay import Decay
 
 LOST_GROWTH_FRACTION: Final = 0.5
 """After a loss out of bounds, a unit is disabled if its weights have grown by at least this fraction of the fastest
@@ -40,7 +40,7 @@ class PerUnit(Optimizer, OptimizerTraits):
     """An optimizer with one learning rate per unit, drawn once at the start (Wolinski 2020, section 2.4.3).
 
     A parameter group's ``rates`` holds the rates of all units as one vector, in the order of
-    :mod:`structlearn.unit_table`; ``lr`` is a factor on all of them, initially 1, so that any learning
+    :mod:`structlearn.inspection.unit_table`; ``lr`` is a factor on all of them, initially 1, so that any learning
     rate scheduler scales them all. A head of :class:`Alrao` is one unit; the heads' rates form a grid.
 
     In an :class:`Alrao` model, a diverging unit does not ruin the others. It shows in the next loss. If that is out of
@@ -59,7 +59,7 @@ class PerUnit(Optimizer, OptimizerTraits):
         lr_max: Its upper end.
         frozen: Probability that a unit has the rate 0.
         seed: Seed for drawing the rates.
-        decay: Parameters that weight decay applies to (:func:`structlearn.weight_decay.no_decay_parameters`).
+        decay: Parameters with weight decay (:func:`structlearn.inspection.weight_decay.no_decay_parameters`).
         clip_units: Longest step of a unit, relative to its weights (:mod:`structlearn.alrao.step_clipping`);
             None: no limit.
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice, check_interval
-from structlearn.fx_graph import last_layer
-from structlearn.unit_table import UnitTable, build_unit_table
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice, check_interval
+from structlearn.inspection.fx_graph import last_layer
+from structlearn.inspection.unit_table import UnitTable, build_unit_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -52,10 +52,10 @@ def narrow(
         plain = net.best().eval()
         for low, high, accuracy, left in narrow(plain, optimizer.rates, "features.0", lambda: accuracy_of(plain)): ...
 
-    A unit is pruned with all its incoming parameters (:mod:`structlearn.unit_table`): weights, bias, the scale and
-    shift of the normalization that follows. Running statistics stay those of the trained unit, as the publication does
-    not mention them. `evaluate` may compute new ones: each call starts from the trained ones. Afterwards all parameters
-    and buffers are as before, bit for bit, even if `evaluate` raised.
+    A unit is pruned with all its incoming parameters (:mod:`structlearn.inspection.unit_table`): weights, bias, the
+    scale and shift of the normalization that follows. Running statistics stay those of the trained unit, as the
+    publication does not mention them. `evaluate` may compute new ones: each call starts from the trained ones.
+    Afterwards all parameters and buffers are as before, bit for bit, even if `evaluate` raised.
 
     Where algorithm 2 leaves something open, or is not right as printed:
 

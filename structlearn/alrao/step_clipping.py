@@ -28,8 +28,8 @@ class StepClipper:
 
     Args:
         parameters: The trainable tensors.
-        index: The units of their entries, as in :class:`structlearn.unit_table.UnitTable`. Biases and normalization
-            parameters get the cap of the largest tensor of their units.
+        index: The units of their entries, as in :class:`structlearn.inspection.unit_table.UnitTable`. Biases and
+            normalization parameters get the cap of the largest tensor of their units.
         share: The longest step, relative to the norm of the units' weights.
     """
 

@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from structlearn import method_defaults as defaults
 from structlearn.alrao.array_backend import array_backend_of, to_backend_array
 from structlearn.alrao.mixture_loss import is_within_range
-from structlearn.checks import check_count, check_share
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_count, check_share
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -7,13 +7,13 @@ from itertools import pairwise
 from math import inf
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from structlearn.arguments.sizes import Size, format_size
 from structlearn.budget.allocation import TOLERANCE
 from structlearn.budget.cost_model import widths_of
 from structlearn.budget.latency import Latency
 from structlearn.budget.measures import Flops, Measure, Parameters
 from structlearn.budget.shapes import Shapes, ShapeSearch
-from structlearn.process_group import Collectives
-from structlearn.sizes import Size, format_size
+from structlearn.interfaces.process_group import Collectives
 from structlearn.structure import Plan
 from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed

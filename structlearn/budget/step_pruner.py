@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from structlearn.budget.size_limit import SizeLimit
-    from structlearn.process_group import Collectives
+    from structlearn.interfaces.process_group import Collectives
     from structlearn.pruning import Phase
     from structlearn.structure import Structure
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import torch
 from torch import Tensor
 
-from structlearn.checks import check_positive
+from structlearn.arguments.checks import check_positive
 from structlearn.gradients.trainable_parameters import Trained, squared_norm
 from structlearn.torch_utils.restore_state import preserve_values, trial_pass
 

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from structlearn.checks import check_positive
+from structlearn.arguments.checks import check_positive
 from structlearn.initialisation.meanfield import VARIANCE_RANGE, Activation, MeanField
 
 DEFAULT_BIAS_STDS: Final = (0.2, 0.5, 1.0)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from structlearn.fx_graph import last_layer, trace_graph
+from structlearn.inspection.fx_graph import last_layer, trace_graph
 from structlearn.models.activations import MaxMin
 
 if TYPE_CHECKING:

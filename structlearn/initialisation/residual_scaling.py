@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import torch
 from torch import nn
 
-from structlearn.checks import check_choice
+from structlearn.arguments.checks import check_choice
 from structlearn.initialisation.find_layers import LINEAR_LAYERS, NORM_LAYERS
 from structlearn.models.base import Block
 

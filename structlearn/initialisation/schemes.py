@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Final
 import torch
 from torch import nn
 
-from structlearn.checks import check_choice
+from structlearn.arguments.checks import check_choice
+from structlearn.arguments.spellings import released_value
 from structlearn.initialisation.data_dependent import measure_first_input, scale_to_unit_variance
 from structlearn.initialisation.edge_of_chaos_solver import edge_of_chaos
 from structlearn.initialisation.find_layers import NORM_LAYERS, fan_in, find_activation, find_linear_layers
 from structlearn.initialisation.meanfield import MeanField
-from structlearn.spellings import released_value
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

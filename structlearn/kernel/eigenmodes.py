@@ -8,7 +8,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 from structlearn.kernel.input_checks import Values, as_finite_tensor
 
 MAX_ROWS: Final = 4096

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 from structlearn.kernel.input_checks import Values, check_size
 from structlearn.kernel.linear_fast_path import add_linear_layer_terms, find_fast_path_layers, trainable_parameters
 from structlearn.kernel.per_sample_function import PerSampleFunction, Select, check_finite_kernel, check_sample_sets

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from structlearn.checks import check_choice, check_count, check_positive
+from structlearn.arguments.checks import check_choice, check_count, check_positive
 from structlearn.initialisation.meanfield import MeanField, values_and_slopes
 from structlearn.kernel.dual_activation import DualActivation
 from structlearn.kernel.input_checks import Values, check_size

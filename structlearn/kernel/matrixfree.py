@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from structlearn.kernel.input_checks import Values, as_finite_tensor
 from structlearn.kernel.per_sample_function import MAX_BATCH_SIZE, PerSampleFunction, Select, check_finite_kernel
-from structlearn.seeding import make_generator
+from structlearn.torch_utils.seeding import make_generator
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import Tensor
 
-from structlearn.checks import check_count, check_positive, check_share
+from structlearn.arguments.checks import check_count, check_positive, check_share
 from structlearn.kernel.eigenmodes import MAX_ROWS, Eigenmodes, as_kernel_matrix, noise_factor
 from structlearn.kernel.input_checks import Values, as_finite_tensor, check_size
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from structlearn.checks import check_choice
+from structlearn.arguments.checks import check_choice
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.restore_state import preserve_weights, seed_generators
 from structlearn.torch_utils.train_eval_modes import set_train_mode

@@ -9,12 +9,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from structlearn.checks import check_count, check_positive
+from structlearn.arguments.checks import check_count, check_positive
 from structlearn.landscape.loss_surface import batches_on_device, check_batches
 from structlearn.landscape.named_tensors import differing_tensors
 from structlearn.landscape.slices import Slice
-from structlearn.seeding import make_generator, seed_for
 from structlearn.torch_utils.restore_state import override_attribute, preserve_weights, seed_generators
+from structlearn.torch_utils.seeding import make_generator, seed_for
 from structlearn.torch_utils.train_eval_modes import set_train_mode
 
 if TYPE_CHECKING:

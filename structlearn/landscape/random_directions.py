@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from structlearn.seeding import make_generator
-from structlearn.unit_table import NORM_LAYERS, build_unit_table
+from structlearn.inspection.unit_table import NORM_LAYERS, build_unit_table
+from structlearn.torch_utils.seeding import make_generator
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 def random_direction(network: nn.Module, seed: int = 0, number: int = 0) -> Weights:
     """Return a Gaussian direction for the weights of a network, by their names; the same on every device.
 
-    Units are those of :mod:`structlearn.unit_table`, in each tensor apart. Biases and the parameters of normalizations
-    have no entry. Weights that are exactly 0 get 0, so that a sparse network stays as sparse.
+    Units are those of :mod:`structlearn.inspection.unit_table`, in each tensor apart. Biases and the parameters of
+    normalizations have no entry. Weights that are exactly 0 get 0, so that a sparse network stays as sparse.
 
     Args:
         network: Any module; it is not changed.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 import torch
 
-from structlearn.checks import check_count, check_positive
+from structlearn.arguments.checks import check_count, check_positive
 from structlearn.landscape.named_tensors import detached_tensors, differing_tensors
 from structlearn.landscape.random_directions import random_direction
 from structlearn.torch_utils.spectral_norm import spectral_norms

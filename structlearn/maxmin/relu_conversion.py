@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice
-from structlearn.fx_graph import last_layer
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice
+from structlearn.inspection.fx_graph import last_layer
 from structlearn.maxmin.functional_activations import forward_rejecting_functionals
 from structlearn.maxmin.new_channel_tracing import widen_for_maxmin
 from structlearn.maxmin.parameter_matching import match_parameter_count

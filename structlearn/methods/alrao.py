@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 from pydantic import Field, Strict, model_validator
 from pydantic_core import ArgsKwargs
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import Setting
 from structlearn.methods.optimizer_method import OptimizerMethod
 from structlearn.methods.options import Count, Flag, Fraction, NonNegative, Positive, Text, section
@@ -95,7 +95,7 @@ class AllRates(OptimizerMethod):
         """Return the optimizer, which finds the units in the model."""
         import torch
 
-        from structlearn.seeding import seed_for
+        from structlearn.torch_utils.seeding import seed_for
 
         if seed is None:
             return self.optimizer(model, int(torch.randint(2**62, (), device="cpu")))

@@ -4,11 +4,11 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field
 
+from structlearn.arguments.sizes import ALL_UNITS, UnitKind
 from structlearn.methods.method import Setting
 from structlearn.methods.options import Flag, section
 from structlearn.methods.size_target import AnySize, SizeTarget
 from structlearn.methods.unit_pruning import UnitRemoval, units_field
-from structlearn.sizes import ALL_UNITS, UnitKind
 
 if TYPE_CHECKING:
     from torch import nn

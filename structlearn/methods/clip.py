@@ -2,9 +2,9 @@
 
 from typing import TYPE_CHECKING, Literal
 
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Flag, Positive, section
-from structlearn.step_hook import StepHook
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

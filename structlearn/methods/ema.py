@@ -2,9 +2,9 @@
 
 from typing import TYPE_CHECKING, Any, Literal
 
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Fraction, section
-from structlearn.step_hook import StepHook
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

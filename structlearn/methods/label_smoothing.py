@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Fraction, section
 from structlearn.methods.task_kinds import class_options, refuse_tasks

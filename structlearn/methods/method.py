@@ -5,7 +5,7 @@ To add a method:
 1. Add a module here with a subclass of `Method`, and a line to ``structlearn/methods/__init__.py``. Its fields are its
    options and defaults, with `name` first. It is then a function for `prepare`, and a choice in the section of the
    configuration that `key` names. Import torch only inside functions, because login nodes read the options without it.
-   A default that the algorithm's class needs too goes into ``structlearn/method_defaults.py``.
+   A default that the algorithm's class needs too goes into ``structlearn/arguments/method_defaults.py``.
 2. Write the algorithm. Keep per-unit state in float buffers of the model, which are averaged, pruned and saved with it.
 
    - Structured pruning: a `Pruner` or `PenaltyPruner` in ``structlearn/pruning/``. A `StrengthPruner` takes a `target`
@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
+    from structlearn.interfaces.step_hook import StepHook
     from structlearn.pruning.pruner import BasePruner
     from structlearn.regularizers import Regularizer
     from structlearn.sparse.weight_scores import Batches
-    from structlearn.step_hook import StepHook
     from structlearn.structure import Example, Plan, Structure
 
 Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation", "custom"]
@@ -88,7 +88,7 @@ class Setting:
 
     def keeps(self, model: "nn.Module") -> bool:
         """Return whether the model is pretrained, so that new layers must preserve its function."""
-        from structlearn.is_pretrained import looks_pretrained
+        from structlearn.inspection.is_pretrained import looks_pretrained
 
         return looks_pretrained(model) if self.trained is None else self.trained
 

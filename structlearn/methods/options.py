@@ -14,7 +14,7 @@ from pydantic import BeforeValidator, ConfigDict, Field, Strict, ValidationError
 from pydantic.dataclasses import dataclass
 from pydantic_core import PydanticKnownError
 
-from structlearn.method_defaults import AUTO_DECAY_START
+from structlearn.arguments.method_defaults import AUTO_DECAY_START
 
 T = TypeVar("T")
 

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Any, Literal
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, overridden_share, unwrap_alrao
 from structlearn.methods.options import Flag, Fraction, LayerFactors, NonNegative, Positive, section
 

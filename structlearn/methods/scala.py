@@ -4,7 +4,7 @@ import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, Literal
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Flag, Positive, section
 

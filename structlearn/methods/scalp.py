@@ -2,12 +2,12 @@
 
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.sizes import UnitKind
 from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, NonNegative, section
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning, units_field
-from structlearn.sizes import UnitKind
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer

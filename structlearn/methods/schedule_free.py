@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import Setting
 from structlearn.methods.optimizer_method import OptimizerMethod
 from structlearn.methods.options import Fraction, Natural, NonNegative, Positive, initial_decay, section

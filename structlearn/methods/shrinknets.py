@@ -2,11 +2,11 @@
 
 from typing import TYPE_CHECKING, Annotated, Literal
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.sizes import UnitKind
 from structlearn.methods.method import Setting
 from structlearn.methods.options import Fraction, NonNegative, OneOrTwo, Positive, section
 from structlearn.methods.unit_pruning import UnitPruning, units_field
-from structlearn.sizes import UnitKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
 from pydantic_core import PydanticCustomError
 
+from structlearn.arguments.sizes import MeasureName, Size, parse_size
 from structlearn.methods.options import Count, section
-from structlearn.sizes import MeasureName, Size, parse_size
 
 if TYPE_CHECKING:
     from structlearn.budget import CutSchedule, SizeLimit

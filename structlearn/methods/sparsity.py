@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 from pydantic import Field, Strict
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Fraction, Layers, Natural, section
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeGuard
 from pydantic import PlainSerializer, PlainValidator, WithJsonSchema
 from pydantic_core import PydanticCustomError
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.sizes import ALL_UNITS, UnitKind
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Positive, section
 from structlearn.methods.size_target import SizeTarget
-from structlearn.sizes import ALL_UNITS, UnitKind
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

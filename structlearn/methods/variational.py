@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import BeforeValidator
 from pydantic_core import PydanticCustomError
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.prior_data import prior_data
 from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, overridden_share, resolve_layer_names
 from structlearn.methods.options import Count, Layers, NonNegative, Positive, section
 from structlearn.methods.task_kinds import refuse_tasks
-from structlearn.prior_data import prior_data
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import torch
 
-from structlearn.checks import check_choice, check_count
+from structlearn.arguments.checks import check_choice, check_count
 from structlearn.models.activations import ACTIVATIONS
 from structlearn.models.alexnet import alexnet
 from structlearn.models.base import Net, scale_width

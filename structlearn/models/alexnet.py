@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 from structlearn.models.activations import activation_layer, channel_growth
 from structlearn.models.base import Net, hidden_linear, init_sequential, plain_convnet, scale_width
 from structlearn.models.input_shapes import Stem, check_image, map_size, small_images

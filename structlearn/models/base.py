@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 from structlearn.models.activations import activation_gain, activation_layer, channel_growth
 from structlearn.models.input_shapes import map_size
 from structlearn.models.pooling import Pooling, Weldon, check_pooling

@@ -7,7 +7,7 @@ from typing import Final
 import torch
 from torch import nn
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 from structlearn.models.base import Net, init_sequential
 from structlearn.models.input_shapes import check_shape
 from structlearn.models.transformer import Transformer

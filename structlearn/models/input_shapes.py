@@ -10,7 +10,7 @@ from typing import Literal, TypeAlias
 
 from torch import nn
 
-from structlearn.checks import check_choice, check_count
+from structlearn.arguments.checks import check_choice, check_count
 
 Stem: TypeAlias = Literal["auto", "cifar", "imagenet"]
 """The published form of a network to build: for small images, for ImageNet, or whichever fits the image."""

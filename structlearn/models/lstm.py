@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
-from structlearn.checks import check_choice, check_count
+from structlearn.arguments.checks import check_choice, check_count
 from structlearn.models.base import Net, scale_width
 from structlearn.models.input_shapes import check_shape
 

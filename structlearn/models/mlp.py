@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from torch import nn
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 from structlearn.models.base import Net, hidden_linear, init_sequential, scale_width
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import Final, Literal, TypeAlias, get_args
 import torch
 from torch import nn
 
-from structlearn.checks import check_choice
+from structlearn.arguments.checks import check_choice
 from structlearn.models.base import Block, Net
 from structlearn.models.transformer import Transformer
 

@@ -6,7 +6,7 @@ from typing import Literal, TypeAlias
 
 from torch import Tensor, nn
 
-from structlearn.checks import check_choice, check_count
+from structlearn.arguments.checks import check_choice, check_count
 
 Pooling: TypeAlias = Literal["mean", "weldon"]
 """The way from maps to classes: the mean over positions, then a linear layer; or for WELDON the other way round."""

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 from structlearn.models.activations import MaxMin, activation_layer, channel_growth
 from structlearn.models.base import Block, scale_width
 

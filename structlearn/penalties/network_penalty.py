@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice, check_positive
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice, check_positive
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.penalties.group_lasso import GroupLasso, SparseGroupLasso
 from structlearn.penalties.l1_l2 import L1, L2
 from structlearn.penalties.layer_factors import FACTOR_RULES, Rule, group_norm_factors, l1_factor, l2_factor
@@ -20,7 +21,6 @@ from structlearn.penalties.penalized_layers import (
     per_group,
 )
 from structlearn.penalties.proximal_step import apply_proximal_step, check_proximal
-from structlearn.step_hook import StepHook
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

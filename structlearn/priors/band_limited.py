@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from structlearn.checks import check_positive
+from structlearn.arguments.checks import check_positive
 
 if TYPE_CHECKING:
     from collections.abc import Callable

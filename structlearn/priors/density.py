@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 from structlearn.priors.polynomials import recognize_polynomial
 from structlearn.priors.quadrature import Array, log_integral
 from structlearn.priors.tabulation import tabulate

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 from structlearn.priors.density import Prior
 from structlearn.priors.polynomials import Polynomial, deconvolve_polynomial, recognize_polynomial
 from structlearn.priors.posteriors import Dirac, Gaussian, Smooth

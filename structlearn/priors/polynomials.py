@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.polynomial import polynomial
 
-from structlearn.checks import check_positive
+from structlearn.arguments.checks import check_positive
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from structlearn.checks import check_count, check_positive
+from structlearn.arguments.checks import check_count, check_positive
 from structlearn.priors.quadrature import Array, log_integral, panel_nodes
 
 if TYPE_CHECKING:

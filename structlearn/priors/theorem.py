@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 from numpy.polynomial import polynomial
 
-from structlearn.checks import check_positive
+from structlearn.arguments.checks import check_positive
 from structlearn.priors.band_limited import BandLimitedPenalty
 from structlearn.priors.density import Prior
 from structlearn.priors.kinks import find_kink

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
 from structlearn.penalties import L1, Penalty
 from structlearn.penalties.penalized_layers import batch_norm_scales
 from structlearn.pruning.penalty_pruner import PenaltyPruner

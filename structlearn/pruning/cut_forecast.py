@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Literal
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty, SparseGroupLasso
 from structlearn.penalties.layer_factors import FACTOR_RULES, Rule, group_norm_factors, l1_factor, l2_factor
 from structlearn.penalties.penalized_layers import batch_norm_scales

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from typing import TYPE_CHECKING
 
-from structlearn.checks import check_positive
+from structlearn.arguments.checks import check_positive
 from structlearn.penalties.proximal_step import apply_proximal_step
 from structlearn.pruning.pruner import Pruner
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from math import inf
 from typing import Any, Final, Literal
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_count, check_share
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_count, check_share
 
 Phase = Literal["pruning", "fine_tuning", "done"]
 MAX_LR_DROPS: Final = 2

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.pruning.connection_strengths import JudgedSets
 from structlearn.pruning.phase_schedule import Phase, PhaseSchedule
 from structlearn.pruning.rescale_after_cut import rescale_cut_layers, scaled_layers
 from structlearn.scala.scaled_layers import check_optimizer_state
-from structlearn.step_hook import StepHook
 from structlearn.structure import Plan
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import torch
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty
 from structlearn.penalties.proximal_step import check_proximal
 from structlearn.pruning.connection_strengths import JudgedSets

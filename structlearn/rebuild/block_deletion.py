@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from torch import nn
 
-from structlearn.output_equivalence import ReferenceOutputs
+from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.structure.residual_blocks import is_inside, is_removed
 from structlearn.structure.uncut_sizes import set_uncut_sizes, uncut_sizes

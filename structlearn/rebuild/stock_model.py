@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.output_equivalence import ReferenceOutputs
+from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.rebuild.block_deletion import without_removed_blocks
 from structlearn.rebuild.config_search import matching_configs
 from structlearn.rebuild.constant_folding import TOLERANCE, fold_constants

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice, check_positive
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice, check_positive
 from structlearn.regularizers.distillation_loss import TASKS, DistillationLoss
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.torch_utils.example_inputs import (

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import binary_cross_entropy_with_logits, interpolate, mse_loss
 
-from structlearn.method_defaults import IGNORE_INDEX
+from structlearn.arguments.method_defaults import IGNORE_INDEX
 from structlearn.torch_utils.reductions import upcast
 
 TASKS: Final = ("classification", "sequence", "segmentation", "multilabel", "regression")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from structlearn.checks import check_share
+from structlearn.arguments.checks import check_share
 from structlearn.regularizers.shadow import FULLY_CONNECTED_LAYERS, Shadow, Shadowed, chosen
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, fx, nn
 
-from structlearn.checks import check_share
-from structlearn.fx_graph import sequential_graph, trace_graph
+from structlearn.arguments.checks import check_share
+from structlearn.inspection.fx_graph import sequential_graph, trace_graph
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.regularizers.shadow import linear_layer_names
 from structlearn.torch_utils.model_traits import model_traits

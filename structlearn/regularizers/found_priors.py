@@ -10,7 +10,7 @@ import torch
 from numpy.polynomial.polynomial import polyval
 from torch import Tensor
 
-from structlearn.prior_data import prior_data
+from structlearn.arguments.prior_data import prior_data
 from structlearn.priors import Prior
 from structlearn.priors.quadrature import panel_nodes
 

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 import torch
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_count, check_share
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_count, check_share
 from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer
 

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from structlearn.checks import check_count, check_positive, check_share
-from structlearn.method_defaults import IGNORE_INDEX
+from structlearn.arguments.checks import check_count, check_positive, check_share
+from structlearn.arguments.method_defaults import IGNORE_INDEX
 from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_positive
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_positive
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 
 

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from structlearn.alrao import Alrao, Heads
 from structlearn.alrao.array_backend import is_on_host
 from structlearn.alrao.model_wrapper import is_pointwise
-from structlearn.fx_graph import last_layer
+from structlearn.inspection.fx_graph import last_layer
 from structlearn.scala import Scaled
 
 Layer = nn.Linear | nn.Conv2d | Heads

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, linear
 
-from structlearn import method_defaults as defaults
 from structlearn.alrao.mixture_loss import mixture_loss
-from structlearn.checks import check_choice, check_count, check_positive
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice, check_count, check_positive
 from structlearn.regularizers.output_layer import are_probabilities, find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, remove_hooks
 from structlearn.regularizers.reve_density import negative_log_density

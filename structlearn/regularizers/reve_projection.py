@@ -10,7 +10,7 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 
 NEWTON_SCHULZ_STEPS: Final = 24
 """Steps of the iteration: each multiplies small singular values by 1.5."""

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.is_pretrained import has_learned_structure
-from structlearn.process_group import Collectives
+from structlearn.inspection.is_pretrained import has_learned_structure
+from structlearn.interfaces.process_group import Collectives
 from structlearn.regularizers.distillation import Distillation, FrozenTeacher, Prediction, has_teacher
 from structlearn.regularizers.feature_matching import FeatureMatching, remove_feature_hooks
 from structlearn.regularizers.output_layer import find_output_layer

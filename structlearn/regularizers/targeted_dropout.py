@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_share
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_share
 from structlearn.regularizers.shadow import WEIGHT_LAYERS, Shadow, Shadowed, chosen
 from structlearn.sparse.prunable_layers import copy_axes
 from structlearn.torch_utils.transposed_linear import TransposedLinear

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice, check_count, check_positive
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice, check_count, check_positive
 from structlearn.regularizers.found_priors import PolynomialPrior, standardize_prior
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.regularizers.shadow import chosen

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Final
 import torch
 from torch import Tensor, fx, nn
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice, check_positive
-from structlearn.fx_graph import downstream_nodes, sequential_graph, trace_graph, trace_input_units
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice, check_positive
+from structlearn.inspection.fx_graph import downstream_nodes, sequential_graph, trace_graph, trace_input_units
+from structlearn.inspection.unit_table import NORM_LAYERS
 from structlearn.scala.scaled_layers import SCALED, Scaled
 from structlearn.scala.scaling_sequences import SEQUENCES
 from structlearn.scala.scaling_sequences import scaling as factors
 from structlearn.scala.target_variance import target_variance
 from structlearn.torch_utils.attention import resize_attention
-from structlearn.unit_table import NORM_LAYERS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import torch
 from torch import Tensor
 
-from structlearn.checks import check_choice, check_count, check_positive
+from structlearn.arguments.checks import check_choice, check_count, check_positive
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.linear import NonDynamicallyQuantizableLinear
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice
 from structlearn.scala.example_pass import ExamplePass, observe_example
 from structlearn.scala.layer_conversion import convert_layer
 from structlearn.scala.scaled_layers import SCALED, Scaled, ScaledLinear

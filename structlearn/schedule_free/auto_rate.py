@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.process_group import Collectives
+from structlearn.interfaces.process_group import Collectives
 from structlearn.schedule_free.average import ScheduleFreeAverage
 from structlearn.schedule_free.rate_probe import MAX_RATE, NEW_LAYER_FACTOR, PROBE_STEPS, RateProbe
 from structlearn.torch_utils.averaging_rules import averaged_buffers, averaged_tensors, real_view

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
-from structlearn.step_hook import StepHook
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.spectral_norm import spectral_norms
 

@@ -14,8 +14,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.adamw import adamw
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_positive
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_positive
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.optimizer_traits import OptimizerTraits
 

@@ -16,7 +16,7 @@ from typing import Final
 import torch
 from torch import nn
 
-from structlearn.is_pretrained import has_learned_structure
+from structlearn.inspection.is_pretrained import has_learned_structure
 
 PROBE_STEPS: Final = 200
 """The rate follows the gradients for this many steps. They are ordinary training steps; none is repeated."""

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from structlearn.fx_graph import trace_graph
+from structlearn.inspection.fx_graph import trace_graph
 from structlearn.shrinknets.switch_layer import (
     HEAD_SWITCH_NAME,
     HeadSwitch,

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 import torch
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice, check_positive, check_share
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice, check_positive, check_share
 from structlearn.shrinknets.switch_layer import ALIVE_THRESHOLD
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, ClassVar, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice, check_count
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice, check_count
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -51,7 +51,7 @@ class Switch(nn.Module):
     """
 
     follows: ClassVar = True
-    """Channels are units of other layers (:mod:`structlearn.unit_table`): each theta has its unit's learning rate."""
+    """Channels are units of other layers (`inspection.unit_table`): each theta has its unit's learning rate."""
     beside: ClassVar = {"theta": ("alive", "mean", "variance")}
     """Buffers that are pruned like this parameter, whether or not the forward pass uses them."""
 

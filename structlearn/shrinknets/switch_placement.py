@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice
 from structlearn.shrinknets.fold import LINEAR_LAYERS
 from structlearn.shrinknets.gated_layers import find_gated_layers
 from structlearn.shrinknets.switch_layer import SWITCH_INITS, HeadSwitch, Switch, attach_head_switch, attach_switch

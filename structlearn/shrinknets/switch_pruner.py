@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Literal
 
 import torch
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_positive
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_positive
 from structlearn.penalties import L1, L2, Penalty
 from structlearn.pruning import Verdict
 from structlearn.pruning.penalty_pruner import StrengthPruner

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from structlearn import method_defaults as defaults
-from structlearn.fx_graph import last_layer
+from structlearn.arguments import method_defaults as defaults
+from structlearn.inspection.fx_graph import last_layer
 from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept, demote_pruned, select_masks
 from structlearn.sparse.prunable_layers import PRUNABLE_TYPES
 from structlearn.sparse.sparsifier import Sparsifier
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from torch import Tensor
     from torch.optim import Optimizer
 
-    from structlearn.process_group import Collectives
+    from structlearn.interfaces.process_group import Collectives
     from structlearn.sparse.weight_scores import Batches, Criterion
     from structlearn.structure import Cut, Structure
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from torch import Tensor, nn
 
 from structlearn.alrao import Heads
-from structlearn.checks import check_choice
+from structlearn.arguments.checks import check_choice
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.transposed_linear import TransposedLinear

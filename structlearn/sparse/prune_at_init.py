@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 import torch
 from torch import Tensor
 
-from structlearn import method_defaults as defaults
-from structlearn.checks import check_choice, check_count, check_share
-from structlearn.seeding import make_generator
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.checks import check_choice, check_count, check_share
 from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept, demote_pruned, keep_counts, select_masks
 from structlearn.sparse.sparsifier import Sparsifier, broadcast_choice
 from structlearn.sparse.weight_scores import magnitude_scores, obd_scores, random_scores, snip_scores
 from structlearn.torch_utils.restore_state import preserve_values
+from structlearn.torch_utils.seeding import make_generator
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from structlearn.process_group import Collectives
+    from structlearn.interfaces.process_group import Collectives
     from structlearn.sparse.prunable_layers import ByLayer
     from structlearn.sparse.weight_scores import Batches, Criterion
     from structlearn.structure import Structure

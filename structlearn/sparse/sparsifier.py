@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, optim
 
-from structlearn.is_pretrained import looks_pretrained
+from structlearn.inspection.is_pretrained import looks_pretrained
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.pruning.cut_decision import Decision
 from structlearn.sparse.connectivity import Connectivity
 from structlearn.sparse.dead_unit_removal import decide_unit_removal
 from structlearn.sparse.mask_selection import MaskChoice, count_kept
 from structlearn.sparse.masks import Masks
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, prunable_layers
-from structlearn.step_hook import StepHook
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.example_inputs import place_example
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
-    from structlearn.process_group import Collectives
+    from structlearn.interfaces.process_group import Collectives
     from structlearn.sparse.weight_scores import Batches, Criterion
     from structlearn.structure import Cut, Example, Structure
 

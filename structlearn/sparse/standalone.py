@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.nn.functional import cross_entropy
 
-from structlearn.process_group import Collectives
+from structlearn.interfaces.process_group import Collectives
 from structlearn.sparse.prune_at_init import Given, Scored
 from structlearn.sparse.sparsifier import reset_optimizer_state
 from structlearn.sparse.weight_scores import checked_samples

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from structlearn.seeding import make_generator
 from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.example_inputs import (
     Example,
@@ -25,12 +24,13 @@ from structlearn.torch_utils.example_inputs import (
 from structlearn.torch_utils.model_outputs import find_logits, output_field, with_logits
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import override_attribute
+from structlearn.torch_utils.seeding import make_generator
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from structlearn.process_group import Collectives
+    from structlearn.interfaces.process_group import Collectives
     from structlearn.sparse.prunable_layers import ByLayer, PrunableLayer
 
 Batches = Iterable[tuple[Example, Any]]

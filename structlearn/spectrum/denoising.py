@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 from torch.nn.functional import linear, silu
 
-from structlearn.seeding import make_generator
 from structlearn.spectrum.eigenvalue_checks import Values, check_eigenvalues
 from structlearn.spectrum.simulated_spectra import draw_population_spectrum, draw_sample_spectrum
+from structlearn.torch_utils.seeding import make_generator
 
 if TYPE_CHECKING:
     import numpy.typing as npt

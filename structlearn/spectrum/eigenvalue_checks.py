@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from structlearn.checks import check_count
+from structlearn.arguments.checks import check_count
 
 Values = npt.NDArray[np.float64]
 

@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from structlearn.checks import check_choice
+from structlearn.arguments.checks import check_choice
 from structlearn.spectrum.denoising import autoencoder
 from structlearn.spectrum.eigenvalue_checks import Values, check_eigenvalues
 from structlearn.spectrum.sample_covariance import Data, SampleCovariance, decompose_covariance

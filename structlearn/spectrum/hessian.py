@@ -10,12 +10,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from structlearn.checks import check_count
-from structlearn.seeding import make_generator
+from structlearn.arguments.checks import check_count
 from structlearn.spectrum.model_features import copy_for_gradients, pruned_weights
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.restore_state import seed_generators
 from structlearn.torch_utils.second_derivatives import twice_differentiable
+from structlearn.torch_utils.seeding import make_generator
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.nn.modules.conv import _ConvNd
 
-from structlearn.checks import check_choice
-from structlearn.seeding import seed_for
+from structlearn.arguments.checks import check_choice
 from structlearn.torch_utils.backend_precision import allow_rnn_gradients
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.seeding import seed_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

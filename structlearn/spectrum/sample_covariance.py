@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn.checks import check_positive
+from structlearn.arguments.checks import check_positive
 from structlearn.spectrum.eigenvalue_checks import MIN_DEGREES_OF_FREEDOM, Values, check_eigenvalues
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from structlearn.checks import check_positive
+from structlearn.arguments.checks import check_positive
 from structlearn.spectrum.eigenvalue_checks import Values, check_eigenvalues
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ Example:
     (3, 3, 3)
 """
 
-from structlearn.sizes import ALL_UNITS, UnitKind
+from structlearn.arguments.sizes import ALL_UNITS, UnitKind
 from structlearn.structure.coupled_sets import Coupled, Place
 from structlearn.structure.cut import Cut
 from structlearn.structure.cut_copies import cut_copy

@@ -11,7 +11,7 @@ from structlearn.structure.coupled_sets import resolve_coupled_sets
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from structlearn.sizes import UnitKind
+    from structlearn.arguments.sizes import UnitKind
     from structlearn.structure.channel_tracing import TraceResult
     from structlearn.structure.label_tracker import Trait
     from structlearn.structure.label_union_find import Labels

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from structlearn.checks import check_choice
-from structlearn.sizes import ALL_UNITS, UnitKind
+from structlearn.arguments.checks import check_choice
+from structlearn.arguments.sizes import ALL_UNITS, UnitKind
 from structlearn.structure.coupled_sets import Axis, Coupled, build_coupled_sets
 from structlearn.structure.cut import Cut
 from structlearn.structure.label_union_find import FIRST_FREE_LABEL

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from structlearn.process_group import Collectives
+    from structlearn.interfaces.process_group import Collectives
     from structlearn.training.strength_knobs import Knob
 
 GAIN: Final = 2.0

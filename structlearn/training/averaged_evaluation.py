@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.schedule_free.average import BATCH_NORM_SAMPLES
-from structlearn.step_hook import StepHook
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, TrainOverride

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from torch import Tensor, nn
 
-from structlearn.process_group import is_first_rank
+from structlearn.interfaces.process_group import is_first_rank
 from structlearn.structure import Structure
 from structlearn.structure.unreached.protection import protection_warning
 from structlearn.structure.verify import cannot_cut_message, wrong_sets

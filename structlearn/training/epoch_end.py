@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
+from structlearn.interfaces.process_group import broadcast_value, is_first_rank
 from structlearn.methods.unit_pruning import UnitPruning
-from structlearn.process_group import broadcast_value, is_first_rank
 from structlearn.pruning.cut_decision import Decision, decide_cut
 from structlearn.pruning.cut_forecast import CutForecast
 from structlearn.pruning.penalty_pruner import StrengthPruner

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from structlearn.alrao import Alrao, PerUnit
 from structlearn.budget import BudgetPruner
-from structlearn.process_group import Collectives
+from structlearn.interfaces.process_group import Collectives
 from structlearn.pruning.cut_decision import Decision
 from structlearn.schedule_free import AutoRate, ScheduleFreeAdamW
 from structlearn.structure import Plan
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
+    from structlearn.inspection.weight_decay import Decay
     from structlearn.methods.method import Method, Setting
     from structlearn.sparse.weight_scores import Batches
     from structlearn.training.training_loss import TrainingLoss
-    from structlearn.weight_decay import Decay
 
 
 class LoopModel(OptimizedModel):

@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING
 from torch import distributed
 
 from structlearn.alrao import Alrao
+from structlearn.interfaces.process_group import is_distributed
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.method import Method
-from structlearn.process_group import is_distributed
 from structlearn.regularizers import InputNoise, Regularizers, Shade
 from structlearn.regularizers.forward_check import ForwardCheck
 from structlearn.regularizers.shadow import Shadowed
 from structlearn.schedule_free import AutoRate
-from structlearn.seeding import seed_for
-from structlearn.step_hook import StepHook
 from structlearn.torch_utils.example_inputs import call_on_copy, example_arguments, runs_on_copy
 from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators
+from structlearn.torch_utils.seeding import seed_for
 from structlearn.training.compatibility import attribute_errors_to
 
 if TYPE_CHECKING:
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from torch import nn
 
+    from structlearn.interfaces.process_group import Collectives
     from structlearn.methods.method import Setting
-    from structlearn.process_group import Collectives
     from structlearn.sparse import Sparsifier
 
 

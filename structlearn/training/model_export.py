@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
     from torch import nn
 
+    from structlearn.interfaces.step_hook import StepHook
     from structlearn.methods.method import Method
     from structlearn.regularizers import Regularizers
-    from structlearn.step_hook import StepHook
     from structlearn.structure import Plan, Structure
     from structlearn.torch_utils.example_inputs import Example
 

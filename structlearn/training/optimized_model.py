@@ -8,10 +8,10 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from structlearn.arguments.checks import check_count
 from structlearn.budget import StepPruner
-from structlearn.checks import check_count
+from structlearn.interfaces.process_group import Collectives
 from structlearn.methods.unit_pruning import UnitRemoval
-from structlearn.process_group import Collectives
 from structlearn.regularizers import Regularizers
 from structlearn.schedule_free import ScheduleFreeAverage
 from structlearn.structure.unit_merging import MERGING_SAMPLES
@@ -45,11 +45,11 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
+    from structlearn.arguments.sizes import UnitKind
+    from structlearn.inspection.weight_decay import Decay
+    from structlearn.interfaces.step_hook import StepHook
     from structlearn.methods.method import Method, Setting
-    from structlearn.sizes import UnitKind
-    from structlearn.step_hook import StepHook
     from structlearn.torch_utils.example_inputs import Example
-    from structlearn.weight_decay import Decay
 
 
 class OptimizedModel(PreparedModel, ABC):

@@ -6,19 +6,19 @@ from typing import TYPE_CHECKING, Any
 
 from torch.optim import SGD, Optimizer
 
-from structlearn import method_defaults as defaults
+from structlearn.arguments import method_defaults as defaults
+from structlearn.inspection.weight_decay import make_param_groups, no_decay_parameters
 from structlearn.methods.optimizer_method import find_optimizer_method
 from structlearn.methods.options import initial_decay
 from structlearn.training.compatibility import is_scaled
-from structlearn.weight_decay import make_param_groups, no_decay_parameters
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from torch import nn
 
+    from structlearn.inspection.weight_decay import Decay
     from structlearn.methods.method import Method
-    from structlearn.weight_decay import Decay
 
 
 def create_optimizer(

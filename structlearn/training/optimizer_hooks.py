@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
+    from structlearn.interfaces.step_hook import StepHook
     from structlearn.pruning.pruner import BasePruner
     from structlearn.regularizers import Regularizers
-    from structlearn.step_hook import StepHook
 
 
 class OptimizerHooks:

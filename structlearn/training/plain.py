@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor
 
+from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.initialisation import fold_residuals
-from structlearn.output_equivalence import ReferenceOutputs
 from structlearn.scala import Scaled, unscaled
 from structlearn.shrinknets import Switch, fold
 from structlearn.torch_utils.backend_precision import full_precision

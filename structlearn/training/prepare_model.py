@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 
 import structlearn
-from structlearn.checks import check_choice, check_count
+from structlearn.arguments.checks import check_choice, check_count
 from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.method import Method, Setting, Task
 from structlearn.sparse.weight_scores import checked_samples

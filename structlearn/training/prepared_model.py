@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 
     from torch.optim import Optimizer
 
+    from structlearn.interfaces.step_hook import StepHook
     from structlearn.methods.method import Method, Setting
     from structlearn.pruning.cut_decision import Decision
     from structlearn.pruning.pruner import BasePruner
     from structlearn.sparse import Sparsifier
-    from structlearn.step_hook import StepHook
     from structlearn.structure import Cut
     from structlearn.torch_utils.model_hooks import ModelHooks
     from structlearn.training.averaged_evaluation import AveragedEvaluation

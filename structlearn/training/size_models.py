@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from structlearn.sizes import find_size
+from structlearn.arguments.sizes import find_size
 from structlearn.structure import Plan
 from structlearn.structure.cut_copies import deep_copy
 from structlearn.structure.plan import plan_between

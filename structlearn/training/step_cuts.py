@@ -11,9 +11,9 @@ from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from structlearn.process_group import Collectives, is_first_rank
+from structlearn.arguments.sizes import find_size
+from structlearn.interfaces.process_group import Collectives, is_first_rank
 from structlearn.pruning.cut_decision import Decision
-from structlearn.sizes import find_size
 from structlearn.structure.surgery import collect_optimizer_state
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.train_eval_modes import eval_modules
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from structlearn.budget import StepPruner
+    from structlearn.interfaces.step_hook import StepHook
     from structlearn.methods.method import Setting
     from structlearn.methods.size_target import SizeTarget
     from structlearn.regularizers import Regularizers
     from structlearn.sparse.weight_scores import Batches
-    from structlearn.step_hook import StepHook
     from structlearn.torch_utils.example_inputs import Example
     from structlearn.training.recent_inputs import InputRecorder
 

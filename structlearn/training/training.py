@@ -18,9 +18,9 @@ import torch
 from torch import distributed
 
 from structlearn.alrao import Alrao
+from structlearn.interfaces.process_group import Collectives, broadcast_value, is_distributed
 from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.unit_pruning import UnitPruning
-from structlearn.process_group import Collectives, broadcast_value, is_distributed
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision
 from structlearn.sparse.sparsifier import reset_optimizer_state

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.alrao import Alrao
-from structlearn.method_defaults import IGNORE_INDEX
+from structlearn.arguments.method_defaults import IGNORE_INDEX
 from structlearn.torch_utils.model_outputs import find_logits, output_field
 from structlearn.training.task_losses import TASK_LOSSES, Criterion, InferredTaskLoss, is_standard_loss
 

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from structlearn.budget import StepPruner
+    from structlearn.interfaces.step_hook import StepHook
     from structlearn.regularizers import Regularizers
-    from structlearn.step_hook import StepHook
 
 
 def find_self_distillation(regularizers: Regularizers) -> SelfDistillation | None:

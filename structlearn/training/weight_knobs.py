@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer, RMSprop
 
-from structlearn.method_defaults import AUTO_DECAY_START
+from structlearn.arguments.method_defaults import AUTO_DECAY_START
 from structlearn.penalties import NetworkPenalty
 from structlearn.schedule_free import ScheduleFreeAdamW
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from structlearn.step_hook import StepHook
+    from structlearn.interfaces.step_hook import StepHook
 
 
 class _PenaltyKnob(Knob):

@@ -60,7 +60,7 @@ def test_the_command_line_loads_neither_torch_nor_mpi() -> None:
 
 
 def test_the_configuration_loads_neither_torch_nor_mpi() -> None:
-    loaded = loaded_by(*modules_of("structlearn.hpc.config"), "structlearn.hpc.errors")
+    loaded = loaded_by(*modules_of("structlearn.hpc.config"), "structlearn.hpc.runtime.errors")
     assert not loaded & {"torch", "mpi4py", "h5py", "numpy"} | methods(loaded)
 
 
@@ -105,11 +105,11 @@ def test_structlearn_loads_nothing_of_ours_beside_itself() -> None:
     loaded = loaded_by("structlearn", *methods(set(modules_of("structlearn"))))
     assert "torch" in loaded
     assert {name for name in loaded if name.startswith("structlearn.")} == methods(loaded) | {
-        "structlearn.step_hook",
-        "structlearn.sizes",
-        "structlearn.spellings",
-        "structlearn.method_defaults",
-        "structlearn.prior_data",
+        "structlearn.interfaces.step_hook",
+        "structlearn.arguments.sizes",
+        "structlearn.arguments.spellings",
+        "structlearn.arguments.method_defaults",
+        "structlearn.arguments.prior_data",
         "structlearn._old_names",
     }
     assert not loaded & {"mpi4py", "h5py", "pydantic", "yaml", "typer"}

@@ -1,12 +1,12 @@
-"""The import rules of pyproject.toml hold, and each of them breaks when it is broken."""
+"""The import rules of .importlinter hold, and each of them breaks when it is broken."""
 
 import json
 import os
 import shutil
 import subprocess
 import sys
-import tomllib
 from collections.abc import Callable, Iterator
+from configparser import ConfigParser
 from pathlib import Path
 from select import select
 from typing import Any, get_args
@@ -22,7 +22,7 @@ PACKAGES = ("structlearn", "hpc", "jobs", "analysis")
 PLANTED = {
     "One way: jobs -> hpc -> the methods": [
         ("hpc/comm/connect.py", "import structlearn.jobs.ranks.mpi_launch"),
-        ("structlearn/models/mlp.py", "import structlearn.hpc.errors"),
+        ("structlearn/models/mlp.py", "import structlearn.hpc.runtime.errors"),
         ("structlearn/utils.py", ""),
     ],
     "analysis reads files only: it runs without torch or MPI": [
@@ -98,7 +98,7 @@ for _ in sys.stdin:
 def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of what the rules are about."""
     folder = tmp_path_factory.mktemp("tree")
-    shutil.copy(ROOT / "pyproject.toml", folder)
+    shutil.copy(ROOT / ".importlinter", folder)
     for package in PACKAGES:
         shutil.copytree(ROOT / package, folder / package, symlinks=True, ignore=shutil.ignore_patterns("__pycache__"))
     return folder
@@ -132,8 +132,9 @@ def test_the_rules_hold(broken: Callable[[], list[str]]) -> None:
 
 @pytest.fixture(scope="module")
 def rules() -> dict[str, dict[str, Any]]:
-    written = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    return {rule["name"]: rule for rule in written["tool"]["importlinter"]["contracts"]}
+    written = ConfigParser()
+    written.read(ROOT / ".importlinter", encoding="utf-8")
+    return {rule["name"]: dict(rule) for rule in written.values() if "name" in rule}
 
 
 def test_every_rule_is_tried(rules: dict[str, dict[str, Any]]) -> None:
@@ -147,17 +148,17 @@ def test_rules_with_lists_name_all_that_there_are(rules: dict[str, dict[str, Any
     ours = {
         path for path in (ROOT / "structlearn").glob("[a-z]*") if path.suffix in {"", ".py"} and not path.is_symlink()
     }
-    assert set(rules["the methods are torch and numpy only"]["source_modules"]) == {
+    assert set(rules["the methods are torch and numpy only"]["source_modules"].split()) == {
         f"structlearn.{path.stem}"
         for path in ours
-        if path.stem not in {"methods", "training", "huggingface", "huggingface_job", "lightning"}  # options: pydantic
+        if path.stem not in {"methods", "training", "huggingface", "lightning"}  # options: pydantic
     }
-    assert set(rules["models are independent"]["modules"]) == {build.__module__ for build in MODELS.values()}
+    assert set(rules["models are independent"]["modules"].split()) == {build.__module__ for build in MODELS.values()}
     strategies = [tagged.__metadata__[0].tag for tagged in get_args(get_args(ExchangeConfig)[0])]
     strategies.remove("auto")  # which chooses one of the others
     strategies += ["powersgd", "compressed.gossip"]  # compressed local SGD is a subclass of the plain one
     files = {"none": "no_exchange", "persyn": "local_sgd", "sync": "sync_ddp"}
-    assert set(rules["exchange strategies are independent"]["modules"]) == {
+    assert set(rules["exchange strategies are independent"]["modules"].split()) == {
         f"structlearn.hpc.exchange.{files.get(name, name)}" for name in strategies
     }
 

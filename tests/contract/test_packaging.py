@@ -62,7 +62,7 @@ def test_the_sdist_builds_a_complete_wheel_that_trains(cold: dict[str, str], tmp
     work = tmp_path / "work"
     work.mkdir()
     old_name = run(python, "-c", "import hpc.errors; print(hpc.errors.__file__)", cwd=work, env=env)
-    assert Path(old_name.strip()) == packages / "structlearn" / "hpc" / "errors.py"
+    assert Path(old_name.strip()) == packages / "structlearn" / "hpc" / "runtime" / "errors.py"
     train = ("train", ROOT / "examples" / "demo.yaml", "--epochs", "3", "--progress", "none", "--json")
     assert json.loads(run(python.with_name("structlearn"), *train, cwd=work, env=env))["test_accuracy"] > 0.8
 

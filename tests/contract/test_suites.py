@@ -15,7 +15,7 @@ import functools, pathlib, sys, pytest
 sys.path.append("tests/support/cuda")
 from simulated_cuda import build
 build.build_library = functools.partial(build.build_library, pathlib.Path(sys.argv[1]))  # an empty cache
-sys.exit(pytest.main(["--device", "cuda", "tests/unit/structlearn/test_seeding.py", *sys.argv[2:]]))
+sys.exit(pytest.main(["--device", "cuda", "tests/unit/structlearn/torch_utils/test_seeding.py", *sys.argv[2:]]))
 """
 
 

@@ -15,7 +15,7 @@ from scipy.io import savemat
 
 from structlearn.hpc.config.sections.data_images import CustomImages, ImageAugment
 from structlearn.hpc.data import build_loader, load_dataset
-from structlearn.hpc.errors import EXIT_STOPPED
+from structlearn.hpc.runtime.errors import EXIT_STOPPED
 
 pytestmark = pytest.mark.gpu
 DIGITS = {

@@ -9,10 +9,10 @@ from torch import nn
 
 import structlearn
 from structlearn import methods
+from structlearn.arguments.method_defaults import CODEC_BLOCK
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.methods.build_optimizer import build_optimizer
-from structlearn.method_defaults import CODEC_BLOCK
 from structlearn.methods.method import Method
 
 pytestmark = pytest.mark.gpu

@@ -65,7 +65,7 @@ class Runs:
         from structlearn.hpc.comm.single_process import SingleProcess
         from structlearn.hpc.config.loading import validate_config
         from structlearn.hpc.run import train_run
-        from structlearn.hpc.stop_signals import StopRequest
+        from structlearn.hpc.runtime.stop_signals import StopRequest
 
         self.told = bandwidth and (bandwidth, slowest)
         config, out, err = validate_config(SMALL | sections | {"run_dir": str(folder)}), io.StringIO(), io.StringIO()

@@ -108,7 +108,7 @@ def refusal_of_one_rank(comm, folder):
     """A size that only one rank finds impossible, as a latency may be, is refused by all."""
     from budget_runs import BudgetRun
 
-    from structlearn.hpc.errors import ConfigError
+    from structlearn.hpc.runtime.errors import ConfigError
 
     with pytest.raises(ConfigError, match=r"pruning\.parameters: 50 parameters cannot be reached"):
         BudgetRun(folder / "refused", comm, pruning={"name": "budget", "parameters": 50 if comm.rank else 0.5})

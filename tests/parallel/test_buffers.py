@@ -31,7 +31,7 @@ def restored(comm, run_dir, sections, epochs):
     from structlearn.hpc.engine import Engine
     from structlearn.hpc.recovery.resume import restore_checkpoint
     from structlearn.hpc.run import build_components
-    from structlearn.hpc.stop_signals import StopRequest
+    from structlearn.hpc.runtime.stop_signals import StopRequest
 
     data = {"name": "digits", "train_size": 384, "batch_size": 16}
     model = {"name": "buffered:Buffered"}

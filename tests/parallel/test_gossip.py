@@ -140,7 +140,7 @@ def show(run_dir):
     from structlearn.hpc.engine import Engine
     from structlearn.hpc.recovery.resume import restore_checkpoint
     from structlearn.hpc.run import build_components
-    from structlearn.hpc.stop_signals import StopRequest
+    from structlearn.hpc.runtime.stop_signals import StopRequest
 
     comm = connect_ranks(60.0)
     config = load_frozen_config(run_dir)

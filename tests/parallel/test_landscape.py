@@ -10,7 +10,7 @@ import pytest
 from structlearn.analysis.plots import landscapes
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 pytestmark = [pytest.mark.parallel, pytest.mark.slow]
 

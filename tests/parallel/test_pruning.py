@@ -53,7 +53,7 @@ def live(name, method, run_dir):
     from structlearn.hpc.engine import Engine
     from structlearn.hpc.reporting.progress_display import SilentDisplay
     from structlearn.hpc.run import build_components
-    from structlearn.hpc.stop_signals import StopRequest
+    from structlearn.hpc.runtime.stop_signals import StopRequest
     from structlearn.pruning.cut_decision import Decision
     from structlearn.structure import Plan
 

@@ -6,8 +6,8 @@ import pytest
 from script_attempts import attempt, make_run, tables
 
 import structlearn
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.run_folder import complete_checkpoints
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.script.protocol import ScriptLog, begin_attempt
 
 pytestmark = [pytest.mark.parallel, pytest.mark.slow]

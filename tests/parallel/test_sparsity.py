@@ -29,7 +29,7 @@ def live(sections, run_dir, steps):
     from structlearn.hpc.recovery.resume import restore_checkpoint
     from structlearn.hpc.reporting.progress_display import SilentDisplay
     from structlearn.hpc.run import build_components
-    from structlearn.hpc.stop_signals import StopRequest
+    from structlearn.hpc.runtime.stop_signals import StopRequest
 
     comm = connect_ranks(60.0)
     common = {"epochs": 2, "data": {"name": "digits", "batch_size": 16}, "model": {"name": "mlp", "widths": [32, 16]}}

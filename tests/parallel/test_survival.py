@@ -187,7 +187,7 @@ def test_the_best_network_outlives_the_rank_that_writes_it(ranks, tmp_path):
     from structlearn.hpc.config.loading import validate_config
     from structlearn.hpc.methods import final_model
     from structlearn.hpc.run import build_components
-    from structlearn.hpc.stop_signals import StopRequest
+    from structlearn.hpc.runtime.stop_signals import StopRequest
 
     config, run_dir = tmp_path / "small.yaml", tmp_path / "run"
     config.write_text(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import query_pending_reasons, query_run_states
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.logs import print_logs

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from structlearn.hpc.config.loading import load_config
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 RANK = int(os.environ["OMPI_COMM_WORLD_RANK"])
 

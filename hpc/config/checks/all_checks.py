@@ -29,7 +29,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import missing_module_problem
 from structlearn.hpc.config.sections.exchange import AutoExchange, count_workers
 from structlearn.hpc.config.sections.loggers import logger_problems
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def check_config(config: Config, local_ranks: int | None, world_size: int) -> None:

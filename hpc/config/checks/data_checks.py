@@ -23,7 +23,7 @@ from structlearn.hpc.config.sections.model import (
     min_image_side,
     uses_small_stem,
 )
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def unused_data_key_problems(config: Config) -> Iterator[str]:

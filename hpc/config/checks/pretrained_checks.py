@@ -10,8 +10,8 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import (
     CustomModel,
 )
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import is_resumable, read_status
+from structlearn.hpc.runtime.errors import ConfigError
 
 SAFETENSORS: Final = ".safetensors"
 PICKLE_SUFFIXES: Final = (".pt", ".pth", ".bin", ".ckpt", ".pkl", ".pickle", ".tar")

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def collect_problems(run_check: Callable[[], object]) -> Iterator[str]:

@@ -10,8 +10,8 @@ from structlearn.hpc.config.checks.problems import collect_problems
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import IMPORT_PATH, CustomSection, missing_module_problem
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def names_function(teacher: str) -> bool:

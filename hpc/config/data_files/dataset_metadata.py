@@ -19,7 +19,7 @@ from typing import Any, Final
 from structlearn.hpc.config.data_files.text_decoding import read_text_file
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, Digits, ImageFiles, Tabular, TextFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 _CIFAR_RECORD: Final = {"cifar10": 1 + 3072, "cifar100": 2 + 3072}
 """Bytes of a sample: its labels, and 3 x 32 x 32 pixels."""

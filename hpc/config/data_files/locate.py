@@ -10,7 +10,7 @@ from typing import Final
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, Digits, ImageFiles, Tabular, TextFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 IMAGE_ROOT_HINT: Final = (
     "a folder with a folder for each class, tar shards, a table of paths and labels, or a file that structlearn data "

@@ -6,7 +6,7 @@ The configuration checks call these functions before any rank starts, with the c
 
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, InMemoryImages, Tabular
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 DEFAULT_TEST_FRACTION = 0.2  # scikit-learn has only the published test part: a fifth of it is the test set here
 

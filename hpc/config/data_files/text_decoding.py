@@ -7,7 +7,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 _HEAD_BYTES: Final = 1 << 16
 _BYTE_ORDER_MARKS: Final = {  # UTF-32 first: its mark begins with that of UTF-16

@@ -18,7 +18,7 @@ from itertools import pairwise
 from statistics import NormalDist
 from typing import Final
 
-from structlearn.method_defaults import CODEC_BLOCK, CODEC_BLOCK_BYTES
+from structlearn.arguments.method_defaults import CODEC_BLOCK, CODEC_BLOCK_BYTES
 
 # Copies of constants whose modules need torch. A test keeps them equal.
 OWN_MESSAGE_BYTES: Final = 2**18

@@ -5,13 +5,13 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field, JsonValue, Strict, Tag, model_validator
 
-from structlearn import method_defaults as defaults
 from structlearn import methods
+from structlearn.arguments import method_defaults as defaults
+from structlearn.arguments.spellings import value_aliases
 from structlearn.hpc.config.sections.custom_code import IMPORT_PATH, CustomSection, collect_options
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
 from structlearn.methods.facts import MethodFacts
 from structlearn.methods.options import Count, Flag, Fraction, Natural, NonNegative, Positive, Text, section
-from structlearn.spellings import value_aliases
 
 
 @section

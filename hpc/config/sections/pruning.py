@@ -3,6 +3,7 @@
 from contextlib import suppress
 from typing import TYPE_CHECKING, Literal
 
+from structlearn.arguments.sizes import Size
 from structlearn.hpc.config.sections.named_unions import method_union
 from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd
 from structlearn.methods.budget import budget
@@ -10,7 +11,6 @@ from structlearn.methods.method import Method
 from structlearn.methods.options import Flag, PathText, section
 from structlearn.methods.sparsity import AtStart, Sparsity, ticket
 from structlearn.methods.unit_pruning import UnitPruning
-from structlearn.sizes import Size
 
 
 @section

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data.dataset import PartName
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 Array = npt.NDArray[Any]
 KEPT_INTEGER_DTYPES: Final = (torch.uint8, torch.int64)

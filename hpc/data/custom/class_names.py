@@ -12,7 +12,7 @@ from structlearn.hpc.data.custom.target_encoding import EncodedTargets, encode_t
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.integer_targets import quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 ClassNames = dict[int, str]

@@ -20,9 +20,9 @@ from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows, splitmix64
 from structlearn.hpc.data.standardization import loss_targets
-from structlearn.hpc.errors import RunError
-from structlearn.seeding import per_sample_uniforms
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.tasks.batch_tree import Batch
+from structlearn.torch_utils.seeding import per_sample_uniforms
 
 SAMPLES_PER_TASK: Final = 8
 """Samples that a thread takes from a batch at once."""

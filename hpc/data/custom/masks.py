@@ -20,7 +20,7 @@ from torch import Tensor
 
 from structlearn.hpc.data.custom.arrays import Array, to_array
 from structlearn.hpc.data.dataset import PartName
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 Integers = npt.NDArray[np.int64]

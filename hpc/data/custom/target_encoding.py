@@ -11,7 +11,7 @@ from structlearn.hpc.data.custom.arrays import Array, to_finite_float32, to_tens
 from structlearn.hpc.data.dataset import PartName, Task
 from structlearn.hpc.data.integer_targets import are_mostly_distinct
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 _MULTI_LABEL: Final = (

@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 from torch import Tensor
 
+from structlearn.hpc.config.user_code import user_error_location
 from structlearn.hpc.data.custom.arrays import (
     Array,
     image_to_array,
@@ -20,8 +21,7 @@ from structlearn.hpc.data.custom.target_encoding import regression_targets, sequ
 from structlearn.hpc.data.dataset import PartName, Task
 from structlearn.hpc.data.multilabel_targets import multilabel_targets
 from structlearn.hpc.data.reading.rng import ThreadLocalRng
-from structlearn.hpc.errors import RunError
-from structlearn.hpc.user_code import user_error_location
+from structlearn.hpc.runtime.errors import RunError
 
 
 class NotAPairError(RunError):

@@ -24,7 +24,7 @@ from structlearn.hpc.data.custom.user_dataset import MapStyleDataset
 from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import PriorTraining
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 RETURN_ADVICE: Final = (
     "return (inputs, targets), an object with a length and samples by index, an IterableDataset, a dict of columns, "

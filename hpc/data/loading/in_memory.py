@@ -25,7 +25,7 @@ from structlearn.hpc.data.loading.sample_order import evaluation_stretches, rank
 from structlearn.hpc.data.reading.prefetch import DeviceCopier, read_ahead, start_reading
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import loss_targets
-from structlearn.seeding import make_generator
+from structlearn.torch_utils.seeding import make_generator
 
 
 class InMemoryLoader(BatchLoader):

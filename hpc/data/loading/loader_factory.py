@@ -15,7 +15,7 @@ from structlearn.hpc.data.loading.in_memory import InMemoryLoader
 from structlearn.hpc.data.loading.prefetching_loader import PrefetchingLoader
 from structlearn.hpc.data.loading.stream_loader import StreamLoader
 from structlearn.hpc.data.trees.stream import StreamSamples
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.tasks.batch_tree import iter_tensors
 
 

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from structlearn.hpc.config.data_files.split_sizes import steps_per_epoch
-from structlearn.seeding import make_generator
+from structlearn.torch_utils.seeding import make_generator
 
 MIN_STRETCH_SAMPLES: Final = 64
 """Minimum number of samples in a stretch of text during evaluation."""

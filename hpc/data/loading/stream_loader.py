@@ -20,8 +20,8 @@ from structlearn.hpc.data.reading.prefetch import read_ahead, start_reading
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.stream import PassStart, StreamCursor, StreamSamples
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
-from structlearn.seeding import seed_for
 from structlearn.tasks.batch_tree import Batch
+from structlearn.torch_utils.seeding import seed_for
 
 _COLLATE_KEY = 3
 """Key of the collate function's seeds. Those below it seed the streams of the three parts."""

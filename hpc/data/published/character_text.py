@@ -20,7 +20,7 @@ from structlearn.hpc.config.data_files.dataset_metadata import split_text
 from structlearn.hpc.config.data_files.text_decoding import read_text_file
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
 from structlearn.hpc.data.prior_training import legacy_reading_note
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 Codes = npt.NDArray[np.uint32]
 

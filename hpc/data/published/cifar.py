@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 PIXELS = 3 * 32 * 32
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 LABELS: Final = {
     "mnist": tuple("0123456789"),

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 
 def read_svhn(files: Mapping[str, Path]) -> RawDataset:

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 import torch
 
 from structlearn.hpc.data.reading.rng import ThreadLocalRng
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.restore_state import (
     current_device,
     preserve_python_rng_state,

@@ -13,7 +13,7 @@ from structlearn.hpc.data.tables.csv_dialect import FIRST_ROWS
 from structlearn.hpc.data.tables.csv_parquet_reader import CellSelection, Frame
 from structlearn.hpc.data.tables.decimal_marks import DecimalMark, infer_decimal_marks
 from structlearn.hpc.data.tables.header_detection import Header, Row
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 
 class Grid(NamedTuple):

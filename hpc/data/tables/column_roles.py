@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 from structlearn.hpc.data.tables.cells import fold_spelling
 from structlearn.hpc.data.tables.column_encoding import Column
 from structlearn.hpc.data.tables.decimal_marks import DecimalMark
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 UNNAMED: Final = "Unnamed: "
 """The prefix that pandas gives to an index column or a column without a name, followed by its position."""

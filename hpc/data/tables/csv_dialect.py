@@ -23,7 +23,7 @@ from structlearn.hpc.data.tables.decimal_marks import (
     is_number,
 )
 from structlearn.hpc.data.tables.header_detection import Row
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 BLANKS: Final = r"\s+"
 """The separator for columns that are divided by any number of spaces and tabs."""

@@ -20,7 +20,7 @@ from structlearn.hpc.data.tables.column_roles import UNNAMED, TableSchema, forma
 from structlearn.hpc.data.tables.csv_dialect import BLANKS, COMMENT, DECIMAL_COMMAS, Dialect
 from structlearn.hpc.data.tables.decimal_marks import DecimalMark
 from structlearn.hpc.data.tables.header_detection import SKIPPED
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 
 class Frame(NamedTuple):

@@ -14,7 +14,7 @@ from structlearn.hpc.data.tables.column_encoding import Column, Rows
 from structlearn.hpc.data.tables.column_roles import UNNAMED, ColumnRoles, format_names
 from structlearn.hpc.data.tables.csv_parquet_reader import Frame
 from structlearn.hpc.data.tables.decimal_marks import DecimalMark
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 T = TypeVar("T")
 UNLABELLED: Final = "without a target"

@@ -11,7 +11,7 @@ from structlearn.hpc.data.tables.column_encoding import match_labels
 from structlearn.hpc.data.tables.column_roles import UNNAMED, TableSchema
 from structlearn.hpc.data.tables.dates import is_date
 from structlearn.hpc.data.tables.decimal_marks import is_number
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 SKIPPED: Final = "skipped"
 """The start of a note about a part of a file that is not read."""

@@ -10,7 +10,7 @@ import pandas as pd
 
 from structlearn.hpc.data.tables import csv_dialect
 from structlearn.hpc.data.tables.cell_grid import Grid
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 ENDINGS: Final = (".json", ".jsonl", ".ndjson")
 _START: Final = re.compile(r'\s*(?:(?:\[\s*)?\{\s*(?:"(?:[^"\\]|\\.)*"\s*:|\})|\[\s*\[)')

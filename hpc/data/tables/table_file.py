@@ -31,7 +31,7 @@ from structlearn.hpc.data.tables.column_encoding import Column, canonical_label
 from structlearn.hpc.data.tables.column_roles import ColumnRoles, TableSchema
 from structlearn.hpc.data.tables.frame_converter import UNLABELLED, FrameConverter, TableOptions
 from structlearn.hpc.data.tables.header_detection import NUMBERED, SKIPPED
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 Floats = npt.NDArray[np.float32]
 DEFAULT_OPTIONS: Final = TableOptions()

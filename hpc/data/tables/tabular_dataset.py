@@ -16,7 +16,6 @@ import numpy.typing as npt
 import torch
 
 from structlearn.hpc.config.sections.data import Tabular
-from structlearn.hpc.console import print_line
 from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
@@ -27,7 +26,8 @@ from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
 from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError, format_count
 from structlearn.hpc.data.tables.table_file import Table, read_table
 from structlearn.hpc.data.tables.target_classes import check_classes, class_indices, distinct_classes, spell_as_trained
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 MAX_ONE_HOT_BYTES: Final = 8 << 30
 """Memory limit for the one-hot encoding of one categorical column."""

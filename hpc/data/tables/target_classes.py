@@ -12,7 +12,7 @@ from structlearn.hpc.data.tables import cells
 from structlearn.hpc.data.tables.cells import TextColumn
 from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
 from structlearn.hpc.data.tables.table_file import Table
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 _CLASS: Final = re.compile(r"class|label|categor", re.IGNORECASE)
 _QUANTITY: Final = re.compile(r"score|price|points|percent|(?<![a-z])(age|count)(?![a-z])", re.IGNORECASE)

@@ -17,7 +17,7 @@ from structlearn.hpc.data.tables.csv_dialect import open_binary
 from structlearn.hpc.data.tables.frame_converter import UNLABELLED, TableOptions, row_counter_note
 from structlearn.hpc.data.tables.table_file import Table, read_column_names, read_table
 from structlearn.hpc.data.tables.target_classes import check_classes, distinct_classes
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 SAMPLE_BYTES: Final = 8 << 20
 """Of a text table that is larger, only so much is read."""

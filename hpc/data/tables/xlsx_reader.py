@@ -12,7 +12,7 @@ from structlearn.hpc.data.tables.cell_grid import Grid
 from structlearn.hpc.data.tables.cells import fold_spelling, is_amount, quote_short
 from structlearn.hpc.data.tables.csv_dialect import FIRST_ROWS
 from structlearn.hpc.data.tables.header_detection import SKIPPED
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 _CHOOSE: Final = "to read another sheet, make it the first visible one"
 _MIN_TABLE_ROWS: Final = 5

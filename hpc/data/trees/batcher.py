@@ -7,13 +7,13 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
+from structlearn.hpc.config.user_code import user_error_location
 from structlearn.hpc.data.custom.arrays import to_input_tensor
 from structlearn.hpc.data.custom.masks import MaskEncoding, to_masks
 from structlearn.hpc.data.dataset import Task
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.collate import CollateError, make_plain, stack_samples
-from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.user_code import user_error_location
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, label_key, map_tensors, split_batch
 

@@ -15,7 +15,7 @@ from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.integer_targets import are_mostly_distinct, quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining, legacy_reading_note
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 RENUMBERED_KEY: Final = "renumbered"

@@ -10,7 +10,7 @@ from torch import Tensor
 from structlearn.hpc.data.custom.arrays import is_array
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.collate import array_to_tensor
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.tasks.batch_tree import Batch
 
 

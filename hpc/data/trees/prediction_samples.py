@@ -22,7 +22,7 @@ from torch import Tensor
 from structlearn.hpc.data.trees.batcher import Batcher
 from structlearn.hpc.data.trees.collate import array_to_tensor, has_entries
 from structlearn.hpc.data.trees.columns import Columns, is_columns
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, label_key, split_batch
 from structlearn.torch_utils.example_inputs import LABEL_KEYS
 

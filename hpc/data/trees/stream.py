@@ -15,14 +15,14 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
+from structlearn.hpc.config.user_code import user_error_location
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.trees.batcher import Batcher
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
-from structlearn.hpc.errors import ConfigError, RunError
-from structlearn.hpc.user_code import user_error_location
-from structlearn.seeding import make_generator, seed_for
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.torch_utils.seeding import make_generator, seed_for
 
 CHUNK: Final = 64
 """Samples that are read at once where they are only counted, hashed or skipped."""

@@ -19,7 +19,7 @@ from structlearn.hpc.data.sample_hashing import CHANCE_SHARE
 from structlearn.hpc.data.trees.stream import CHUNK, StreamSamples, UserStream
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 MIN_DISTINCT_SHARE: Final = 0.9
 """With fewer distinct samples in a part, equal ones occur by chance, and skipping them would change the problem."""

@@ -22,8 +22,8 @@ from structlearn.hpc.data.trees.stream_overlap import (
 )
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
-from structlearn.hpc.errors import ConfigError
-from structlearn.seeding import make_generator
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.torch_utils.seeding import make_generator
 
 SCANNED_SAMPLES: Final = 5_000
 """The first samples of a stream, from which validation and test samples are held out, and classes are found."""

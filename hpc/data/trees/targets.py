@@ -16,7 +16,7 @@ from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import is_tensor_pair
 from structlearn.hpc.data.trees.columns import Columns
 from structlearn.hpc.data.trees.tree_hash import split_sample
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, label_key, split_batch
 

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.config.user_code import load_user_object
 from structlearn.hpc.data.custom.masks import WHITE, MaskCounts, fit_mask_encoding
 from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.prior_training import PriorTraining
@@ -21,8 +22,7 @@ from structlearn.hpc.data.trees.stream import StreamSamples, UserStream, is_stre
 from structlearn.hpc.data.trees.stream_split import SCANNED_SAMPLES, ReadLimits, read_evaluation_stream
 from structlearn.hpc.data.trees.targets import TARGET_AXES, ClassScan, declared_classes, infer_tree_task, stored_classes
 from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
-from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.user_code import load_user_object
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 

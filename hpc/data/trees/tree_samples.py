@@ -8,6 +8,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Subset
 
+from structlearn.hpc.config.user_code import user_error_location
 from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MAX_HASHED_SAMPLES
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.lazy_samples import BatchFormat
@@ -19,10 +20,9 @@ from structlearn.hpc.data.trees.batcher import Batcher, sole_input
 from structlearn.hpc.data.trees.columns import Columns
 from structlearn.hpc.data.trees.stream import UserStream
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree, split_sample
-from structlearn.hpc.errors import RunError
-from structlearn.hpc.user_code import user_error_location
-from structlearn.seeding import per_sample_uniforms
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.tasks.batch_tree import Batch, map_tensors
+from structlearn.torch_utils.seeding import per_sample_uniforms
 
 MAX_HASHED_BYTES: Final = 1 << 26
 """Limit on a dataset that is read once to hash its inputs. Samples of larger ones are recognized by index."""

@@ -8,7 +8,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from structlearn.method_defaults import CODEC_BLOCK, CODEC_BLOCK_BYTES
+from structlearn.arguments.method_defaults import CODEC_BLOCK, CODEC_BLOCK_BYTES
 
 SIGN_SCALE: Final = math.pi / 2
 """The magnitude of a decoded sign, over the mean magnitude of its block.

@@ -6,10 +6,10 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from structlearn.arguments.method_defaults import CODEC_BLOCK
 from structlearn.hpc.comm.communicator import AllToAll, PendingMean
 from structlearn.hpc.exchange.compressed.codecs import Codec
 from structlearn.hpc.exchange.messages.flat_weights import BUCKET_NUMEL
-from structlearn.method_defaults import CODEC_BLOCK
 
 _LABEL: Final = "average compressed changes of the weights"
 

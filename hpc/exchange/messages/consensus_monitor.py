@@ -18,7 +18,7 @@ from torch import nn
 
 from structlearn.hpc.exchange.messages.exchanged_tensors import named_weights
 from structlearn.hpc.exchange.messages.slices import slice_views
-from structlearn.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 SKETCH_WIDTH: Final = 1024
 """Length of a sketch. The estimate's relative standard deviation is about sqrt(2 / width) = 4.4 %: enough to plot."""

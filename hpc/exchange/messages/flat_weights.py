@@ -6,12 +6,12 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
+from structlearn.arguments.method_defaults import CODEC_BLOCK
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange.messages.exchanged_tensors import message_dtype, named_weights, same_on_all_ranks
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
-from structlearn.method_defaults import CODEC_BLOCK
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.averaging_rules import real_view
 
 BUCKET_NUMEL: Final = 2**22

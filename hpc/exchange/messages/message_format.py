@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from structlearn.hpc.comm.flat_buffer import copy_all, split_like
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.averaging_rules import keeping_constants
 from structlearn.torch_utils.reductions import accumulation_dtype, upcast
 

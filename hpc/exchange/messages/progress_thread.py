@@ -22,9 +22,9 @@ from typing import Final, TypeVar
 import torch
 
 from structlearn.hpc.comm.communicator import Channel, ReceiveRequest
-from structlearn.hpc.errors import RankTimeoutError
 from structlearn.hpc.exchange.messages.pause_agreement import PauseAgreement, ProgressReport
 from structlearn.hpc.exchange.messages.pause_schedule import Pause
+from structlearn.hpc.runtime.errors import RankTimeoutError
 
 POLL_S: Final = 0.0005
 """Seconds between two polls of a rank that does nothing else."""

@@ -34,7 +34,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.atomic_replace import replacing_atomically
 from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
 from structlearn.hpc.files.checkpoints.snapshot import Snapshot, take_snapshot
@@ -43,6 +42,7 @@ from structlearn.hpc.files.writer_thread import WriterThread
 from structlearn.hpc.locks.atomic_write import sync_folder, write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.run_folder import CHECKPOINT_NAME, MANIFEST_FILE
+from structlearn.hpc.runtime.errors import RunError
 
 SHARED_FILE: Final = "shared.h5"
 

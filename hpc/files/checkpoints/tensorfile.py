@@ -22,7 +22,7 @@ import torch
 from structlearn.hpc.files.checkpoints.hdf5_headers import build_frame
 from structlearn.hpc.files.checkpoints.snapshot import DTYPE_NAMES, STORAGE_DTYPES, Snapshot, take_snapshot
 from structlearn.hpc.files.checkpoints.state_tree import unflatten_state
-from structlearn.hpc.hdf5_unlocked import open_unlocked
+from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 
 FORMAT: Final = "structlearn checkpoint"
 VERSION: Final = 1

@@ -5,9 +5,9 @@ from collections.abc import Collection, Iterator
 from torch import nn
 
 from structlearn.alrao import Alrao
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange.messages.exchanged_tensors import is_left_out, leave_out_of_exchange
 from structlearn.hpc.methods.optim.name_patterns import check_patterns_match, matches_any, names_by_parameter
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def freeze_parameters(model: nn.Module, patterns: Collection[str]) -> None:

@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.loss_buffer import NO_LOSS
 
 MIN_SCALE: Final = 2.0**-24

@@ -7,7 +7,7 @@ from typing import Final
 
 from torch import nn
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 _MAX_SHOWN: Final = 6
 

@@ -17,11 +17,11 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Gossip
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_state, zero_optimizer_state
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.hpc.methods.optim.parameter_groups import OptimizerPart
 from structlearn.hpc.methods.torch_state import load_optimizer_state
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.sparsity import ticket
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.pruning.rescale_after_cut import scaled_layers

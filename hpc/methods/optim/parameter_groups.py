@@ -7,10 +7,10 @@ from typing import Any
 from torch import nn
 
 from structlearn.hpc.config.sections.optimizer import OptimizerConfig, ParamGroup, group_optimizer
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.optim.layer_depth import layers_above
 from structlearn.hpc.methods.optim.name_patterns import check_patterns_match, matches_any, names_by_parameter
-from structlearn.weight_decay import no_decay_parameters
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.inspection.weight_decay import no_decay_parameters
 
 
 class UserParameters:

@@ -19,10 +19,10 @@ from structlearn.hpc.data.dataset import fingerprints_match
 from structlearn.hpc.data.pretrained_data import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights
 from structlearn.hpc.run_folder import INHERITED_FILE, SAMPLES_FILE
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 
 def inherit_data_settings(pretrained: PretrainedWeights | None, config: DataConfig) -> PretrainedData | None:

@@ -12,21 +12,21 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from structlearn.batch_norm_merging import MergedBatchNorm, merge_batch_norms, unmerge_batch_norms
+from structlearn.folding.batch_norm_merging import MergedBatchNorm, merge_batch_norms, unmerge_batch_norms
+from structlearn.folding.output_rescaling import find_last_linear, fold_into_last_layer
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.pretrained_checks import check_pretrained_weights
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.safetensors_state import from_flat_state
 from structlearn.hpc.methods.build_model import pretrained_path
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained.output_matching import OutputMatcher
 from structlearn.hpc.methods.torch_state import state_checksum
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.models import MODELS
 from structlearn.models.torchvision_weights import COUNT, from_published
-from structlearn.output_rescaling import find_last_linear, fold_into_last_layer
 from structlearn.rebuild.transformers_models import is_transformers_model
 
 METADATA_KEY: Final = "structlearn"

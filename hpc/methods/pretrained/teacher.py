@@ -15,19 +15,19 @@ from structlearn import methods
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.teacher_checks import names_function
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.user_code import load_user_object, user_error_location
 from structlearn.hpc.data.dataset import DataSet, fingerprints_match
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
 from structlearn.hpc.methods.pretrained.data_inheritance import sample_history
 from structlearn.hpc.methods.torch_state import state_checksum
-from structlearn.hpc.user_code import load_user_object, user_error_location
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.methods.method import Method
 from structlearn.rebuild.transformers_models import disable_hub_kernels
-from structlearn.seeding import seed_for
 from structlearn.torch_utils.model_outputs import find_logits
 from structlearn.torch_utils.restore_state import current_device, preserve_rng_state, seed_generators
+from structlearn.torch_utils.seeding import seed_for
 
 Affine = tuple[Tensor, Tensor]
 """A scale and a shift."""

@@ -20,7 +20,8 @@ from structlearn.hpc.config.sections.metrics import (
     recorded_name,
     snake_case,
 )
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.config.user_code import call_user_function, load_user_function
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.metrics.accumulators import (
     Accumulator,
     GatheredMetric,
@@ -31,7 +32,6 @@ from structlearn.hpc.task.metrics.accumulators import (
     is_torchmetric,
 )
 from structlearn.hpc.task.metrics.predictions import Predictions, UnsuitedMetricError
-from structlearn.hpc.user_code import call_user_function, load_user_function
 
 
 @dataclass(frozen=True)

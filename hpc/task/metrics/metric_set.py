@@ -14,8 +14,9 @@ import torch
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import RESERVED_NAMES, Mode, mode_by_name
+from structlearn.hpc.config.user_code import user_error_location
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.custom_task import CustomTask
 from structlearn.hpc.task.metrics.accumulators import Accumulator
 from structlearn.hpc.task.metrics.entries import MetricEntry, configured_entry, task_entries
@@ -24,7 +25,6 @@ from structlearn.hpc.task.metrics.predictions import Predictions, UnsuitedMetric
 from structlearn.hpc.task.score import Score
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
-from structlearn.hpc.user_code import user_error_location
 from structlearn.tasks.batch_tree import describe_tree
 from structlearn.torch_utils.restore_state import current_device, preserve_rng_state
 

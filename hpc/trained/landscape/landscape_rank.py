@@ -16,15 +16,15 @@ from typing import Final, TextIO
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.sections.compute import Compute
-from structlearn.hpc.console import message_stream, print_line
-from structlearn.hpc.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
-from structlearn.hpc.process_setup import set_up_process
-from structlearn.hpc.rank_frame import rank_process, run_connected
 from structlearn.hpc.recovery.abort import abort_command
 from structlearn.hpc.run_folder import LOCK_FILE
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.console import message_stream, print_line
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.startup.process_setup import set_up_process
+from structlearn.hpc.startup.rank_frame import rank_process, run_connected
 from structlearn.hpc.trained.landscape.request import LandscapeRequest
 from structlearn.hpc.trained.landscape.result_file import LANDSCAPE_FILE, LandscapeResult
 

@@ -10,9 +10,9 @@ import torch
 from safetensors import SafetensorError
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.landscape.point_evaluator import PointEvaluator
 from structlearn.landscape import Bend
 

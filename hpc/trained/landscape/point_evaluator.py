@@ -14,26 +14,26 @@ import torch
 from torch import Tensor, nn
 
 from structlearn import landscape
+from structlearn.folding.output_rescaling import fold_into_last_layer
 from structlearn.hpc import data
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.console import format_bytes, print_line
 from structlearn.hpc.data.dataset import PartName, fingerprints_match
 from structlearn.hpc.data.loading.batch_loader import Batch
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.checkpoints.snapshot import take_snapshot
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.console import format_bytes, print_line
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.trained.landscape.request import LandscapeRequest
 from structlearn.hpc.trained.landscape.result_file import LandscapeResult, Point
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.landscape.loss_surface import batches_on_device, drop_small_batches, move_to_point
 from structlearn.landscape.named_tensors import detached_tensors
-from structlearn.output_rescaling import fold_into_last_layer
-from structlearn.seeding import make_generator
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.restore_state import preserve_weights, seed_generators
+from structlearn.torch_utils.seeding import make_generator
 from structlearn.training import plain
 
 _MATCHING_DATA_KEYS: Final = ("task", "input_shape", "outputs", "labels", "columns")

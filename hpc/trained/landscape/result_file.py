@@ -28,8 +28,8 @@ from typing import Any, Final, Self
 
 import numpy as np
 
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 LANDSCAPE_FILE: Final = "landscape.h5"
 FORMAT_NAME: Final = "structlearn landscape"

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.landscape.point_evaluator import InterruptedPointError
 from structlearn.hpc.trained.landscape.result_file import LandscapeResult, Point
 

@@ -14,7 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.expansion import ExpandedSweep, expand_sweep, parse_sweep
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.resources import Resources

@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.expansion import ALL_EXCLUDED, ExpandedSweep, SweepSource
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.random_search import iter_draws, sample_settings

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final
 
 from structlearn.hpc.config.yaml_io import UnquotedWord
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.halving_rule import Trial
 from structlearn.jobs.sweep.run_states import RunStatus
 from structlearn.jobs.sweep.search.objective import Objective, mean_result

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.buffer_pool import BufferPool
-from structlearn.checks import check_positive
+from structlearn.arguments.checks import check_positive
 from structlearn.regularizers.output_layer import find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, remove_hooks
 from structlearn.regularizers.shade.rectifiers import RectifierFunctionMode, find_rectifier_calls
 from structlearn.regularizers.shade.variance import Moments, latent_variance
+from structlearn.torch_utils.buffer_pool import BufferPool
 from structlearn.torch_utils.reductions import upcast
 
 if TYPE_CHECKING:

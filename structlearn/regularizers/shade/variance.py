@@ -15,10 +15,10 @@ import torch
 from torch import Tensor, library
 from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
-from structlearn.buffer_pool import BufferPool, is_held_only_by_autograd
 from structlearn.regularizers.shade import fused_kernels
 from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.rule_registry import register_rule
+from structlearn.torch_utils.buffer_pool import BufferPool, is_held_only_by_autograd
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from structlearn.process_group import Collectives, is_distributed
+from structlearn.inspection.weight_decay import no_decay_parameters
+from structlearn.interfaces.process_group import Collectives, is_distributed
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.training.bypass_guard import other_optimizers
-from structlearn.weight_decay import no_decay_parameters
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
-    from structlearn.weight_decay import Decay
+    from structlearn.inspection.weight_decay import Decay
 
 GroupNames = list[list[str | None]]
 """The name in the model of each parameter of each group; None for a parameter outside the model."""

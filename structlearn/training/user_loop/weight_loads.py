@@ -15,7 +15,7 @@ from structlearn.training.user_loop.weight_swap import fitted_buffers, training_
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from structlearn.step_hook import StepHook
+    from structlearn.interfaces.step_hook import StepHook
 
 
 Fingerprint = dict[str, list[float]]

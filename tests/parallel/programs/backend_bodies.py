@@ -23,7 +23,7 @@ from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.compute import Compute
-from structlearn.hpc.errors import ConfigError, RankTimeoutError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RankTimeoutError, RunError
 
 CPU = torch.device("cpu")
 GLOO = Config(compute=Compute(backend="gloo"))

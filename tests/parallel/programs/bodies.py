@@ -15,7 +15,7 @@ import torch
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.errors import RankTimeoutError
+from structlearn.hpc.runtime.errors import RankTimeoutError
 
 
 def sum_is_over_all_ranks(comm: Communicator) -> None:

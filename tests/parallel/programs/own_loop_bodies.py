@@ -24,7 +24,7 @@ from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.methods.weight_averaging import use_evaluation_weights
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 DEADLINE_S = 120.0
 WORLD = connect_ranks(DEADLINE_S)

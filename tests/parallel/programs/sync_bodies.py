@@ -19,9 +19,9 @@ from structlearn.hpc.comm.flat_buffer import FlatBuffer
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.sections.exchange import Sync as SyncConfig
-from structlearn.hpc.errors import RankTimeoutError
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
+from structlearn.hpc.runtime.errors import RankTimeoutError
 
 
 def strategy(comm: Communicator, model: nn.Module, **keys: Any) -> SyncStrategy:

@@ -291,7 +291,7 @@ def main():
     if os.fork():  # whoever has started it need not wait: it can be asked
         os._exit(0)
     importlib.import_module(
-        "structlearn.hpc.process_setup"
+        "structlearn.hpc.startup.process_setup"
     ).set_up_process()  # as a rank does, which here finds torch loaded
     for name in (*LIBRARIES, *OURS):
         importlib.import_module(name)

@@ -12,7 +12,6 @@ from structlearn.hpc.config import frozen_config
 from structlearn.hpc.config.frozen_config import check_run_folder, freeze_config, load_frozen_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks import atomic_write
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import (
@@ -26,6 +25,7 @@ from structlearn.hpc.run_folder import (
     read_status,
     write_final_status,
 )
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 
 def config(run_dir: Path, **more: object) -> Config:

@@ -13,9 +13,9 @@ from jsonschema import validate
 from structlearn.analysis import load
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import config_from_stored, config_json_schema, config_to_dict, resolve_config
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.task.metrics import metric_set
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep

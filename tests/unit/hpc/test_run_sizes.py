@@ -14,12 +14,12 @@ from torch import nn
 
 import structlearn
 from structlearn import analysis
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.methods import size_counter
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.size_counter import SizeCounter
 from structlearn.hpc.reporting.final_table import build_sizes_table
 from structlearn.hpc.reporting.json_summary import summarize_run
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs import cli
 
 SIZES = [0.5, 0.25, 0.1]

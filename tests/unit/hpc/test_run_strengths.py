@@ -11,7 +11,7 @@ from structlearn import analysis
 from structlearn.analysis.plots.learning_curves import learning_curves
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 COLUMNS = ["shade_strength", "dropout_rate"]
 DROPOUT = {"name": "dropout", "rate": "auto"}

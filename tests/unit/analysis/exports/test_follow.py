@@ -14,7 +14,7 @@ from structlearn.analysis.exports.history import HistoryPoint, RunHistory, point
 from structlearn.analysis.exports.live_runs import open_live_run
 from structlearn.analysis.exports.wandb_run import ENVIRONMENT
 from structlearn.hpc.config.sections.loggers import TensorBoardLogger, WandbLogger, missing_library_warnings
-from structlearn.hpc.loggers import RunLoggers
+from structlearn.hpc.reporting.loggers import RunLoggers
 
 ATTEMPTS = """
 import json, pathlib, sys

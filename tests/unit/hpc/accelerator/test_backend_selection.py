@@ -9,8 +9,8 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.checks.backend_checks import backend_problems, launcher_problems
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.machine import cores_and_mpi, interconnect
+from structlearn.hpc.runtime.errors import RunError
 
 CUDA = torch.device("cuda", 0)
 GOSSIP = {"exchange": {"name": "gossip", "rho": 0.1}}

@@ -14,7 +14,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, PerSyn, Sync
-from structlearn.hpc.errors import RankTimeoutError
+from structlearn.hpc.runtime.errors import RankTimeoutError
 
 CPU, CUDA = torch.device("cpu"), torch.device("cuda")
 

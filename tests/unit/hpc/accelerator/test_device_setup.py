@@ -10,7 +10,7 @@ from torch import nn
 from structlearn.hpc.accelerator import device_setup, gpu_check
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.sections.compute import Compute
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 
 class Rank(SingleProcess):

@@ -10,7 +10,7 @@ import torch
 from structlearn.hpc.accelerator import device_setup, gpu_check
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.sections.compute import Compute
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.doctor import machine_checks
 from structlearn.jobs.doctor.slurm_test_report import rank_findings
 from structlearn.jobs.ranks import probes

@@ -14,14 +14,14 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods import build_training, final_model
 from structlearn.hpc.rank import run_rank as run
 from structlearn.hpc.run import build_components
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.pruning.cut_decision import Decision
 
 DIGITS = {"epochs": 2, "model": {"name": "mlp", "widths": [64]}, "data": {"name": "digits"}}

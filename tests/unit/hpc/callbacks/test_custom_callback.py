@@ -15,9 +15,9 @@ from structlearn.hpc.callbacks.custom_callback import CustomCallback
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.source_checksums import custom_source_checksums
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run import train_run
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 SMALL = {"model": {"widths": [8], "dropout": 0.1}, "data": {"batch_size": 128}, "epochs": 3}  # 10 steps an epoch
 

@@ -11,10 +11,10 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
+from structlearn.hpc.runtime.errors import ConfigError
 
 BASE = {"epochs": 2, "model": {"name": "mlp", "widths": [16, 12]}, "data": {"name": "digits", "batch_size": 128}}
 WATCHED = {"noise_every": 3, "smoothness_every": 4}

@@ -10,7 +10,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from structlearn.hpc.comm.deadlines import ConnectionLostError
 from structlearn.hpc.comm.torch_group import TorchGroup
-from structlearn.hpc.errors import RankTimeoutError
+from structlearn.hpc.runtime.errors import RankTimeoutError
 
 
 def work(*, complete: bool, failed: bool = False) -> Mock:

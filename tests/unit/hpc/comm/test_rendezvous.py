@@ -7,7 +7,7 @@ import pytest
 from torch.distributed import HashStore
 
 from structlearn.hpc.comm.rendezvous import _agree_on_attempt
-from structlearn.hpc.errors import RankTimeoutError
+from structlearn.hpc.runtime.errors import RankTimeoutError
 
 
 def agreed_attempt(store, size):

@@ -10,7 +10,7 @@ from structlearn.hpc.comm import connect as module
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 VARIABLES = ["OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_RANK", "PMI_SIZE", "PMI_RANK", "SLURM_NTASKS", "SLURM_PROCID"]
 

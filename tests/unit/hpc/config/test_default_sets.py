@@ -17,8 +17,8 @@ from structlearn.hpc.config.identity import added_key_defaults, compute_run_id, 
 from structlearn.hpc.config.loading import config_to_dict, resolve_config
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.optimizer import Sgd
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.defaults import DEFAULTS_FILE, keep_begun_defaults, save_defaults_version
 from structlearn.jobs.sweep.expansion import load_sweep
 from structlearn.methods import options

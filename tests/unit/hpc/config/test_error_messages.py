@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def told(values: dict[str, Any]) -> tuple[str, ...]:

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from structlearn.hpc.config.gossip_matrix import read_gossip_matrix
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def test_numbers_stand_between_spaces_or_commas_and_comments_are_left_out(tmp_path):

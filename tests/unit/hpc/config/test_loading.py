@@ -24,7 +24,7 @@ from structlearn.hpc.config.sections.exchange import PerSyn
 from structlearn.hpc.config.sections.lr_schedule import CosineSchedule
 from structlearn.hpc.config.sections.model import CustomModel, Mlp
 from structlearn.hpc.config.sections.optimizer import Adam, Sgd
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def written(tmp_path: Path, text: str) -> Path:

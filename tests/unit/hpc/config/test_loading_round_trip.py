@@ -21,7 +21,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.sections.data_common import MeanStd
 from structlearn.hpc.config.sections.model import CustomModel
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.size_target import AnySize, FlopsSize, LatencySize, ParametersSize
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.methods.variational import PriorOption

@@ -5,7 +5,7 @@ import pytest
 
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import config_json_schema, load_config, resolve_config
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.expansion import load_sweep
 
 PAIRS = [

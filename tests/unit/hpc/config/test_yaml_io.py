@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from devices import DEVICE
 
 from structlearn.hpc.config.sections.data import Augment, Digits, ImageFiles, Tabular, TextFiles
 from structlearn.hpc.data import InMemoryLoader, TensorSamples, load_dataset
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def keys(part: TensorSamples) -> list[bytes]:

@@ -11,7 +11,7 @@ from devices import DEVICE
 from structlearn.hpc.config.sections.data_images import CustomImages, Growth, ImageAugment, ImageNet
 from structlearn.hpc.data import build_loader, load_dataset
 from structlearn.hpc.data.image_dataset import image_size_at
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 CHANCE = np.random.default_rng(3)
 EVERYTHING = ImageAugment(crop=0.3, trivial=True, jitter=0.2, erase=0.2, mixup=0.2, cutmix=1.0)

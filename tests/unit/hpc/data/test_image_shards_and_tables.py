@@ -19,9 +19,9 @@ from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.sections.data_images import CustomImages, ImageColumns
 from structlearn.hpc.data import build_loader, load_dataset
 from structlearn.hpc.data.prediction_inputs import read_prediction_inputs
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images import tar_index
 from structlearn.hpc.images.open_dataset import open_images
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.cli import app
 
 CLASSES = ("None", "bär", "cat")

@@ -20,12 +20,12 @@ from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data.custom import map_style
 from structlearn.hpc.data.sample_hashing import hash_rows
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.run import build_components
 from structlearn.hpc.run_folder import INHERITED_FILE, SAMPLES_FILE
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.export_model import export_run
 from structlearn.hpc.trained.predictions import predict
 from structlearn.hpc.trained.score_samples import evaluate

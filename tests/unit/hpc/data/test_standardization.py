@@ -10,7 +10,7 @@ from structlearn.hpc import data
 from structlearn.hpc.config.loading import load_config
 from structlearn.hpc.config.sections.data_common import MeanStd
 from structlearn.hpc.data.standardization import configured_mean_std
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def first_sample(normalize, *keys):

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from structlearn.hpc.data.stratified_sampling import Indices, hold_out, stratum_quotas
-from structlearn.seeding import make_generator
+from structlearn.torch_utils.seeding import make_generator
 
 classes = st.lists(st.integers(0, 6), min_size=1, max_size=80).map(np.array)
 

@@ -13,11 +13,11 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Sync, count_workers
-from structlearn.hpc.errors import ConfigError, RankTimeoutError
 from structlearn.hpc.exchange import easgd
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.parameter_server import NUM_REQUEST_SLOTS
 from structlearn.hpc.exchange.study import mixing_matrices
+from structlearn.hpc.runtime.errors import ConfigError, RankTimeoutError
 
 masters = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "support" / "masters.py")))
 channel = masters.channel

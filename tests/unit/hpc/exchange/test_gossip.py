@@ -19,13 +19,13 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.exchange import Gossip
-from structlearn.hpc.errors import ConfigError, RankTimeoutError
 from structlearn.hpc.exchange import push_sum
 from structlearn.hpc.exchange.messages import progress_thread
 from structlearn.hpc.exchange.messages.exchanged_tensors import weights_and_buffers
 from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
 from structlearn.hpc.exchange.messages.slices import slice_views
 from structlearn.hpc.exchange.study.replay import EventKind
+from structlearn.hpc.runtime.errors import ConfigError, RankTimeoutError
 
 channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "support" / "channel.py")))
 World, together = channel.World, channel.together

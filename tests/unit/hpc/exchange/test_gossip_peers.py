@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.exchange import Gossip
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange import gossip_peers
 from structlearn.hpc.exchange.gossip_peers import matrix_checksum
 from structlearn.hpc.run import _check_configs_equal
-from structlearn.seeding import make_generator
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.torch_utils.seeding import make_generator
 
 LAST = 1.0 - 2.0**-53  # the largest number that a draw can be
 CHANCES = st.floats(0, LAST)

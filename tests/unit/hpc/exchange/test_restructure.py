@@ -18,7 +18,6 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync, count_workers
 from structlearn.hpc.config.sections.optimizer import Alrao
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange import push_sum
 from structlearn.hpc.exchange.messages.exchanged_tensors import averages_of, weights_and_buffers
 from structlearn.hpc.exchange.messages.flat_layout import keys_by_slice, tensors_by_key
@@ -26,6 +25,7 @@ from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedul
 from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.hpc.methods.structured_pruning import StructuredPruning
 from structlearn.hpc.methods.weight_averaging import find_weight_average
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan, Structure
 

@@ -14,7 +14,6 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.files import record_writer, writer_thread
 from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
@@ -23,7 +22,8 @@ from structlearn.hpc.files.record import Record, RecordContents
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.run_folder import MANIFEST_FILE, complete_checkpoints
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import RankTimeoutError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 LIMIT_S = 120.0
 

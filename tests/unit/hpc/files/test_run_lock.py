@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files import run_lock
 from structlearn.hpc.files.run_lock import lock_run_dir
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 ROOT = Path(__file__).parents[4]
 

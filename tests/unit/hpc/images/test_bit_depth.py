@@ -12,10 +12,10 @@ from PIL import Image, ImageOps
 from structlearn.hpc import data
 from structlearn.hpc.config.sections.data_images import CustomImages, ImageAugment
 from structlearn.hpc.data.image_dataset import read_unlabelled_images
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.images.decode import decode_image
 from structlearn.hpc.images.open_dataset import open_images
 from structlearn.hpc.images.packing import Recoding, pack_images
+from structlearn.hpc.runtime.errors import RunError
 
 RAMP = np.linspace(0, 1, 64).reshape(8, 8)
 

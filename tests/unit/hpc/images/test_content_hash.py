@@ -14,13 +14,13 @@ import pytest
 from structlearn.hpc.config.sections.data_images import CustomImages
 from structlearn.hpc.data import load_dataset
 from structlearn.hpc.data.dataset import fingerprints_match
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.images import content_hash
 from structlearn.hpc.images.content_hash import content_keys
 from structlearn.hpc.images.image_folder import ImageFolder
 from structlearn.hpc.images.node_staging import ensure_copy
 from structlearn.hpc.images.open_dataset import open_images
 from structlearn.hpc.images.packing import Recoding, pack_images
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 @pytest.fixture

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images.open_dataset import open_images
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 
 def put(root: Path, *names: str) -> Path:

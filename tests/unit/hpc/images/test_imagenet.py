@@ -5,9 +5,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.images.imagenet import GROUND_TRUTH, KAGGLE
 from structlearn.hpc.images.open_dataset import open_images
+from structlearn.hpc.runtime.errors import ConfigError
 
 IDS = ["n01440764", "n01443537", "n02102040"]
 TRUTH = [3, 1, 2, 1, 3]

@@ -14,12 +14,12 @@ import h5py
 import numpy as np
 import pytest
 
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.images import pack_writer
 from structlearn.hpc.images.decode import decode_image, image_format
 from structlearn.hpc.images.open_dataset import open_images
 from structlearn.hpc.images.packed_file import PackedFile
 from structlearn.hpc.images.packing import PackResult, Recoding, pack_images
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 PROGRAM = """
 import sys, time

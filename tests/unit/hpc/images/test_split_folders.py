@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.images.open_dataset import describe_listing, open_images
+from structlearn.hpc.runtime.errors import ConfigError
 
 JPEG = b"\xff\xd8\xff\xe0"
 

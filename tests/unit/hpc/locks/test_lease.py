@@ -15,12 +15,12 @@ import pytest
 
 from structlearn.hpc import run_folder
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.locks import flock, lease
 from structlearn.hpc.locks.atomic_write import append_line
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.run_folder import CONFIG_FILE, LOCK_FILE, is_locked, mark_starting, process_state, try_lock_folder
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.doctor import lock_check
 from structlearn.jobs.sweep import sweep_folder as sweeps
 

@@ -3,8 +3,8 @@
 import pytest
 
 import structlearn
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.machine.launcher import LaunchInfo, detect_launch
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.landscape import run_landscape
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
 from structlearn.jobs.ranks.start_training import run_training

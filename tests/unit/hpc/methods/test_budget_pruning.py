@@ -12,11 +12,11 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.files.record_tables import StructureTable
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.export_model import load_exportable
 from structlearn.methods.method import Setting
 

@@ -10,8 +10,8 @@ from torch import nn
 
 from structlearn.hpc.config.sections.model import Cnn, CustomModel, Mlp
 from structlearn.hpc.data.dataset import DataSet, TensorSamples
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.methods.build_model import build_model
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 
 def dataset(*shape: int, outputs: int = 10) -> DataSet:

@@ -10,13 +10,13 @@ from torch import nn
 
 import structlearn
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.model_check import check_model
 from structlearn.hpc.methods.pretrained.load_weights import load_matching_layers, read_pretrained
 from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import export_formats
 from structlearn.hpc.trained.export_model import export_run, load_exportable
 

@@ -4,14 +4,14 @@ import pytest
 import torch
 
 from structlearn import models
-from structlearn.batch_norm_merging import merge_batch_norms
+from structlearn.folding.batch_norm_merging import merge_batch_norms
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.loading import config_from_stored, config_to_dict, validate_config
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.pretrained.load_weights import load_matching_layers
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import export_model
 
 

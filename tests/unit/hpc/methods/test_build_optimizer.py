@@ -189,8 +189,8 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     from structlearn.hpc.callbacks.callback import CallbackContext
     from structlearn.hpc.callbacks.callback_list import CallbackList
     from structlearn.hpc.comm.single_process import SingleProcess
-    from structlearn.hpc.components import Components
     from structlearn.hpc.config.run_config import Config
+    from structlearn.hpc.config.run_length import RunLength
     from structlearn.hpc.engine import Engine
     from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
     from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy
@@ -198,8 +198,8 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     from structlearn.hpc.files.heartbeat import Heartbeat
     from structlearn.hpc.files.record_writer import RecordWriter
     from structlearn.hpc.reporting.progress_display import SilentDisplay
-    from structlearn.hpc.run_length import RunLength
-    from structlearn.hpc.stop_signals import StopRequest
+    from structlearn.hpc.runtime.stop_signals import StopRequest
+    from structlearn.hpc.state.components import Components
     from structlearn.hpc.task.supervised import SupervisedTask
     from structlearn.methods.method import Setting
     from structlearn.training import Training

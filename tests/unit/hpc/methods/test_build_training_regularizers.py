@@ -12,13 +12,13 @@ from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.data import InMemoryLoader
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods import build_model, build_optimizer
 from structlearn.hpc.rank import run_rank as run
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.trained import export_model
 from structlearn.regularizers import Shade
@@ -32,7 +32,7 @@ DIGITS = {
 }
 FEW = {"name": "digits", "train_size": 320}
 WARM_UP = """
-from structlearn.step_hook import Acting
+from structlearn.interfaces.step_hook import Acting
 from structlearn.methods.method import Method
 from structlearn.methods.options import section
 

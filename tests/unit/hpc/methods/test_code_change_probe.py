@@ -10,11 +10,11 @@ from torch import nn
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.model import CustomModel, Mlp
 from structlearn.hpc.config.source_checksums import custom_source_checksums
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 OWN = CustomModel(name="net:build")
 CODE = """

@@ -17,15 +17,15 @@ from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_conf
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import config_from_stored, config_to_dict, validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.methods.final_model import build_final_model, load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_state import RunState
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 
 WORSE = {  # from the fourth epoch on, by steps that are far too long

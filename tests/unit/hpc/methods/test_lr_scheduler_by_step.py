@@ -6,8 +6,8 @@ from torch.optim import lr_scheduler
 
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, initial_groups
+from structlearn.hpc.runtime.errors import ConfigError
 
 STEPS, TORCH = 40, "torch.optim.lr_scheduler"
 

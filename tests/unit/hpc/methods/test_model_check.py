@@ -10,8 +10,8 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import Digits
 from structlearn.hpc.config.sections.loss import Loss
 from structlearn.hpc.config.sections.model import CustomModel, Mlp
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.model_check import check_model
+from structlearn.hpc.runtime.errors import ConfigError
 
 MINE = CustomModel(name="mine:build")
 

@@ -8,7 +8,7 @@ import torch
 
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 PRUNING = {"name": "scalp", "target": {"parameters": 0.3}, "absorb": True}
 

@@ -20,13 +20,13 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data.calibration_batch import saliency_batch_indices
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.signal_propagation import measure_propagation
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import export_model
 from structlearn.hpc.trained.score_samples import evaluate
 from structlearn.jobs.sweep.halving_rule import Halving

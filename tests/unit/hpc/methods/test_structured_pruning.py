@@ -14,13 +14,13 @@ from structlearn.hpc.config.frozen_config import freeze_config, resolve_run_conf
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.pruning import uses_proximal_steps
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods import final_model
 from structlearn.hpc.rank import run_rank as run
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 DIGITS = {"epochs": 3, "model": {"name": "mlp", "widths": [32, 16]}, "data": {"name": "digits"}}
 ROOM = {"name": "sgd", "lr": 1.0, "momentum": 0.5}  # as scaling layers take it

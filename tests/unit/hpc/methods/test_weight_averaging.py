@@ -18,7 +18,7 @@ from structlearn.hpc.methods.weight_averaging import find_weight_average, use_ev
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 RESNET = {"name": "resnet18", "width": 0.0625}
 

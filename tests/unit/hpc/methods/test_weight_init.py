@@ -17,15 +17,15 @@ from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.model import InitScheme, ResidualScale
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import export_model
 from structlearn.initialisation import SCALES, STARTS, edge_of_chaos, report
 from structlearn.models.base import Block, Residual
-from structlearn.seeding import seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 DATA = {"name": "digits", "train_size": 128}
 TANH = {"name": "mlp", "activation": "tanh", "widths": [200, 200]}

@@ -12,9 +12,9 @@ from waiting import PATIENCE_S
 
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import RankTimeoutError, RunError
 from structlearn.hpc.recovery import abort
 from structlearn.hpc.recovery.abort import abort_all_ranks, exit_on_device_failure
+from structlearn.hpc.runtime.errors import RankTimeoutError, RunError
 
 
 class Leaving(SingleProcess):

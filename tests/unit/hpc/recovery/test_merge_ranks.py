@@ -21,7 +21,7 @@ from structlearn.hpc.methods.torch_state import split_state_dict
 from structlearn.hpc.methods.weight_averaging import split_average_state
 from structlearn.hpc.recovery.merge_ranks import load_consensus, load_merged_average
 from structlearn.hpc.recovery.resume import redistribute_steps
-from structlearn.hpc.run_state import RunProgress
+from structlearn.hpc.state.run_state import RunProgress
 from structlearn.hpc.task.recurrent_state import RecurrentState
 from structlearn.methods.ema import MovingAverage
 

@@ -13,11 +13,11 @@ from structlearn.hpc.config.frozen_config import check_can_resume, check_run_fol
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.resume_rules import ConfigChange, config_changes, describe_changes
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 DIGITS = {"epochs": 2, "model": {"name": "mlp", "widths": [16]}, "data": {"name": "digits", "train_size": 320}}
 

@@ -19,7 +19,7 @@ from structlearn.hpc.recovery.resume import continue_with_survivors
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement, agree_among_survivors
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import _rebuild_for_survivors, build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
 

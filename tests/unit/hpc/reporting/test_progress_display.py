@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from structlearn.hpc.console import message_stream, print_line
 from structlearn.hpc.reporting import progress_display as module
 from structlearn.hpc.reporting.progress_display import (
     BAR_EVERY_S,
@@ -33,6 +32,7 @@ from structlearn.hpc.reporting.progress_display import (
     open_display,
     wrap_fields,
 )
+from structlearn.hpc.runtime.console import message_stream, print_line
 
 
 class Time:
@@ -454,7 +454,7 @@ def test_a_whole_run_in_lines_counts_down(out, clock):
 
 PROGRAM = """
 import sys
-from structlearn.hpc.console import message_stream, print_line
+from structlearn.hpc.runtime.console import message_stream, print_line
 from structlearn.hpc.reporting.progress_display import open_display
 
 shown = open_display(sys.argv[1], epochs=2, steps=20, first_step=0, samples_per_step=1, out=message_stream(False))

@@ -18,9 +18,9 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import structlearn
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.checkpoints import manager
 from structlearn.hpc.run_folder import complete_checkpoints, is_resumable
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.script.protocol import ScriptLog, begin_attempt, request_stop
 from structlearn.hpc.script.script_record import ScriptRecord
 from structlearn.jobs.commands.clean import _find_damage

@@ -14,7 +14,7 @@ from script_attempts import attempt
 from torch import nn
 
 import structlearn
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.script.script_objects import ScriptObjects, restore
 from structlearn.tasks.batch_tree import map_tensors
 

@@ -14,10 +14,10 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
 Y = X.argmax(1)

@@ -13,9 +13,9 @@ from torch.nn.functional import cross_entropy, one_hot
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.rank import run_rank as run
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.loss_reduction import Reduction
 from structlearn.hpc.task.supervised import SupervisedTask

@@ -11,11 +11,11 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 
 DATA = {"name": "digits", "train_size": 320, "augment": {"pad": 1}}
 SMALL, LARGE = {"data": {**DATA, "batch_size": 8}, "accumulate": 4}, {"data": {**DATA, "batch_size": 32}}

@@ -15,9 +15,9 @@ import structlearn
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import resolve_config, resolve_for_resume
 from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.gradient_accumulation import GradientAccumulator

@@ -13,10 +13,10 @@ from structlearn.hpc.config.frozen_config import freeze_config, resolve_run_conf
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import resolve_config, validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.recurrent_state import RecurrentState
 
 TEXT = "".join("abcdefgh"[(i * i // 7 + i // 3) % 8] for i in range(4000))

@@ -18,11 +18,11 @@ from structlearn.hpc.config.frozen_config import freeze_config, resolve_run_conf
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.trained.export_model import export_run
 
 X = np.random.default_rng(0).normal(size=(240, 4))

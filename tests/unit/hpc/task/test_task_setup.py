@@ -15,11 +15,11 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.task.target_kinds import TARGET_KINDS
 

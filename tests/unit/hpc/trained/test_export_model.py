@@ -19,11 +19,11 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.methods import final_model
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.export_formats import EXPORT_FORMATS
 from structlearn.hpc.trained.export_model import ExportResult, export_run, layer_widths, load_exportable
 from structlearn.models import build, wideresnet

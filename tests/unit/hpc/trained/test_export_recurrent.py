@@ -7,15 +7,15 @@ import torch
 from torch import nn
 from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
 
+from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.export_check import write_most_dynamic
 from structlearn.hpc.trained.export_formats import ExportableModel
 from structlearn.hpc.trained.export_inputs import DynamicAxes, ModelSignature
 from structlearn.hpc.trained.export_model import export_run
-from structlearn.output_equivalence import ReferenceOutputs
 
 pytestmark = [
     pytest.mark.usefixtures("onnx_registry_once"),

@@ -11,9 +11,9 @@ import torch
 
 import structlearn
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import int8_export
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.jobs.commands.export import export_command, int8_warnings

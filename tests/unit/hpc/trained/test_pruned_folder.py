@@ -19,11 +19,11 @@ import structlearn
 from structlearn import load_pruned, methods, save_pruned
 from structlearn.budget.shapes import Shapes
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained.load_weights import read_pretrained
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.export_model import export_run
 from structlearn.hpc.trained.pruned_folder import PRUNED_FILE, PRUNED_KEY
 from structlearn.structure import Plan, Structure

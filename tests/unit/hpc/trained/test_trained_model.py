@@ -13,10 +13,10 @@ import torch
 
 import structlearn
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank as run
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.predictions import predict, write_predictions
 from structlearn.hpc.trained.score_samples import evaluate
 

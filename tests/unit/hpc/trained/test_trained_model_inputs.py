@@ -14,9 +14,9 @@ import torch
 from torch.utils.data import Subset
 
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.prediction_files import PredictionBatches, write_batches
 from structlearn.hpc.trained.predictions import predict, predict_batches
 from structlearn.hpc.trained.score_samples import evaluate

@@ -19,11 +19,11 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import latency
 from structlearn.hpc.trained.covariance_spectra import RunSpectra
 from structlearn.hpc.trained.export_model import export_run

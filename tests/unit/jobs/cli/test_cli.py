@@ -14,10 +14,10 @@ from waiting import wait_until
 from structlearn import __version__
 from structlearn.hpc.config.loading import config_json_schema, config_to_yaml, validate_config
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.errors import OUT_OF_MEMORY_ADVICE, RANK_LOST_MESSAGE, ConfigError, RunError
 from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.run_folder import write_final_status
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import OUT_OF_MEMORY_ADVICE, RANK_LOST_MESSAGE, ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs import cli
 from structlearn.jobs.ranks import start_training
 from structlearn.jobs.ranks.mpi_launch import LaunchResult

@@ -15,8 +15,8 @@ import psutil
 import pytest
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters import local, local_runner, local_slots
 from structlearn.jobs.clusters.backends import BACKENDS, query_run_states
 from structlearn.jobs.clusters.launchers import TrainingLauncher

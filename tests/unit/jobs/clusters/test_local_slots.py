@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters import local_slots as module
 from structlearn.jobs.clusters.local_slots import (
     FOLDER_VARIABLE,

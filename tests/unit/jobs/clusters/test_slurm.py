@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from slurm_commands import slurm_config
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters import slurm_cli
 from structlearn.jobs.clusters.slurm import (
     cancel_jobs,

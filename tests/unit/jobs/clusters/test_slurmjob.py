@@ -14,7 +14,7 @@ import pytest
 from slurm_commands import slurm_config
 from waiting import SimulatedClock, is_sleep_command, start_timeouts_when
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters import slurm_time_limit, slurmjob
 from structlearn.jobs.clusters.slurmjob import SlurmJob, skip_used_step_ids, wait_for_steps
 from structlearn.jobs.sweep.attempts import CANCELLED, Attempt, append_attempt, append_mark, read_attempts

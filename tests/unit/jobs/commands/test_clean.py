@@ -15,8 +15,8 @@ import pytest
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.console import format_bytes
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.console import format_bytes
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.cli import main
 from structlearn.jobs.commands import clean as cleaning
 from structlearn.jobs.commands.clean import clean_sweep

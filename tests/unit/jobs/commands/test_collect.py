@@ -18,7 +18,7 @@ import yaml
 
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import config_to_yaml, validate_config
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.sweep import collected_file
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt

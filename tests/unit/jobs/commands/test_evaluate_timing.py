@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.trained import latency
 from structlearn.jobs.commands.evaluate import evaluate_command
 from structlearn.jobs.commands.export import export_command

@@ -12,7 +12,7 @@ import h5py
 import numpy as np
 import pytest
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.cli import app
 from structlearn.jobs.doctor import network_benchmark
 from structlearn.jobs.forecast.run_profile import read_workload

@@ -14,7 +14,7 @@ cv2 = pytest.importorskip("cv2", reason="the extra train is not installed")
 import numpy as np
 from typer.testing import CliRunner
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.cli import app
 from structlearn.jobs.commands import image_data as commands
 

@@ -14,8 +14,8 @@ from PIL import Image
 from structlearn.hpc.config.loading import load_raw_values
 from structlearn.hpc.config.yaml_io import parse_yaml
 from structlearn.hpc.data.tables import task_guess
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.init import write_starter_file
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.ranks.start_training import run_training

@@ -16,9 +16,9 @@ from structlearn import spectrum
 from structlearn.analysis.plots.eigenvalue_spectra import spectra_figure
 from structlearn.analysis.style import render_figure
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.rank import run_rank
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.covariance_spectra import RunSpectra
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.jobs.cli import app

@@ -12,8 +12,8 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import mark_starting, try_lock_folder
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.status_summary import MAX_MESSAGES, MAX_NAMED_RUNS, group_messages
 from structlearn.jobs.commands.status_table import runs_table

@@ -19,9 +19,9 @@ from rich.console import Console
 
 from structlearn.analysis import load
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.live_scores import live_scores
+from structlearn.hpc.reporting.live_scores import live_scores
 from structlearn.hpc.run_folder import read_status, try_lock_folder
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters import run_watcher
 from structlearn.jobs.clusters.run_watcher import Snapshot
 from structlearn.jobs.commands.logs import print_logs

@@ -14,8 +14,8 @@ import pytest
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.backends import BACKENDS
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.logs import print_logs

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.doctor import machine_checks
 from structlearn.jobs.doctor.machine_checks import CHECKS, Finding
 from structlearn.jobs.ranks.probes import COMPILER_PROBE, FILES_PROBE, MPI_PROBE, RANK_PROBE, TORCH_PROBE, CommandResult

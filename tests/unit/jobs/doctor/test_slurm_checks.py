@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from waiting import is_sleep_command, start_timeouts_when
 
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import mpi_plugin_for
 from structlearn.jobs.doctor import slurm_checks, slurm_partitions
 from structlearn.jobs.doctor.machine_checks import Finding

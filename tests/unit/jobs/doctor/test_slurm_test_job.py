@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from waiting import SimulatedClock
 
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters import slurm
 from structlearn.jobs.doctor import slurm_test_job
 from structlearn.jobs.doctor.machine_checks import Finding

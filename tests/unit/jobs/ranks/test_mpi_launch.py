@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from waiting import wait_until
 
-from structlearn.hpc.errors import ConfigError
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.ranks import mpi_launch as module
 from structlearn.jobs.ranks.mpi_launch import (
     LaunchResult,
@@ -207,7 +207,7 @@ def test_who_starts_ranks_and_is_killed_leaves_none(tmp_path: Path) -> None:
         "import os, sys, time; open(sys.argv[1], 'w').write(str(os.getpid())); time.sleep(300)"
     )
     program = (
-        "import sys; from pathlib import Path; from structlearn.hpc.stop_signals import StopRequest; "
+        "import sys; from pathlib import Path; from structlearn.hpc.runtime.stop_signals import StopRequest; "
         "from structlearn.jobs.ranks import mpi_launch; "
         f"mpi_launch.find_mpiexec = lambda: Path({str(tmp_path / 'mpiexec')!r}); "
         f"mpi_launch.launch_ranks(1, [sys.executable, {str(tmp_path / 'wait.py')!r}, {str(tmp_path / 'pid')!r}], "

@@ -2,7 +2,7 @@
 
 import pytest
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.command_template import CommandTemplate
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import config_to_dict, validate_config
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.expansion import Sweep, iter_combinations, load_sweep
 from structlearn.jobs.sweep.resources import Resources
 

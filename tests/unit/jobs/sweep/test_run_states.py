@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.attempts import RETRIED, Attempt, append_attempt
 from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.resources import Resources

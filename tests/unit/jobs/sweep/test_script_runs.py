@@ -9,7 +9,7 @@ import pytest
 from structlearn.analysis.logged_values import implied_mode
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.loading import load_config
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.expansion import load_sweep
 from structlearn.jobs.sweep.halving_rule import Halving, Trial, apply_halving_rule

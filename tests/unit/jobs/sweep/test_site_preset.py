@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands import doctor
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.doctor.slurm_test_job import resources_for_test_job

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.alrao import Adam
+from structlearn.inspection.unit_table import build_unit_table
 from structlearn.models import build
-from structlearn.unit_table import build_unit_table
 
 RATE = 2.0**-6  # exact in float32
 OPTIONS = [{}, {"weight_decay": 0.01}, {"betas": (0.5, 0.9), "eps": 1e-3}, {"betas": (0.0, 0.0)}]

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.alrao import SGD, Adam, Alrao, adopt
+from structlearn.inspection.unit_table import build_unit_table
 from structlearn.models import build
-from structlearn.unit_table import build_unit_table
 
 RATE = 0.0625  # exact in float32
 OPTIONS = [

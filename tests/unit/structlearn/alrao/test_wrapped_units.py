@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from structlearn import alrao, models
-from structlearn.unit_table import UnitTable, build_unit_table
+from structlearn.inspection.unit_table import UnitTable, build_unit_table
 
 
 def places(table: UnitTable, name: str, prefix: str) -> list[tuple[str, int]]:

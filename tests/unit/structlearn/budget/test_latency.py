@@ -11,7 +11,7 @@ from torch import nn
 
 from structlearn import methods as m
 from structlearn.budget import latency
-from structlearn.process_group import Collectives
+from structlearn.interfaces.process_group import Collectives
 
 
 class Device:

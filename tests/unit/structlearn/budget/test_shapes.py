@@ -5,10 +5,10 @@ import torch
 from tiny_transformers import TOKENS, count, logits, transformer
 
 from structlearn import methods, prepare
+from structlearn.arguments.sizes import parse_size
 from structlearn.budget import SizeLimit
 from structlearn.budget.latency import Latency
 from structlearn.budget.shapes import Shapes
-from structlearn.sizes import parse_size
 from structlearn.structure import Structure
 from structlearn.torch_utils.flop_count import count_flops
 

@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
+from structlearn.arguments.sizes import Size
 from structlearn.budget import SizeLimit
-from structlearn.sizes import Size
 from structlearn.structure import Structure
 from structlearn.structure.verify import random_plan
 

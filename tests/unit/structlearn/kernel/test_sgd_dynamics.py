@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.functional import mse_loss
 
 from structlearn.kernel import ceiling, empirical_kernel, linearised_run, network_ceiling, sgd_moments
-from structlearn.seeding import make_generator
+from structlearn.torch_utils.seeding import make_generator
 
 
 def problem(samples, outputs=1, parameters=12):

@@ -11,6 +11,7 @@ from torch import nn
 import structlearn
 from structlearn import methods as m
 from structlearn.alrao import Alrao
+from structlearn.inspection.unit_table import build_unit_table
 from structlearn.models.activations import gain_of
 from structlearn.pruning.cut_decision import Decision
 from structlearn.scala import Scaled
@@ -18,7 +19,6 @@ from structlearn.shrinknets import Switch
 from structlearn.structure import Plan
 from structlearn.torch_utils.custom_activations import custom_rectifier
 from structlearn.torch_utils.transposed_linear import TransposedLinear
-from structlearn.unit_table import build_unit_table
 
 transformers = pytest.importorskip("transformers")
 

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from torch import Tensor, fx, nn
 
 from structlearn.alrao import SGD, Alrao
+from structlearn.inspection.unit_table import build_unit_table
 from structlearn.models import Net, build
 from structlearn.models.pooling import Weldon
 from structlearn.scala import adopt, unscaled
 from structlearn.structure import Plan, Structure, verify
-from structlearn.unit_table import build_unit_table
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -13,7 +13,7 @@ import structlearn
 from structlearn import methods as m
 from structlearn.hpc.config.identity import compute_run_id, run_identity
 from structlearn.hpc.config.loading import config_to_yaml, validate_config
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.priors import Dirac, Gaussian, Polynomial, prior_of
 from structlearn.regularizers import Variational
 

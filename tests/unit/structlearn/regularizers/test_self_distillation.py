@@ -10,7 +10,7 @@ from torch.utils.checkpoint import checkpoint
 
 import structlearn
 from structlearn import methods as m
-from structlearn.process_group import Collectives
+from structlearn.interfaces.process_group import Collectives
 from structlearn.regularizers import feature_matching, self_distillation
 from structlearn.training.uncut_teacher import find_self_distillation
 

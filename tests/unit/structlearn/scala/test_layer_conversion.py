@@ -14,9 +14,9 @@ from torch.nn.functional import gelu, leaky_relu, prelu
 from torch.nn.utils import parametrizations
 
 from structlearn import alrao
+from structlearn.inspection.unit_table import build_unit_table
 from structlearn.models import ACTIVATIONS, MODELS, activations, build
 from structlearn.scala import SCALED, Scaled, ScaledLinear, adopt, fold, scaling, unscaled
-from structlearn.unit_table import build_unit_table
 
 SHAPES = {"mlp": (3, 4, 5), "lstm": (6,), "gpt": (6,), "cvnn": (3, 16, 16), "lenet": (1, 12, 12)}
 WITHOUT_BATCH_NORM = {"mlp", "cvnn", "cnn", "lenet", "alexnet", "vit", "gpt"}

@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 import structlearn
 from structlearn import methods as m
 from structlearn import models
-from structlearn.process_group import Collectives
+from structlearn.interfaces.process_group import Collectives
 from structlearn.sparse import sparsify, weight_scores
 from structlearn.sparse.connectivity import Connectivity
 from structlearn.sparse.mask_selection import select_masks

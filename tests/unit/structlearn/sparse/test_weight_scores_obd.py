@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy, l1_loss, mse_loss
 
 import structlearn
 from structlearn import methods as m
-from structlearn.process_group import Collectives
+from structlearn.interfaces.process_group import Collectives
 from structlearn.sparse import sparsify, weight_scores
 from structlearn.sparse.prunable_layers import prunable_layers
 

@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy
 
 import structlearn
 from structlearn import methods as m
-from structlearn.process_group import Collectives
+from structlearn.interfaces.process_group import Collectives
 
 ALL = m.shade(strength="auto"), m.l2_penalty(strength="auto"), m.dropout(rate="auto")
 ALONE = Collectives(DEVICE)

@@ -15,11 +15,11 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 import structlearn
 from structlearn import methods as m
 from structlearn import models, scala
-from structlearn.is_pretrained import looks_pretrained
+from structlearn.inspection.is_pretrained import looks_pretrained
+from structlearn.interfaces.step_hook import StepHook
 from structlearn.methods.method import Method
 from structlearn.penalties import penalise
 from structlearn.regularizers import Shade
-from structlearn.step_hook import StepHook
 
 SAMPLES = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
 CLASSES = (SAMPLES[:, :3] @ torch.randn(3, 4, generator=torch.Generator().manual_seed(1))).argmax(1)

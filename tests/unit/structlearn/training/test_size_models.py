@@ -8,7 +8,7 @@ from torch import nn
 
 import structlearn
 from structlearn import methods
-from structlearn.sizes import find_size, parse_size
+from structlearn.arguments.sizes import find_size, parse_size
 from structlearn.torch_utils.flop_count import count_flops
 
 SIZES = [0.5, 0.25, 0.1]

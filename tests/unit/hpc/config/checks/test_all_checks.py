@@ -12,7 +12,7 @@ from torch import nn
 from structlearn.hpc.config.checks import distributed_checks as module
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.models import build
 
 

@@ -8,7 +8,7 @@ from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import config_from_stored, config_to_yaml, load_config, resolve_config
 from structlearn.hpc.config.sections.optimizer import Auto, ScheduleFree, Sgd
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 NAMES = ("auto", "schedule_free", "prodigy")
 

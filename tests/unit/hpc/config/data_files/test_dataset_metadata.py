@@ -16,7 +16,7 @@ from structlearn.hpc.config.data_files.dataset_metadata import DatasetMetadata, 
 from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.data_files.split_sizes import split_sizes, steps_per_epoch
 from structlearn.hpc.config.sections.data import Augment, DataConfig, Digits, ImageFiles, Tabular, TextFiles
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 def idx(folder: Path, counts: dict[str, int], shape: tuple[int, int], *, packed: bool = False) -> ImageFiles:

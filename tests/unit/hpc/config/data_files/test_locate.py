@@ -7,7 +7,7 @@ import pytest
 from structlearn.hpc.config.data_files import locate
 from structlearn.hpc.config.data_files.locate import PUBLISHED_DATASETS, locate_data_files
 from structlearn.hpc.config.sections.data import Digits, ImageFiles, Tabular, TextFiles
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 
 @pytest.fixture(autouse=True)

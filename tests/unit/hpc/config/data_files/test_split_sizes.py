@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from structlearn.hpc.config.data_files.split_sizes import check_padding, split_sizes, steps_per_epoch
 from structlearn.hpc.config.sections.data import Augment, DataConfig, Digits, ImageFiles, Tabular, TextFiles
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 MNIST = ImageFiles(name="mnist")
 

@@ -8,7 +8,7 @@ from structlearn.hpc.config.checks.all_checks import allowed_candidates, check_c
 from structlearn.hpc.config.exchange_choice.candidates import MAX_COST, MAX_TAU, Candidate, recommend_exchange
 from structlearn.hpc.config.exchange_choice.throughput_model import CODEC_S, Link, Workload
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 FREE = dict.fromkeys(CODEC_S, 0.0)
 WORK = Workload(parameters=10**6, step_s=1.0, codec_s=FREE, gpu=True, bucket_mb=100)

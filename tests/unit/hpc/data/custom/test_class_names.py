@@ -12,7 +12,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data import DataSet, build_loader
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 Loaded = Callable[..., DataSet]
 

@@ -8,8 +8,8 @@ from torch.utils.data import IterableDataset, TensorDataset
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data import PriorTraining, ReadLimits, build_loader, load_dataset, read_dataset
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.methods.build_model import is_sized_by_data
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.tasks.batch_tree import iter_tensors, split_batch
 
 N = 200

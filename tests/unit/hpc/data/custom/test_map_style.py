@@ -14,7 +14,7 @@ from torch.utils.data import Subset, TensorDataset
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data import DataSet, build_loader
 from structlearn.hpc.data.dataset import TensorSamples
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 N = 60
 IMAGES = torch.arange(N * 2 * 3 * 4).view(N, 2, 3, 4) % 256

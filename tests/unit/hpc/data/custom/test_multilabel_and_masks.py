@@ -17,8 +17,8 @@ from sklearn.metrics import log_loss
 from structlearn.hpc.config.sections.data import CustomData, Tabular
 from structlearn.hpc.data import DataSet, build_loader, load_dataset
 from structlearn.hpc.data.prior_training import PriorTraining
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
+from structlearn.hpc.runtime.errors import ConfigError
 
 N = 40
 RNG = np.random.default_rng(0)

@@ -17,7 +17,7 @@ from torch.utils.data import IterableDataset, default_collate
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data import DataSet, ReadLimits, build_loader, load_dataset
 from structlearn.hpc.data.trees import stream_split
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 Loaded = Callable[..., DataSet]
 ALL = {"validation": 0.0, "test": 0.0}

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from structlearn.hpc.data import DataSet
-from structlearn.hpc.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError
 
 N = 40
 ROWS = np.linspace(0, 1, 3 * N).reshape(N, 3)

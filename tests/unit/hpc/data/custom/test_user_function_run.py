@@ -12,9 +12,9 @@ from torch import nn
 
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.run import train_run
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.export_model import export_run
 
 CHANCE = np.random.default_rng(0)

@@ -15,8 +15,8 @@ from structlearn.hpc.data.loading import in_memory as module
 from structlearn.hpc.data.loading.crop_and_flip import crop_and_flip, draw_crops_and_flips
 from structlearn.hpc.data.loading.in_memory import Batch, InMemoryLoader
 from structlearn.hpc.data.loading.sample_order import rank_batches
-from structlearn.hpc.errors import RunError
-from structlearn.seeding import make_generator
+from structlearn.hpc.runtime.errors import RunError
+from structlearn.torch_utils.seeding import make_generator
 
 NOISE = torch.Generator().manual_seed(0)
 

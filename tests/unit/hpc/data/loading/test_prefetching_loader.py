@@ -16,7 +16,7 @@ from structlearn.hpc.data.lazy_samples import RawBatch
 from structlearn.hpc.data.loading.prefetching_loader import PrefetchingLoader
 from structlearn.hpc.data.loading.sample_order import rank_batches
 from structlearn.hpc.data.reading.prefetch import PendingBatch
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 
 class Numbers:

@@ -16,7 +16,7 @@ from structlearn.hpc.data.loading.sample_order import (
     rank_batches,
     rank_stretches,
 )
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 Indices = npt.NDArray[np.int64]
 

@@ -15,7 +15,7 @@ from PIL import Image
 from torch import Tensor
 
 from structlearn.hpc.data.published import character_text
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 
 @pytest.fixture

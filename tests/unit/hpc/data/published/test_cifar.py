@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from structlearn.hpc.data.published import cifar
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 Bytes = npt.NDArray[np.uint8]
 

@@ -11,7 +11,7 @@ import torch
 from structlearn.hpc.config.data_files.locate import DEBIAN_FOLDERS, locate_data_files
 from structlearn.hpc.config.sections.data import ImageFiles
 from structlearn.hpc.data.published import mnist
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 
 def idx_bytes(values: np.ndarray, magic: int | None = None) -> bytes:

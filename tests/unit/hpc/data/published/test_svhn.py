@@ -10,7 +10,7 @@ import torch
 from scipy.io import savemat
 
 from structlearn.hpc.data.published import svhn
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 CHANCE = np.random.default_rng(0)
 IMAGES = CHANCE.integers(0, 256, (32, 32, 3, 11), dtype=np.uint8)

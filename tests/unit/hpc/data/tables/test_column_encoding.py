@@ -15,7 +15,7 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import resolve_config, validate_config
 from structlearn.hpc.data import prediction_inputs, standardization
 from structlearn.hpc.data.tables import tabular_dataset
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 NAN = float("nan")
 

@@ -10,7 +10,7 @@ import pytest
 
 from structlearn.hpc.data.tables.frame_converter import TableOptions
 from structlearn.hpc.data.tables.table_file import Table, read_table
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 HEAD = "a,b,kind\n"
 BODY = "5.5,3,thé\n-4.25,7,tea\n6.5,1,thé\n1.5,2,tea\n"

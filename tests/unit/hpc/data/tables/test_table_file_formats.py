@@ -13,7 +13,7 @@ from structlearn.hpc import data
 from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data import prediction_inputs
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 N = 40
 TABLE = pd.DataFrame(

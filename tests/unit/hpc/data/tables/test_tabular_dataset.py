@@ -13,7 +13,7 @@ from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.data.dataset import RawDataset
 from structlearn.hpc.data.tables import tabular_dataset
-from structlearn.hpc.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 Writer = Callable[..., Path]
 

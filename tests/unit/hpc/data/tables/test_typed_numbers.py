@@ -7,7 +7,7 @@ import pytest
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data import PriorTraining, load_dataset, read_dataset
 from structlearn.hpc.data.prediction_inputs import read_prediction_inputs
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 N = 260
 DRAW = np.random.default_rng(0)

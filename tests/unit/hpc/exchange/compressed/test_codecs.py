@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
+from structlearn.arguments.method_defaults import CODEC_BLOCK
 from structlearn.hpc.exchange.compressed.codecs import CODECS
-from structlearn.method_defaults import CODEC_BLOCK
 
 NAMES = list(CODECS)
 

@@ -12,12 +12,12 @@ from torch.nn.utils import parameters_to_vector
 
 from structlearn.hpc.config.checks.distributed_checks import compression_problems
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
 from structlearn.hpc.exchange.compressed import compressed_mean
 from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.exchange.messages import flat_weights
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.structure import Plan, Structure
 
 channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[4] / "support" / "channel.py")))

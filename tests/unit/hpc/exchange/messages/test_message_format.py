@@ -10,9 +10,9 @@ from devices import ON_CUDA
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.exchange.messages.message_format import Message, MessageHeader, message_size
 from structlearn.hpc.exchange.messages.slices import slice_views, tensor_aligned_ends
+from structlearn.hpc.runtime.errors import RunError
 
 PAYLOADS = ("float32", "bfloat16", "int8")
 BLOCK = 256  # numbers that share a scale in int8

@@ -15,10 +15,10 @@ import pytest
 import torch
 
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.errors import RunError
 from structlearn.hpc.files.checkpoints import manager, tensorfile
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.run_folder import MANIFEST_FILE
+from structlearn.hpc.runtime.errors import RunError
 
 
 def at(folder: Path, *, run_id: str = "abc", keep: int = 2, tell: Callable[[str], None] = print) -> CheckpointManager:
@@ -411,7 +411,7 @@ from pathlib import Path
 import torch
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.errors import RunError
+from structlearn.hpc.runtime.errors import RunError
 
 folder, numbers = Path(sys.argv[1]), int(sys.argv[2])
 checkpoints = CheckpointManager(folder, SingleProcess(), "abc", 2, print)

@@ -18,13 +18,13 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.exchange import weights_and_buffers
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.weight_averaging import find_weight_average
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
+from structlearn.hpc.runtime.errors import ConfigError
 
 STEPS = 4
 MLP = {"name": "mlp", "widths": [12, 8], "norm": "batch"}

@@ -18,10 +18,10 @@ from structlearn.analysis.style import render_figure
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.compute import Compute
-from structlearn.hpc.errors import ConfigError, RunError
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.rank import run_rank as train
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.landscape import landscape_rank, point_evaluator
 from structlearn.hpc.trained.landscape.request import LandscapeRequest
 from structlearn.hpc.trained.landscape.result_file import LandscapeResult

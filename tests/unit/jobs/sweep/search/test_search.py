@@ -13,8 +13,8 @@ import h5py
 import pytest
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import BACKENDS, query_run_states
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.collect import collect_sweep

@@ -15,11 +15,11 @@ from torch.utils.checkpoint import checkpoint
 
 from structlearn import models
 from structlearn.alrao import Alrao
-from structlearn.buffer_pool import BufferPool
 from structlearn.regularizers import Shade
 from structlearn.regularizers.shade import variance as module
 from structlearn.regularizers.shade.variance import latent_variance
 from structlearn.structure import Plan, Structure
+from structlearn.torch_utils.buffer_pool import BufferPool
 
 
 def by_hand(y, mean0, mean1):

@@ -1,0 +1,97 @@
+"""Load and call the user's functions and classes, which a configuration names as ``package.module:function``."""
+
+import importlib
+import inspect
+import sys
+import traceback
+from collections.abc import Callable, Mapping
+from dataclasses import fields
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+
+from structlearn.hpc.config.sections.custom_code import CustomSection, missing_module_problem
+from structlearn.hpc.runtime.errors import ConfigError
+
+
+def load_user_function(key: str, section: CustomSection) -> Callable[..., Any]:
+    """Import and return the function or class that a section names.
+
+    Args:
+        key: key of the section, for error messages.
+        section: the section.
+
+    Raises:
+        ConfigError: there is no such function.
+    """
+    if problem := missing_module_problem(key, section):  # unlike a new run, a finished run was not checked beforehand
+        raise ConfigError(problem)
+    function: Callable[..., Any] = load_user_object(f"{key}.name", section.name)
+    return function
+
+
+def load_user_object(key: str, path: str) -> Any:
+    """Import and return ``package.module:name``, the value of a key. Raises ConfigError if there is no such object."""
+    module, _, name = path.partition(":")
+    if (here := str(Path.cwd())) not in sys.path:
+        sys.path.append(here)  # for a module in the current folder
+    try:
+        return attrgetter(name)(importlib.import_module(module))
+    except (ImportError, AttributeError) as error:
+        raise ConfigError(f"{key}: {path} cannot be loaded ({error}); check the module and function") from error
+
+
+def call_user_function(
+    key: str, section: CustomSection, given: Mapping[str, Any], options: Mapping[str, Any] | None = None
+) -> Any:
+    """Call the function that a section names. The section's options take precedence over ``given``.
+
+    Args:
+        key: key of the section, for error messages.
+        section: the section.
+        given: keyword arguments that the run adds.
+        options: converted options to use in place of the section's; None: use the section's.
+
+    Raises:
+        ConfigError: there is no such function, or it rejects its arguments.
+    """
+    function = load_user_function(key, section)
+    _check_shared_names(key, section, function)
+    arguments = {**given, **(section.options if options is None else options)}
+    try:
+        return function(**arguments)
+    except (TypeError, ValueError) as error:
+        where = user_error_location(error)
+        how = "failed with" if where else "refused"
+        raise ConfigError(
+            f"{key}.name: {section.name} {how} its arguments {sorted(arguments)}: {error}{where}"
+        ) from error
+
+
+def user_error_location(error: BaseException) -> str:
+    """Return the line of user code that raised an error, in parentheses; empty if the call never entered that code."""
+    ours = str(Path(__file__).parents[1])
+    frames = traceback.extract_tb(error.__traceback__)[1:]  # the first one is our call
+    while frames and frames[0].filename.startswith(ours):
+        del frames[0]
+    installed = ("site-packages", "dist-packages", str(Path(inspect.__file__).parent), ours)
+    user_frames = [frame for frame in frames if not any(folder in frame.filename for folder in installed)]
+    if not frames:
+        return ""
+    frame = (user_frames or frames)[-1]
+    return f" ({Path(frame.filename).name}, line {frame.lineno}: {frame.line})"
+
+
+def _check_shared_names(key: str, section: CustomSection, function: Callable[..., Any]) -> None:
+    """Reject a function with a parameter that is also a key of the section, unless ``options`` gives its value."""
+    try:
+        parameters = inspect.signature(function).parameters
+    except (TypeError, ValueError):  # some C functions have no signature
+        return
+    unset = {field.name for field in fields(section) if field.name == "collate" and not getattr(section, field.name)}
+    section_keys = {field.name for field in fields(section)} - {"name", "options"} - unset  # see shadowed_options.py
+    if shared := sorted(section_keys & parameters.keys() - section.options.keys()):
+        raise ConfigError(
+            f"{key}.{shared[0]}: this key is the run's, but {section.name} has a parameter of the same name; rename "
+            f"the parameter, or give its value as {key}.options: {{{shared[0]}: ...}}"
+        )

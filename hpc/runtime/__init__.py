@@ -1,0 +1,1 @@
+"""What every process needs: user-facing errors, console output, stop signals, and reading its call stack."""

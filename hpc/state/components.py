@@ -1,0 +1,103 @@
+"""The components of a run: the objects that the training loop, recovery and reporting work with."""
+
+from dataclasses import dataclass, field
+from typing import Any, Protocol
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from structlearn.hpc.callbacks.callback_list import CallbackList
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import RunLength
+from structlearn.hpc.config.sections.exchange import AutoExchange
+from structlearn.hpc.data import BatchLoader
+from structlearn.hpc.exchange import Exchange
+from structlearn.hpc.files.checkpoints.manager import CheckpointManager
+from structlearn.hpc.files.heartbeat import Heartbeat
+from structlearn.hpc.files.record_writer import RecordWriter
+from structlearn.hpc.methods.restructuring import Restructuring
+from structlearn.hpc.task.metrics.metric_set import MetricSet
+from structlearn.hpc.task.task import Task
+from structlearn.training import Training
+
+
+class StopFlag(Protocol):
+    """A flag that is set when the run has been asked to stop."""
+
+    requested: bool
+
+
+@dataclass
+class Components:
+    """The components of a run on one rank; ``structlearn.hpc.run.build_components`` builds them."""
+
+    config: Config
+    """The run, with the chosen exchange in place of ``auto``."""
+    comm: Communicator
+    device: torch.device
+    training: Training
+    """The model with its methods, which hook into the optimizer's steps."""
+    model: nn.Module
+    optimizer: Optimizer
+    exchange: Exchange
+    task: Task
+    callbacks: CallbackList
+    pruning: Restructuring
+    loader: BatchLoader
+    length: RunLength
+    fingerprint: str
+    """Checksum of the samples. A resumed run rejects different samples."""
+    data: dict[str, Any]
+    """Dataset metadata needed to use the model (``DataSet.about``). It is stored in every checkpoint, so that the
+    model can be exported without the data.
+    """
+    probe: torch.Tensor | None
+    """Outputs of a custom model on fixed inputs, used to detect changes to its code; on rank 0 only."""
+    sources: dict[str, str]
+    """A checksum of each user module."""
+    checkpoints: CheckpointManager
+    heartbeat: Heartbeat
+    stop: StopFlag
+    record_file: RecordWriter
+    metrics: MetricSet = field(default_factory=MetricSet)
+    rung: int = 0
+    """Number of epochs after which this attempt pauses, in a sweep with successive halving; 0: no pause."""
+    example_batch: Any = None
+    """``DataSet.example_batch``. Like `data`, it is stored in every checkpoint."""
+    exchange_choice: dict[str, Any] | None = None
+    """What ``exchange.name: auto`` has chosen (``auto_exchange/choice.py``); None if the run names its exchange."""
+    measuring_s: float = 0.0
+    """Seconds that this attempt has taken for that choice. They count as training time."""
+    split_sizes: str = ""
+    """A message for the user on how many samples each split has."""
+
+    @property
+    def given_config(self) -> Config:
+        """The configuration as it was given, which is the run's identity."""
+        return self.config if self.exchange_choice is None else self.config.with_exchange(AutoExchange())
+
+    def at_rung(self, epoch: int) -> bool:
+        """Return whether the run must pause after ``epoch`` finished epochs."""
+        return 0 < self.rung <= epoch
+
+    @property
+    def wants_to_stop(self) -> bool:
+        """Whether this rank requests a stop: after a signal, a callback's request, or a writer's error."""
+        return (
+            self.stop.requested
+            or self.callbacks.context.stop_requested
+            or self.checkpoints.failed
+            or self.record_file.failed
+        )
+
+    @property
+    def lr(self) -> float:
+        """The current learning rate, including the factors of the schedule and of pruning."""
+        return self.training.learning_rate * self.pruning.factor
+
+    @property
+    def samples_per_step(self) -> int:
+        """Training samples of all ranks in one step."""
+        return self.config.data.batch_size * self.config.accumulate * self.exchange.num_workers

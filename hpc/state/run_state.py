@@ -1,0 +1,315 @@
+"""State of a run on one rank, as plain data.
+
+### State
+
+In `shared.h5`:
+
+| key | content |
+|---|---|
+| `answer` | the `state_dict` of the selected model; during the run, the best one so far, if there is one |
+| `answer_plan` | the units that the selected model has |
+| `sizes` | with `pruning.sizes`: `answer` and `answer_plan` of each finished size but the last |
+| `place` | `epoch`, `step`, `seconds` and `ended_by` |
+| `record` | the record's tables, so that a resume neither repeats nor loses a row |
+| `data` | [what a user of the model needs to know](#data-description) |
+| `samples` | a checksum of the samples |
+| `example_batch` | an example of the inputs, for data that need one |
+| `stream` | the position in a stream |
+| `epoch_steps` | steps in an epoch, summed over the training ranks |
+| `auto_strength` | with a strength that is `auto`: the strengths, and what the losses so far have shown |
+| `extra_epochs` | after a resume with other `steps`: epochs beyond those that fit into its steps |
+| `probe` | of a custom model: outputs for fixed inputs and weights, which reveal changes of its code |
+| `sources` | a checksum of each custom module, without its comments |
+| `schedule`, `patience` | state of the learning rate schedule, and of early stopping |
+| `regularizers` | state of the regularizers |
+| `pruning` | `plan`: the remaining units of each changed set, by their first indices; `pruner`: the method's state |
+| `pruning/sparsity` | `masks/LAYER` in the original shapes, `levels`, and a ticket's initial `values/NAME` |
+
+To resume, a run builds the full model, cuts it by `plan`, and then loads the weights.
+
+In each rank's file:
+
+| key | content |
+|---|---|
+| `network` | `parameters` by their names, and the `optimizer`'s `state_dict`; under `sync`, in `shared.h5` instead |
+| `buffers` | buffers, such as BatchNorm statistics |
+| `average` | the average of `ema` or `swa`; under `sync`, that of the parameters is in `shared.h5` |
+| `exchange` | counters, and the state of the exchange |
+| `taken`, `losses` | this rank's steps, and its losses in this epoch |
+| `random` | states of the random generators: `cpu`, `cuda` |
+| `scaler` | the loss scale of `float16` |
+| `task` | state of a custom task; `shared.h5` has that of rank 0 |
+| `callbacks`, `acting`, `pruning` | state of callbacks, of step hooks, and this rank's part of the pruner's |
+| `carried` | the recurrent state that `data.carry` keeps between batches |
+"""
+
+import math
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from structlearn.hpc.config.run_length import RunLength
+from structlearn.hpc.files.record import Record
+from structlearn.hpc.methods.final_model import selected_plan_of
+from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping, initial_groups
+from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
+from structlearn.hpc.methods.size_counter import SizeCounter
+from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states, split_state_dict
+from structlearn.hpc.methods.weight_averaging import RunSwaAverage, find_weight_average, split_average_state
+from structlearn.hpc.state.components import Components
+from structlearn.hpc.task.loss_buffer import LossBuffer
+from structlearn.hpc.task.recurrent_state import RecurrentState
+from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
+from structlearn.methods.swa import steps_before_averaging
+from structlearn.structure import Plan
+from structlearn.torch_utils.seeding import seed_for
+
+
+def build_schedule(components: Components, groups: list[dict[str, Any]]) -> LRSchedule:
+    """Return a new schedule for the run, or for one of its levels, given the optimizer's initial hyperparameters."""
+    config = components.config
+    return LRSchedule(config.schedule, config.epochs, components.length.steps_per_epoch, config.steps, groups)
+
+
+@dataclass
+class RunProgress:
+    """Progress of a run."""
+
+    epoch: int = 0
+    """Epochs finished."""
+    step: int = 0
+    """Steps taken."""
+    seconds: float = 0.0
+    """Seconds of training, summed over all attempts of the run."""
+    ended_by: str = ""
+    """Reason why the run is done (epochs, steps, early_stopping, diverged, pruned, callback); empty while it is not."""
+
+
+@dataclass
+class RunState:
+    """Progress, schedules and record of a run. Checkpoints store it together with the state of the components."""
+
+    length: RunLength
+    """That of the components."""
+    initial_groups: list[dict[str, Any]]
+    """The optimizer's hyperparameters without the schedule."""
+    schedule: LRSchedule
+    patience: Patience | None
+    losses: LossBuffer
+    recurrent_state: RecurrentState
+    scaler: GradientScaler
+    keeps_selected: bool
+    """Whether this rank keeps ``selected_weights``: rank 0, which writes them, or all ranks under fault tolerance."""
+    size_counter: SizeCounter
+    record: Record = field(default_factory=Record)
+    progress: RunProgress = field(default_factory=RunProgress)
+    local_steps: int = 0
+    """Steps taken by this rank: the same on all ranks, except with asynchronous strategies."""
+    completed_epochs: int = 0
+    """Epochs that are complete, including record and any checkpoint; ``progress.epoch`` is incremented earlier."""
+    last_saved: tuple[int, int] = (-1, -1)
+    """Step and epoch of the newest checkpoint."""
+    done_at_other_world_size: bool = False
+    """Whether the restored run was already finished, with another number of ranks. Its record then gets no new rows."""
+    selected_weights: dict[str, torch.Tensor] | None = None
+    """Weights of the selected model, on the host: those of the record's ``answer_epoch``.
+
+    None: the current model is selected; it is copied once the run is done.
+    """
+    selected_plan: Plan = field(default_factory=Plan)
+    """Channels of the selected model; more may have been pruned since."""
+    earlier_sizes: tuple[dict[str, Any], ...] = ()
+    """The selected model of each finished size but the last, under the checkpoint's keys for the run's own.
+
+    It is empty for a size whose last epoch a callback has ended before the last cut.
+    """
+    rollback: tuple[dict[str, Any], dict[str, Any], list[tuple[int, float]]] | None = None
+    """Under fault tolerance: the state before the last epoch's end, and consensus errors not yet recorded."""
+
+    @classmethod
+    def new(cls, components: Components) -> "RunState":
+        """Return the initial state of a run."""
+        config, length, groups = components.config, components.length, initial_groups(components.optimizer)
+        patience = build_early_stopping(config.early_stopping) if config.early_stopping else None
+        schedule = build_schedule(components, groups)
+        losses = LossBuffer(min(length.steps_per_epoch, length.steps), components.device)
+        keeps_answer = components.comm.rank == 0 or config.compute.fault_tolerance == "shrink"
+        scaler = GradientScaler(components.optimizer, components.device, enabled=config.compute.scales_loss)
+        counter = SizeCounter(components.model, components.training.setting.inputs, components.pruning.counted_copy)
+        recurrent = RecurrentState(components.model)
+        record = Record()
+        record.exchange_choice = components.exchange_choice or {}
+        return cls(length, groups, schedule, patience, losses, recurrent, scaler, keeps_answer, counter, record)
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """Steps in one epoch."""
+        return self.length.steps_per_epoch
+
+    def best_score(self, components: Components) -> Score:
+        """Return the validation score of the best model so far."""
+        if not self.record.selected_epoch:
+            return UNKNOWN_SCORE
+        return components.metrics.monitored(Score.from_columns(self.record.selected_row(), "valid"))
+
+    @property
+    def level(self) -> int:
+        """The current level of a lottery ticket, or the index of the current size; 0 in all other runs."""
+        return max(1, len(self.record.sparsity), len(self.record["sizes"])) - 1
+
+    @property
+    def is_last_level(self) -> bool:
+        """Whether no level follows the current one."""
+        return self.level + 1 >= self.length.levels
+
+    @property
+    def level_end(self) -> int:
+        """The epoch (from 1) with which the current level ends."""
+        return (self.level + 1) * self.length.epochs
+
+    @property
+    def _rewinds(self) -> bool:
+        """Whether a level starts like a new run, as a ticket's does. That of a size continues the training."""
+        return len(self.record.sparsity) > 0
+
+    @property
+    def loader_step(self) -> int:
+        """The step at which the loader stands. A ticket level repeats the first level's batches."""
+        if self.level and self._rewinds:
+            return self.local_steps % self.length.steps  # a slow rank is in the last one
+        return self.local_steps
+
+    def steps_since_rewind(self, step: int) -> int:
+        """Return how many of the run's first ``step`` steps were taken since the loader started."""
+        return step - self.level * self.length.steps if self._rewinds else step
+
+    def set_learning_rates(self, components: Components) -> None:
+        """Apply the schedule for the next step. Pruning has a factor of its own."""
+        length, progress = self.length, self.progress
+        epoch = progress.epoch - length.extra_epochs - self.level * length.epochs
+        factor = self.schedule.apply(components.optimizer, epoch, progress.step - self.level * length.steps)
+        components.callbacks.edits.follow_schedule(factor)
+
+    def schedule_swa(self, components: Components) -> None:
+        """Tell the SWA average at which step it starts. Call it before training continues."""
+        if isinstance(mean := find_weight_average(components.training), RunSwaAverage):
+            first = self._swa_start_step(components)
+            mean.schedule_start(first - self.progress.step, due=self.progress.epoch >= self.length.epoch_of(first))
+
+    def _swa_start_step(self, components: Components) -> int:
+        """Return the step of the run after which SWA starts averaging."""
+        assert components.config.swa is not None
+        within = steps_before_averaging(components.config.swa.start, self.length.steps)
+        return self.level * self.length.steps + within
+
+    def start_level(self, components: Components) -> None:
+        """Start a level: reset the schedule and the model selection, and for a sparse run the random numbers."""
+        components.pruning.record_level(self.record)
+        self.schedule = build_schedule(components, self.initial_groups)
+        components.callbacks.edits.load_state_dict({})
+        self.record.selected_epoch, self.selected_weights = 0, None
+        if self._rewinds:
+            self.recurrent_state.reset()
+            torch.manual_seed(seed_for(components.config.seed, "forward", components.comm.rank))
+
+    def select_model(self, components: Components, valid: Score = UNKNOWN_SCORE, *, best: bool) -> None:
+        """Keep a copy of the evaluated model if it is now the selected one, as the best or as the last model.
+
+        Args:
+            components: the run's, while the model holds the evaluation weights.
+            valid: its validation score.
+            best: whether it is the best model so far.
+        """
+        if components.config.swa is not None and self.record.selected_epoch and not best and math.isfinite(valid.loss):
+            # SWA beats these epochs, which pruning does not know.
+            plain = self.length.epoch_of(self._swa_start_step(components))
+            best = plain < self.progress.epoch and (
+                self.record.selected_epoch <= plain or valid.beats(self.best_score(components))
+            )
+        if components.config.answer == "last":
+            best, self.record.selected_epoch, self.selected_weights = False, 0, None
+        if best:
+            self.record.selected_epoch = self.progress.epoch
+        sizes = self.record["sizes"]
+        ends_size = len(sizes) > 0 and self.progress.epoch >= self.level_end
+        ends = bool(self.progress.ended_by) or ends_size
+        if self.keeps_selected and (best or (ends and not self.record.selected_epoch)):
+            self.selected_weights = None  # first, so that there are never two copies
+            self.selected_weights, self.selected_plan = (
+                copy_to_host(components.model.state_dict()),
+                components.pruning.plan,
+            )
+        if has_size := len(sizes) > 0 and components.pruning.phase == "fine_tuning":
+            sizes.columns["answer_epoch"][-1] = self.record.selected_epoch or self.progress.epoch * ends
+        if ends_size and not self.is_last_level and self.keeps_selected:  # also if the run ends: it may be resumed
+            model = {"answer": self.selected_weights, "answer_plan": self.selected_plan.as_dict()}
+            self.earlier_sizes += (model if has_size else {},)
+
+    def checkpoint_state(self, components: Components) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return (the state shared by all ranks, the state of this rank), including that of the components."""
+        parameters, buffers = split_state_dict(components.model)
+        network = {"parameters": parameters, "optimizer": components.optimizer.state_dict()}
+        shared: dict[str, Any] = {
+            "place": dict(vars(self.progress)),
+            "record": self.record.state_dict(),
+            "schedule": self.schedule.state_dict(),
+            "patience": self.patience.state_dict() if self.patience else None,
+            "samples": components.fingerprint,
+            "data": components.data,
+            "probe": components.probe,
+            "sources": components.sources,
+            "epoch_steps": self.steps_per_epoch * components.exchange.num_workers,
+            "answer": self.selected_weights,
+            "answer_plan": self.selected_plan.as_dict(),
+            "pruning": components.pruning.state_dict(),
+        }
+        if position := components.loader.state_dict(self.steps_since_rewind(self.progress.step)):
+            shared["stream"] = position
+        per_rank = {
+            "buffers": buffers,
+            "exchange": components.exchange.state_dict(),
+            "losses": self.losses.state_dict(),
+            "taken": self.local_steps,
+            "random": get_rng_states(components.device),
+        }
+        if regularizers := components.training.regularizers.state_dict():
+            shared["regularizers"] = regularizers
+        if strengths := components.training.auto_strength.state_dict():
+            shared["auto_strength"] = strengths
+        if self.earlier_sizes:
+            shared["sizes"] = list(self.earlier_sizes)
+        if components.example_batch is not None:
+            shared["example_batch"] = components.example_batch
+        if task_state := components.task.state_dict():
+            shared["task"] = per_rank["task"] = task_state
+        if self.length.extra_epochs:
+            shared["extra_epochs"] = self.length.extra_epochs
+        optional = {
+            "scaler": self.scaler.state_dict(),
+            "callbacks": components.callbacks.state_dict(),
+            "pruning": components.pruning.rank_state(),
+            "carried": self.recurrent_state.state_dict(),
+        }
+        per_rank |= {key: value for key, value in optional.items() if value}
+        average = find_weight_average(components.training)
+        if any(acting := [{} if each is average else each.state_dict() for each in components.training.acting]):
+            per_rank["acting"] = acting
+        of_all, of_rank = split_average_state(components.training, replicated=components.exchange.replicated)
+        shared |= of_all
+        per_rank |= of_rank
+        (shared if components.exchange.replicated else per_rank)["network"] = network
+        return shared, per_rank
+
+    def load_shared_state(self, shared: dict[str, Any]) -> None:
+        """Restore the progress, the record and the schedules from a shared state."""
+        self.progress = RunProgress(**shared["place"])
+        self.completed_epochs, self.length.extra_epochs = self.progress.epoch, shared.get("extra_epochs", 0)
+        self.record.load_state_dict(shared["record"])
+        selected = shared["answer"] or shared["pruning"].get("best")  # where earlier versions had it until the end
+        self.selected_weights = selected if self.keeps_selected and self.record.selected_epoch else None
+        self.selected_plan = selected_plan_of(shared)
+        self.earlier_sizes = tuple(shared.get("sizes", ())) if self.keeps_selected else ()
+        self.schedule.load_state_dict(shared["schedule"])
+        if self.patience is not None and shared["patience"] is not None:  # early stopping may be new
+            self.patience.load_state_dict(shared["patience"])

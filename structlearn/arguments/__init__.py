@@ -1,0 +1,1 @@
+"""Checks, defaults and spellings of the methods' arguments. Nothing here imports torch."""

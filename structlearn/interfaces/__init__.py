@@ -1,0 +1,1 @@
+"""Interfaces between the algorithms and the loop that trains with them."""
