@@ -67,7 +67,7 @@ CASES = {
     "automatic weight decay": Case([m.schedule_free(lr=0.2, weight_decay="auto")], epochs=8, tolerance=ROUNDING),
     # Cuts after epochs.
     "scala": Case([m.scala()]),
-    "scala with auto": Case([m.auto(), m.scala(init_std=0.1)]),  # a run derives this default
+    "scala with auto": Case([m.auto(), m.scala(init_std=0.1)], **ONE_BATCH),  # a run derives this default
     "scalp": Cuts([m.scalp(strength=0.1, threshold=0.5, until_epoch=2)]),
     "norm": Cuts([NORM]),
     "norm absorbs and ends": Cuts([m.norm(strength=0.05, threshold=0.45, absorb=True, patience=1)], epochs=12),
