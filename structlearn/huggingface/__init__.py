@@ -23,7 +23,7 @@ from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatte
 from structlearn.huggingface.huggingface_job import OLD_TRANSFORMERS, JobCallback
 from structlearn.interfaces.process_group import Collectives
 from structlearn.methods.ema import MovingAverage
-from structlearn.methods.schedule_free import ScheduleFreeMethod
+from structlearn.methods.optimizer_method import find_optimizer_method
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.regularizers import Shade, Variational
 from structlearn.regularizers.shadow import Shadowed
@@ -137,9 +137,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         """Return the optimizer whose steps call the methods."""
         run, given = self.run, self.optimizer
         if run.active_optimizer is None:
-            is_schedule_free = any(isinstance(each, ScheduleFreeMethod) for each in run.methods)
-            has_its_own = is_schedule_free or (model_traits(run.model).needs_unit_rates and given is None)
-            return run.optimizer() if has_its_own else run.begin(self.create_optimizer())
+            if given is None and find_optimizer_method(run.methods) is not None:
+                return run.optimizer()
+            return run.begin(self.create_optimizer())
         if given not in {None, run.active_optimizer} or self.optimizer_cls_and_kwargs is not None:
             raise ValueError("this training has an optimizer already, from run.optimizer(...); give Trainer no other")
         return run.active_optimizer
@@ -356,9 +356,10 @@ def _check_pruning_arguments(trainer: Trainer, method: UnitRemoval) -> None:
 
 def _check_optimizer_arguments(trainer: Trainer) -> None:
     """Raise ValueError for an optimizer, or an option of one, that `auto` or `schedule_free` would ignore."""
-    name = next((each.name for each in trainer.run.methods if isinstance(each, ScheduleFreeMethod)), None)
-    if name is None:
+    method = find_optimizer_method(trainer.run.methods)
+    if method is None or not method.averages_weights:
         return
+    name = method.name
     if trainer.optimizer not in {None, trainer.run.active_optimizer} or trainer.optimizer_cls_and_kwargs is not None:
         raise ValueError(f"{name} has an optimizer of its own; give Trainer no other")
     defaults = {each.name: each.default for each in fields(trainer.args) if each.name in OPTIMIZER_ARGUMENTS}

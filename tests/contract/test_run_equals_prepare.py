@@ -1,6 +1,6 @@
 """Every method gives the same weights, plan and final model in a run and in a loop with `prepare`.
 
-The exchanges have one rank here. `tests/parallel/programs/own_loop_bodies.py` compares local SGD on three.
+The exchanges have one rank here. The file of this name in `tests/parallel/` has local SGD on two.
 """
 
 from functools import partial
