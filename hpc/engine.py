@@ -29,8 +29,8 @@ from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.gradient_accumulation import GradientAccumulator
-from structlearn.hpc.task.model_call import ForwardFn
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
+from structlearn.tasks.model_call import ForwardFn
 from structlearn.torch_utils.train_eval_modes import eval_modules, set_train_mode
 
 

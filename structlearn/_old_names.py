@@ -273,6 +273,8 @@ MOVED_MODULES: Final = {
     "structlearn.hpc.spectra": "structlearn.hpc.trained.covariance_spectra",
     "structlearn.hpc.stack_activity": "structlearn.hpc.runtime.stack_activity",
     "structlearn.hpc.stop_signals": "structlearn.hpc.runtime.stop_signals",
+    "structlearn.hpc.task.model_call": "structlearn.tasks.model_call",
+    "structlearn.hpc.task.target_kinds": "structlearn.tasks.target_kinds",
     "structlearn.hpc.unlocked": "structlearn.hpc.locks.hdf5_unlocked",
     "structlearn.hpc.user_code": "structlearn.hpc.config.user_code",
     "structlearn.huggingface_job": "structlearn.huggingface.huggingface_job",
@@ -1147,6 +1149,10 @@ RENAMED_ATTRIBUTES: Final = {
     },
     "structlearn.training.model_copies": {"Copies": "ModelCopies"},
     "structlearn.training.optimizer_hooks": {"Steps": "OptimizerHooks"},
+    "structlearn.training.model_conventions": {
+        "is_causal_language_model": "structlearn.tasks.model_call:is_causal_language_model",
+        "split_dict": "inputs_and_targets",
+    },
     "structlearn.training.task_losses": {"LOSSES": "TASK_LOSSES"},
     "structlearn.training.training": {"prepare": "structlearn.training.prepare_model:prepare"},
     "structlearn.inspection.unit_table": {

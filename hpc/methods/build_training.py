@@ -20,10 +20,10 @@ from structlearn.hpc.methods.optim.freezing import check_head_is_trained, freeze
 from structlearn.hpc.methods.sparsity_levels import MaskFromFile
 from structlearn.hpc.methods.weight_averaging import RunSwa
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.hpc.task.model_call import ModelCall
 from structlearn.methods.method import Method, Setting, Task
 from structlearn.models.lstm import Recurrent
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
+from structlearn.tasks.model_call import ModelCall
 from structlearn.training import IncompatibleMethodError, Training
 
 

@@ -15,8 +15,8 @@ from torch import Tensor, nn
 
 from structlearn.hpc.config.sections.model import CustomModel, ModelConfig
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
-from structlearn.hpc.task.model_call import ModelCall
 from structlearn.tasks.batch_tree import Batch, iter_tensors, map_tensors
+from structlearn.tasks.model_call import ModelCall
 from structlearn.torch_utils.seeding import make_generator
 
 _MAX_OUTPUTS: Final = 64

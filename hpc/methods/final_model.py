@@ -23,12 +23,12 @@ from structlearn.hpc.methods.build_training import build_training, configured_me
 from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.task.task_setup import needs_trial_batch
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.regularizers import Regularizers
 from structlearn.structure import Plan, Structure
 from structlearn.tasks.batch_tree import Batch
+from structlearn.tasks.model_call import ModelCall
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
 from structlearn.training import Training

@@ -11,8 +11,7 @@ from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.hpc.task.model_call import ModelCall
-from structlearn.hpc.task.task_setup import needs_trial_batch
+from structlearn.hpc.task.task_setup import check_signature, needs_trial_batch
 from structlearn.methods.method import Task
 from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.example_inputs import arguments_to_device
@@ -50,7 +49,7 @@ def check_model(config: Config, model: nn.Module, example: Batch, task: Task, ou
     _check_state_storable(config, model)
     if needs_trial_batch(config, task, is_tree=not isinstance(example, Tensor)):
         if config.task is None:
-            ModelCall.from_signature(model, example).check_signature(config.model.name, model, example)
+            check_signature(config.model.name, model, example)
         return False
     is_custom, size = isinstance(config.model, CustomModel), min(config.data.batch_size, len(example))
     if not is_custom and size > 1:

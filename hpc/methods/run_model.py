@@ -30,7 +30,6 @@ from structlearn.hpc.methods.weight_init import init_weights
 from structlearn.hpc.task.batch_notes import batch_notes
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
-from structlearn.hpc.task.model_call import ModelCall
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.supervised_setup import (
     adapt_to_data,
@@ -48,6 +47,7 @@ from structlearn.hpc.task.task_setup import (
     saliency_criterion,
 )
 from structlearn.structure.unit_merging import MERGING_SAMPLES
+from structlearn.tasks.model_call import ModelCall
 from structlearn.torch_utils.seeding import seed_for
 from structlearn.training import Training
 from structlearn.training.uncut_teacher import declare_trained_outputs

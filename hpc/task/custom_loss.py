@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from structlearn.hpc.config.sections.loss import Loss
 from structlearn.hpc.config.user_code import call_user_function, load_user_function, user_error_location
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.hpc.task.attribute_mover import AttributeMover
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.attribute_mover import AttributeMover
 
 _TENSOR_OPTIONS: Final = ("weight", "pos_weight")
 """Options of torch's losses that must be tensors, and that a configuration gives as lists."""

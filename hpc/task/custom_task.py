@@ -11,16 +11,14 @@ from torch import Tensor
 
 from structlearn.hpc.config.user_code import user_error_location
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.hpc.task.attribute_mover import AttributeMover
-from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task
-from structlearn.methods.method import Task as TaskKind
-from structlearn.regularizers import Regularizers
+from structlearn.tasks.attribute_mover import AttributeMover
 from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, split_batch
+from structlearn.tasks.model_call import ForwardFn
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, kw_only=True)
 class CustomTask(Task):
     """Calls the methods of a user's object, and checks what they return.
 
@@ -35,13 +33,6 @@ class CustomTask(Task):
 
     name: str
     user: Any
-    kind: TaskKind
-    device: torch.device
-    precision: torch.dtype
-    outputs: int = 0
-    regularizers: Regularizers = field(default_factory=Regularizers)
-    call: ModelCall = field(default_factory=ModelCall)
-    typical_count: float | None = None
     metric_keys: tuple[str, ...] = ()
     mover: AttributeMover = field(default_factory=AttributeMover)
 
@@ -103,9 +94,7 @@ class CustomTask(Task):
             found = self._call_user("predict", model, batch)
             outputs, targets = found if isinstance(found, tuple) and len(found) == 2 else (found, split_batch(batch)[1])
         else:
-            with self.autocast():
-                outputs = self.call.shift_logits(require_logits(self.call(model, batch)))
-            targets = self.call.shift_targets(split_batch(batch)[1])
+            outputs, targets = self.logits(self.forward(model, batch)), self.call.targets(batch)
         is_half = isinstance(outputs, Tensor) and outputs.dtype in {torch.float16, torch.bfloat16}
         return outputs.float() if is_half else outputs, targets
 

@@ -7,11 +7,11 @@ import torch
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.task.metrics.metric_set import MetricSet
-from structlearn.hpc.task.model_call import ForwardFn
 from structlearn.hpc.task.recurrent_state import RecurrentState
 from structlearn.hpc.task.score import Score
 from structlearn.hpc.task.task import Task
 from structlearn.tasks.batch_tree import Batch
+from structlearn.tasks.model_call import ForwardFn
 
 
 def evaluate_model(

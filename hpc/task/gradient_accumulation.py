@@ -7,9 +7,9 @@ from torch import Tensor, nn
 
 from structlearn.hpc.comm.communicator import Communicator, sum_over_ranks_
 from structlearn.hpc.task.loss_buffer import NO_LOSS
-from structlearn.hpc.task.model_call import ForwardFn
 from structlearn.hpc.task.task import Task
 from structlearn.tasks.batch_tree import Batch
+from structlearn.tasks.model_call import ForwardFn
 
 _OPERATION: Final = "add up the weights of the batches"
 

@@ -2,24 +2,22 @@
 
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from structlearn.hpc.runtime.errors import RunError
-from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
-from structlearn.hpc.task.target_kinds import TARGET_KINDS, TOP_K
 from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task, weighted_sum
-from structlearn.methods.method import Task as TaskKind
-from structlearn.regularizers import Regularizers
 from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, split_batch
+from structlearn.tasks.model_call import ForwardFn
+from structlearn.tasks.target_kinds import TARGET_KINDS, TOP_K
 from structlearn.torch_utils.model_outputs import find_logits, output_field
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, kw_only=True)
 class ModelLossTask(Task):
     """Minimizes the ``loss`` of a model's output: a mean over the labelled targets or, without targets, the samples.
 
@@ -28,13 +26,7 @@ class ModelLossTask(Task):
         has_predictions: whether the output also has logits that fit the targets, which give the accuracy.
     """
 
-    kind: TaskKind
-    device: torch.device
-    precision: torch.dtype
-    outputs: int = 0
-    regularizers: Regularizers = field(default_factory=Regularizers)
-    call: ModelCall = field(default_factory=ModelCall)
-    typical_count: int = 1
+    typical_count: float = 1
     has_predictions: bool = False
 
     @property
@@ -49,29 +41,29 @@ class ModelLossTask(Task):
 
     def batch_loss(self, model: ForwardFn, batch: Batch) -> BatchLoss:
         """Run the forward pass on a training batch, and return its loss."""
-        output = self._forward(model, batch)
+        output = self.forward(model, batch)
         loss, weight = _loss_of(output), None
         if self.batch_reduction == "weighted":
             weight = self._count(batch) / self.typical_count
             loss = torch.where(weight == 0, 0.0, loss)
-        targets = self.call.shift_targets(split_batch(batch)[1])
+        targets = self.call.targets(batch)
         return BatchLoss(loss, loss.detach(), weight, find_logits(output), targets)
 
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
         """Return the model's logits for a batch, in float32, and the targets that they predict."""
-        return self._predictions(self._forward(model, batch), batch)
+        return self._predictions(self.forward(model, batch), batch)
 
     @torch.no_grad()
     def score_sums(self, model: ForwardFn, batches: Iterable[Batch], observe: Observer | None = None) -> Tensor:
         """Return [the sum of the losses, their number, the three counts of the kind]."""
         sums = torch.zeros(5, dtype=torch.float64, device=self.device)
         for batch in batches:
-            output = self._forward(model, batch)
+            output = self.forward(model, batch)
             sums[:2] += weighted_sum(_loss_of(output), self._count(batch))
             if self.has_predictions or observe is not None:
                 outputs, targets = self._predictions(output, batch)
                 if self.has_predictions:
-                    sums[2:] += TARGET_KINDS[self.kind].counts(outputs, targets, top5=self.has_top5)
+                    sums[2:] += self.target_kind.counts(outputs, targets, top5=self.has_top5)
                 if observe is not None:
                     observe(outputs, targets)
         return sums
@@ -83,21 +75,17 @@ class ModelLossTask(Task):
             return UNKNOWN_SCORE
         return Score(total / count, correct / (num_targets or math.nan), top5_correct / (num_targets or math.nan))
 
-    def _forward(self, model: ForwardFn, batch: Batch) -> Any:
-        with self.autocast():
-            return self.call(model, batch)
-
     def _predictions(self, output: Any, batch: Batch) -> tuple[Tensor, Any]:
-        outputs = self.call.shift_logits(require_logits(output)).float()
-        targets = self.call.shift_targets(split_batch(batch)[1])
+        outputs = self.logits(output).float()
+        targets = self.call.targets(batch)
         is_known = self.kind in TARGET_KINDS and targets is not None
-        return TARGET_KINDS[self.kind].align(outputs, targets) if is_known else (outputs, targets)
+        return self.target_kind.align(outputs, targets) if is_known else (outputs, targets)
 
     def _count(self, batch: Batch) -> Tensor:
         """Return the number of terms in a batch's mean loss, float64."""
         if self.kind not in TARGET_KINDS:
             return torch.full((), count_samples(batch), dtype=torch.float64, device=self.device)
-        return TARGET_KINDS[self.kind].labelled(self.call.shift_targets(split_batch(batch)[1])).sum().double()
+        return self.call.count_targets(self.target_kind, split_batch(batch)[1]).double()
 
 
 def _loss_of(output: Any) -> Tensor:

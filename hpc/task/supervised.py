@@ -1,20 +1,18 @@
 """The built-in task: a loss between a model's outputs and the targets of a batch."""
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from structlearn.alrao import Alrao
 from structlearn.alrao.model_wrapper import LOSS_BOUND_FACTOR
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.loss_reduction import MAX_VALUES, TRIAL_SAMPLES, Reduction, detect_reduction, trial_targets
-from structlearn.hpc.task.model_call import ForwardFn, ModelCall, require_logits
 from structlearn.hpc.task.output_batches import (
     OutputsAndTargets,
     concatenate_batches,
@@ -22,16 +20,17 @@ from structlearn.hpc.task.output_batches import (
     regroup_batches,
 )
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
-from structlearn.hpc.task.target_kinds import TARGET_KINDS, TOP_K, RegressionKind, TargetKind
 from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task, weighted_sum
-from structlearn.methods.method import Task as TaskKind
-from structlearn.regularizers import Regularizers
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.tasks.batch_tree import Batch, split_batch
+from structlearn.tasks.batch_tree import Batch
+from structlearn.tasks.losses import Criterion, select_loss
+from structlearn.tasks.model_call import ForwardFn
+from structlearn.tasks.target_kinds import TOP_K, RegressionKind, TargetShapeError
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.reductions import upcast
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, kw_only=True)
 class SupervisedTask(Task):
     """The loss and the accuracy of one of the ``TARGET_KINDS``, or a custom loss of outputs and targets.
 
@@ -47,24 +46,12 @@ class SupervisedTask(Task):
         typical_count: the number of targets that has the weight 1, if batches differ in shape; None: all of a batch.
     """
 
-    kind: TaskKind
-    device: torch.device
-    precision: torch.dtype
-    outputs: int = 0
-    mixture: Alrao | None = None
-    regularizers: Regularizers = field(default_factory=Regularizers)
+    mixture: nn.Module | None = None
     deviation: Tensor | None = None
-    criterion: Callable[[Tensor, Tensor], Tensor] | None = None
+    criterion: Criterion | None = None
     padded: bool = False
     reduction: Reduction | None = None
     soft_reduction: Reduction | None = None
-    call: ModelCall = field(default_factory=ModelCall)
-    typical_count: int | None = None
-
-    @property
-    def target_kind(self) -> TargetKind:
-        """The formulas of the task's kind."""
-        return TARGET_KINDS[self.kind]
 
     @property
     def classes(self) -> int:
@@ -95,19 +82,17 @@ class SupervisedTask(Task):
 
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
         """Return the model's outputs for a batch, in float32, and the targets that they predict."""
-        targets = self.call.shift_targets(split_batch(batch)[1])
-        return self._align(self._compute_outputs(model, batch), targets)
+        return self._align(self._compute_outputs(model, batch), self.call.targets(batch))
 
     def _compute_outputs(self, model: ForwardFn, batch: Batch) -> Tensor:
-        with self.autocast():
-            outputs = self.call.shift_logits(require_logits(self.call(model, batch)))
+        outputs = self.logits(self.forward(model, batch))
         return outputs if self.precision == torch.float32 else outputs.float()
 
     def _align(self, outputs: Tensor, targets: Tensor | None) -> tuple[Tensor, Any]:
         kind = self.target_kind
         if targets is not None:
             outputs, targets = kind.align(outputs, targets)
-        if outputs.dim() < 2 or outputs.shape[kind.class_axis] < self.outputs:
+        if outputs.dim() < 2 or self._count_classes(outputs) < self.outputs:
             raise RunError(
                 f"model: its outputs have the shape {tuple(outputs.shape)}, but the "
                 f"{'last' if kind.class_axis == -1 else 'second'} dimension must hold {self.outputs} output(s) for "
@@ -115,12 +100,18 @@ class SupervisedTask(Task):
             )
         return outputs, targets
 
+    def _count_classes(self, outputs: Tensor) -> int:
+        axis = self.target_kind.class_axis
+        if axis > 0 and self.mixture is not None and self.mixture.training:
+            axis += model_traits(self.mixture).batch_axis  # the axes of its heads come first
+        return outputs.shape[axis]
+
     # --- training --------------------------------------------------------------------------------------
 
     def batch_loss(self, model: ForwardFn, batch: Batch) -> BatchLoss:
         """Run the forward pass on a training batch, and return its loss."""
-        given = self.call.shift_targets(split_batch(batch)[1])
-        changed = self.regularizers.targets(given)
+        given = self.call.targets(batch)
+        changed = self.regularizers.targets(given)  # first: label noise and dropout draw from one generator
         outputs, targets = self._align(self._compute_outputs(model, batch), changed)
         if self.criterion is not None:
             self.regularizers.observe_criterion(partial(self._loss_of_output, targets=changed))
@@ -136,22 +127,21 @@ class SupervisedTask(Task):
         return BatchLoss(loss, reported, weight, outputs, targets)
 
     def _loss_of_output(self, output: Any, targets: Tensor) -> Tensor:
-        logits = upcast(self.call.shift_logits(require_logits(output)))
-        return self.loss(*self._align(logits, targets))
+        return self.loss(*self._align(upcast(self.logits(output)), targets))
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the mean loss of outputs against targets, or against class probabilities of the same shape."""
-        if self.criterion is not None:
-            return self.criterion(outputs, targets)
-        kind, axis = self.target_kind, self.target_kind.class_axis
-        if kind.has_classes and targets.is_floating_point() and outputs.shape[axis] != targets.shape[axis]:
+        kind = self.target_kind
+        are_probabilities = self.criterion is None and kind.has_classes and targets.is_floating_point()
+        if are_probabilities and self._count_classes(outputs) != targets.shape[kind.class_axis]:
             raise RunError(
-                f"model: it has {outputs.shape[axis]} outputs, but the targets are probabilities of "
-                f"{targets.shape[axis]} classes; give the network an output for each class, and no more"
+                f"model: it has {self._count_classes(outputs)} outputs, but the targets are probabilities of "
+                f"{targets.shape[kind.class_axis]} classes; give the network an output for each class, and no more"
             )
-        if self.mixture is not None and self.mixture.training:
-            return self.mixture.loss(outputs, targets)
-        return kind.loss(outputs, targets)
+        try:
+            return select_loss(self.mixture, self.criterion, kind)(outputs, targets)
+        except TargetShapeError as error:
+            raise RunError(str(error)) from None
 
     def _weight(self, outputs: Tensor, targets: Tensor, given: Tensor) -> Tensor:
         """Return the denominator of a batch's weighted mean, float64, in a unit that is the same for all batches.
@@ -181,7 +171,7 @@ class SupervisedTask(Task):
         assert self.deviation is not None
         if self.mixture is None:
             return ((outputs - targets) * self.deviation).square().mean()
-        error = ((self.mixture.predict(outputs) - targets) * self.deviation).square().mean()
+        error = ((model_traits(self.mixture).predict(outputs) - targets) * self.deviation).square().mean()
         bound = LOSS_BOUND_FACTOR["regression"] * (self.deviation.square() * (1 + targets.square())).mean()
         return torch.minimum(error.nan_to_num(nan=math.inf), bound)
 

@@ -3,16 +3,20 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
 
-from structlearn.hpc.task.model_call import ForwardFn, ModelCall
+from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.score import Score
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
-from structlearn.tasks.batch_tree import Batch
+from structlearn.tasks.batch_tree import Batch, describe_tree
+from structlearn.tasks.model_call import ForwardFn, ModelCall
+from structlearn.tasks.target_kinds import TARGET_KINDS, TargetKind
+from structlearn.torch_utils.model_outputs import find_logits
 
 Observer = Callable[[Any, Any], None]
 """Called with the outputs and targets of each evaluated batch. It must not modify them."""
@@ -34,6 +38,7 @@ class BatchLoss(NamedTuple):
     """The targets, as the regularizers have changed them."""
 
 
+@dataclass(eq=False)
 class Task(ABC):
     """What a model is trained for. Batches are opaque to the loop: only the task looks inside.
 
@@ -46,16 +51,21 @@ class Task(ABC):
     """Where the batches are."""
     precision: torch.dtype
     """Precision of the forward pass; it runs under autocast unless this is float32."""
-    regularizers: Regularizers
-    """They change the targets of a step and add to its loss. Weight penalties act after the backward pass instead."""
-    call: ModelCall
-    """How the model takes a batch."""
     outputs: int = 0
     """Number of classes or targets; 0 if it is not known."""
+    regularizers: Regularizers = field(default_factory=Regularizers)
+    """They change the targets of a step and add to its loss. Weight penalties act after the backward pass instead."""
+    call: ModelCall = field(default_factory=ModelCall)
+    """How the model takes a batch."""
     typical_count: float | None = None
     """The count of a batch that has the weight 1, if batches differ in it. It must be the same on all ranks."""
     metric_names: Sequence[str] = ()
     """Keys of `Score.metrics` that the task computes itself."""
+
+    @property
+    def target_kind(self) -> TargetKind:
+        """The formulas of the task's kind, if that is a built-in one."""
+        return TARGET_KINDS[self.kind]
 
     @property
     @abstractmethod
@@ -80,6 +90,15 @@ class Task(ABC):
         """Return (the loss to minimize, with the regularizers' terms; the detached loss to record) for a batch."""
         found = self.batch_loss(model, batch)
         return self.regularizers.added(found.loss, found.targets), found.reported
+
+    def forward(self, model: ForwardFn, batch: Batch) -> Any:
+        """Return what the model returns for a batch, in the task's precision."""
+        with self.autocast():
+            return self.call(model, batch)
+
+    def logits(self, output: Any) -> Tensor:
+        """Return the logits of a model's output that have a target. Raises RunError if it has no logits."""
+        return self.call.shift_logits(require_logits(output))
 
     def run_model(self, model: ForwardFn, batch: Batch) -> None:
         """Run the forward pass on a batch, only for its effect on the model, such as BatchNorm's statistics."""
@@ -126,3 +145,13 @@ def _autocast(device: torch.device, precision: torch.dtype) -> Iterator[None]:
 def weighted_sum(mean: Tensor, weight: Tensor) -> Tensor:
     """Return [mean * weight, weight] in float64. A mean over nothing, which is nan, counts as 0."""
     return torch.stack([torch.where(weight == 0, 0.0, mean.double() * weight), weight.double()])
+
+
+def require_logits(output: Any) -> Tensor:
+    """Return the result of :func:`find_logits`. Raises RunError if there is none."""
+    if (logits := find_logits(output)) is None:
+        raise RunError(
+            f"model: it returns {describe_tree(output)}, but predictions are needed here; return a tensor, or an "
+            f"object or dict with `logits`"
+        )
+    return logits

@@ -1,14 +1,14 @@
 """Choose the task of a run, and try it on one batch, so that a mismatch is reported before the first step."""
 
+import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from structlearn.alrao import Alrao
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.task import TaskSection
 from structlearn.hpc.config.user_code import call_user_function, user_error_location
@@ -16,15 +16,17 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.custom_task import CustomTask
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
-from structlearn.hpc.task.model_call import ModelCall, require_logits
 from structlearn.hpc.task.model_loss import ModelLossTask
 from structlearn.hpc.task.supervised import SupervisedTask
-from structlearn.hpc.task.target_kinds import TARGET_KINDS
-from structlearn.hpc.task.task import Task
+from structlearn.hpc.task.task import Task, require_logits
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
 from structlearn.tasks.batch_tree import Batch, describe_tree, label_key, map_tensors, split_batch
+from structlearn.tasks.losses import is_loss_of_logits
+from structlearn.tasks.model_call import ModelCall, forward_parameters
+from structlearn.tasks.target_kinds import TARGET_KINDS
 from structlearn.torch_utils.model_outputs import find_logits, output_field
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
@@ -70,16 +72,17 @@ def build_task(
         ConfigError: the model does not take the batch, or does not return what the task needs.
     """
     device, regularizers = next(model.parameters()).device, regularizers or Regularizers()
+    is_mixture = model_traits(model).own_loss is not None
     built_in = SupervisedTask(
         data.kind,
         device,
         getattr(torch, config.compute.precision),
         data.outputs,
-        model if isinstance(model, Alrao) else None,
         regularizers,
-        None if data.deviation is None else data.deviation.to(device),
-        build_custom_loss(config.loss, device, data.kind),
-        call=call.without_labels() if isinstance(model, Alrao) else call,  # its own loss knows no heads
+        call.without_labels() if is_mixture else call,  # the loss of the model inside knows no heads
+        mixture=model if is_mixture else None,
+        deviation=None if data.deviation is None else data.deviation.to(device),
+        criterion=build_custom_loss(config.loss, device, data.kind),
     )
     if data.batch is None:
         return built_in if config.task is None else _create_custom_task(config.task, built_in)
@@ -87,6 +90,7 @@ def build_task(
     with _as_config_errors(), trial_pass(model):
         if config.task is not None:
             return _try_custom_task(_create_custom_task(config.task, built_in), model, batch)
+        built_in.call = built_in.call.on_device(model, batch, device)
         with evaluating(model):
             return _fit_to_output(config.model.name, built_in, model, batch, notify)
 
@@ -119,9 +123,11 @@ def _create_custom_task(section: TaskSection, like: SupervisedTask) -> CustomTas
             f"regularizers: one of them changes the targets, but {section.name} takes its own from the batch; change "
             f"them in its loss, or leave the regularizer out"
         )
-    return CustomTask(
-        section.name, user, like.kind, like.device, like.precision, like.outputs, like.regularizers, like.call
-    )
+    return CustomTask(name=section.name, user=user, **_shared_fields(like))
+
+
+def _shared_fields(task: Task) -> dict[str, Any]:
+    return {field.name: getattr(task, field.name) for field in fields(Task)}
 
 
 def _try_custom_task(task: CustomTask, model: nn.Module, batch: Batch) -> CustomTask:
@@ -162,9 +168,7 @@ def _fit_to_output(
     task = replace(task, typical_count=max(1, targets.numel()))
     replaced = task.criterion is not None or task.mixture is not None or task.regularizers.change_targets
     if loss is not None and not replaced and not (fits and _is_multilabel_loss(task, model, batch)):
-        return ModelLossTask(
-            task.kind, task.device, task.precision, task.outputs, task.regularizers, task.call, targets.numel(), fits
-        )
+        return ModelLossTask(has_predictions=fits, **_shared_fields(task))
     if not fits and (logits is None or task.criterion is None):
         raise ConfigError(
             f"model.name: {name} returns {describe_tree(output)} for the targets {describe_tree(targets)}, but "
@@ -176,6 +180,22 @@ def _fit_to_output(
     return task
 
 
+def check_signature(name: str, model: nn.Module, batch: Batch) -> None:
+    """Raise ConfigError if the parameters of a model's ``forward`` do not take a batch."""
+    positional, keywords = ModelCall.from_signature(model, batch).arguments(batch)
+    parameters = forward_parameters(model)
+    try:
+        inspect.Signature(list(parameters.values())).bind(*positional, **keywords)
+    except TypeError as error:
+        if parameters:
+            raise ConfigError(
+                f"model.name: {name} does not take the batch {describe_tree(batch)}: its forward("
+                f"{', '.join(parameters)}) {error}, and it fails on all inputs as one argument. A dict is passed by "
+                f"keyword and a tuple by position, without the targets, which are `labels` or the last entry; rename "
+                f"or remove entries (data.collate), or write a task"
+            ) from None
+
+
 def check_model_takes(name: str, task: SupervisedTask, model: nn.Module, batch: Batch) -> None:
     """Raise ConfigError if a model fails on a batch. The model is left as it is."""
     with trial_pass(model), evaluating(model):
@@ -184,8 +204,7 @@ def check_model_takes(name: str, task: SupervisedTask, model: nn.Module, batch: 
 
 def _call_model(name: str, task: SupervisedTask, model: nn.Module, batch: Batch) -> Any:
     try:
-        with task.autocast():
-            return task.call(model, map_tensors(torch.clone, batch))
+        return task.forward(model, map_tensors(torch.clone, batch))
     except Exception as error:
         if isinstance(error, RuntimeError) and type(error) is not RuntimeError:  # a device that is full, say
             raise
@@ -201,7 +220,7 @@ def _is_multilabel_loss(task: SupervisedTask, model: nn.Module, batch: Batch) ->
         return False
     labelled = {**map_tensors(torch.clone, batch), label_key(batch): split_batch(batch)[1].clamp(min=0)}
     loss = output_field(task.call(model, labelled), "loss")
-    return loss is not None and torch.allclose(loss.float(), task.loss(*task.predict(model, labelled)), rtol=1e-2)
+    return loss is not None and is_loss_of_logits(loss, task.loss, *task.predict(model, labelled), tolerance=1e-2)
 
 
 def _count_outputs(name: str, task: SupervisedTask, logits: Tensor, targets: Tensor) -> int:
@@ -225,8 +244,7 @@ def saliency_criterion(task: Task) -> Callable[[Any, Tensor], Tensor]:
                 "sparsity: this method scores weights by the loss of outputs and targets, which a custom task does not "
                 "have; take a score that needs no data, such as magnitude"
             )
-        kind = TARGET_KINDS[task.kind]
-        aligned = kind.align(task.call.shift_logits(require_logits(output)), task.call.shift_targets(targets))
-        return task.loss(*aligned) if isinstance(task, SupervisedTask) else kind.loss(*aligned)
+        aligned = task.call.predictions(task.target_kind, require_logits(output), targets)
+        return task.loss(*aligned) if isinstance(task, SupervisedTask) else task.target_kind.loss(*aligned)
 
     return criterion

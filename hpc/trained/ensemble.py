@@ -21,10 +21,10 @@ from structlearn.hpc.data.sample_history import SampleRole, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.hpc.task.target_kinds import TARGET_KINDS
 from structlearn.hpc.trained.output_mean import OutputMean
 from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score, task_of_outputs
 from structlearn.hpc.trained.trained_model import TrainedModel
+from structlearn.tasks.target_kinds import TARGET_KINDS
 
 
 @dataclass

@@ -107,7 +107,8 @@ def find_signature(finished: FinishedRun, model: nn.Module) -> ModelSignature | 
     batch = finished.example if finished.batch is None else finished.batch
     arguments = finished.call.without_labels().arguments(batch)
     signature = ModelSignature.of(model, *arguments)
-    if not finished.has_trial_batch or _takes(model, signature, signature.example):
+    is_built_by_task = finished.config.task is not None and finished.call.passing == "whole"
+    if not finished.has_trial_batch or (not is_built_by_task and _takes(model, signature, signature.example)):
         return signature
     if finished.config.task is None:  # it needs its labels, as a model with an encoder and a decoder does
         return ModelSignature.of(model, *finished.call.arguments(batch))

@@ -25,8 +25,6 @@ from structlearn.hpc.config.sections.data import TextFiles
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.hpc.task.model_call import ForwardFn, ModelCall
-from structlearn.hpc.task.target_kinds import TARGET_KINDS
 from structlearn.hpc.trained.export_check import root_cause, write_most_dynamic
 from structlearn.hpc.trained.export_formats import ExportableModel, export_context
 from structlearn.hpc.trained.export_inputs import ModelSignature
@@ -36,6 +34,8 @@ from structlearn.hpc.trained.preprocessors import save_preprocessor
 from structlearn.hpc.trained.scored_splits import splits_to_score, task_of_outputs
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.tasks.batch_tree import Batch, iter_tensors, map_tensors
+from structlearn.tasks.model_call import ForwardFn, ModelCall
+from structlearn.tasks.target_kinds import TARGET_KINDS
 from structlearn.torch_utils.seeding import make_generator
 
 CALIBRATION_SAMPLES: Final = 512

@@ -13,10 +13,11 @@ from torch import Tensor
 from torch.nn.functional import logsigmoid
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.hpc.task.model_call import ForwardFn, require_logits
 from structlearn.hpc.task.recurrent_state import RecurrentState
-from structlearn.hpc.task.target_kinds import TARGET_KINDS
+from structlearn.hpc.task.task import require_logits
 from structlearn.hpc.trained.trained_model import TrainedModel
+from structlearn.tasks.model_call import ForwardFn
+from structlearn.tasks.target_kinds import TARGET_KINDS
 
 
 class OutputMean:

@@ -1,25 +1,24 @@
 """The columns of predictions for one batch, for each kind of task."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.custom_task import CustomTask
-from structlearn.hpc.task.model_call import ForwardFn
-from structlearn.hpc.task.target_kinds import TARGET_KINDS
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.trained.export_inputs import select_outputs
 from structlearn.hpc.trained.prediction_files import Arrays
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, iter_tensors, split_batch
+from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, iter_tensors
+from structlearn.tasks.model_call import ForwardFn
+from structlearn.tasks.target_kinds import TARGET_KINDS
 
 
 @dataclass
@@ -76,14 +75,12 @@ class Predictor:
 
     def _compute_outputs(self, batch: Batch) -> tuple[Any, Any]:
         """Return outputs and targets. A causal language model keeps its last position, whose target is not known."""
-        task, targets = self.task, split_batch(batch)[1]
+        task = self.task
         if isinstance(task, CustomTask) and hasattr(task.user, "predict"):
             return task.predict(self.model, batch)
         with task.autocast():
             outputs = select_outputs(task.call(self.model, batch))
-        if task.call.shifts_labels and targets is not None:
-            targets = pad(task.call.shift_targets(targets), (0, 1), value=IGNORE_INDEX)
-        return outputs, targets
+        return outputs, replace(task.call, pads_targets=True).targets(batch)
 
     def _are_predictions(self, outputs: Any) -> bool:
         """Return whether outputs predict the targets of a built-in kind. A custom task may train for anything."""

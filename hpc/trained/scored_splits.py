@@ -33,12 +33,12 @@ from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.metrics.metric_set import build_metrics
-from structlearn.hpc.task.model_call import ForwardFn
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, label_key, split_batch
+from structlearn.tasks.model_call import ForwardFn
 from structlearn.torch_utils.seeding import seed_for
 
 

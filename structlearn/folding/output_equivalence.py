@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
 
+from structlearn.tasks.batch_tree import iter_tensors
 from structlearn.torch_utils.restore_state import seed_generators, use_buffer_copies
 
 if TYPE_CHECKING:
@@ -109,7 +109,7 @@ class ReferenceOutputs:
         given = inputs.clone() if isinstance(inputs, Tensor) else inputs
         with use_buffer_copies(model):
             seed_generators(model, seed)
-            return list(_iter_tensors((call or self._call)(model, given)))
+            return list(_nonempty_tensors((call or self._call)(model, given)))
 
 
 def _error_scales(outputs: Tensor) -> Tensor:
@@ -135,13 +135,8 @@ def _random_batches(model: nn.Module, example: Tensor) -> Iterator[Tensor]:
             yield torch.randint(2, shape, generator=generator, device="cpu").to(example)
 
 
-def _iter_tensors(outputs: Any) -> Iterator[Tensor]:
-    if isinstance(outputs, Tensor):
-        if outputs.numel():
-            yield outputs
-    elif isinstance(outputs, Mapping | tuple | list):
-        for each in outputs.values() if isinstance(outputs, Mapping) else outputs:
-            yield from _iter_tensors(each)
+def _nonempty_tensors(outputs: Any) -> Iterator[Tensor]:
+    return (tensor for tensor in iter_tensors(outputs) if tensor.numel())
 
 
 def _to_cpu_double(output: Tensor) -> Tensor:

@@ -59,14 +59,16 @@ def checked_samples(
 ) -> tuple[Batches, Example | None]:
     """Return re-iterable batches, and the example, which defaults to the first batch's inputs.
 
-    Batches may be dicts if there is a function `pair` that splits one into inputs and targets.
+    Batches may be dicts, hold one, or have several inputs, if a function `pair` splits one into inputs and targets.
 
     Raises:
         ValueError: the batches are not pairs of inputs and targets.
     """
     batches = list(batches) if iter(batches) is batches else batches
-    first = next(iter(batches), None)
-    if pair is not None and isinstance(first, Mapping):
+    first: Any = next(iter(batches), None)
+    is_tuple = isinstance(first, tuple | list) and len(first) >= 2
+    needs_split = isinstance(first, Mapping) or (is_tuple and (len(first) > 2 or isinstance(first[0], Mapping)))
+    if pair is not None and needs_split:
         batches, first = _PairedBatches(batches, pair), pair(first)
     if first is not None and not (isinstance(first, tuple | list) and len(first) == 2):
         raise ValueError(f"batches are pairs, got a {type(first).__name__} as the first; give [(inputs, targets), ...]")

@@ -47,7 +47,7 @@ def example_arguments(model: nn.Module, example: Example) -> tuple[Any, ...]:
         return spread
     return (
         whole
-        if _matches_signature(model, whole) and (not _matches_signature(model, spread) or runs_on_copy(model, whole))
+        if matches_signature(model, whole) and (not matches_signature(model, spread) or runs_on_copy(model, whole))
         else spread
     )
 
@@ -76,11 +76,11 @@ def place_arguments(model: nn.Module, arguments: tuple[Any, ...], device: Any) -
     kind = tuple((tensor.is_cpu, tensor.dim(), tensor.dtype) for tensor in argument_tensors(arguments))
     known = _HOST_POSITIONS.setdefault(model, {})
     if kind not in known:
-        known[kind] = _find_host_positions(model, arguments, device)
+        known[kind] = find_host_positions(model, arguments, device)
     return _move_others(arguments, known[kind], device)
 
 
-def _find_host_positions(model: nn.Module, arguments: tuple[Any, ...], device: Any) -> list[int]:
+def find_host_positions(model: nn.Module, arguments: tuple[Any, ...], device: Any) -> list[int]:
     """Return which of the arguments' tensors stay on the CPU."""
     tensors = argument_tensors(arguments)
     on_host = [position for position, tensor in enumerate(tensors) if tensor.is_cpu]
@@ -133,7 +133,8 @@ def map_arguments(function: Callable[[Tensor], Tensor], arguments: tuple[Any, ..
     )
 
 
-def _matches_signature(model: nn.Module, arguments: tuple[Any, ...]) -> bool:
+def matches_signature(model: nn.Module, arguments: tuple[Any, ...]) -> bool:
+    """Return whether the parameters of a model's ``forward`` take these arguments."""
     try:
         call_with_arguments(inspect.signature(model.forward).bind, arguments)
     except TypeError:

@@ -40,6 +40,10 @@ class ModelTraits:
         """The index of the only remaining head; None unless the others were removed."""
         return None
 
+    def predict(self, outputs: Tensor) -> Tensor:
+        """Return the prediction for the outputs of a training step."""
+        return outputs
+
     def best_head(self) -> int:
         """Return the index of the head that predicts best. This may wait for the device."""
         return 0

@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from structlearn.torch_utils.example_inputs import LABEL_KEYS, KeywordArguments, example_arguments
+from structlearn.tasks.batch_tree import split_batch
+from structlearn.tasks.model_call import ModelCall, forward_parameters
 
 if TYPE_CHECKING:
     from torch import nn
 
     from structlearn.methods.method import Task
-
-
-def is_causal_language_model(model: nn.Module) -> bool:
-    """Return whether a model's logits at a position predict the label at the next one."""
-    generates = getattr(model, "can_generate", lambda: False)()
-    return bool(generates) and not getattr(getattr(model, "config", None), "is_encoder_decoder", False)
 
 
 def declared_task(model: nn.Module, example: Any) -> Task | None:
@@ -40,27 +34,28 @@ def declared_task(model: nn.Module, example: Any) -> Task | None:
 
 def find_labels(batch: Any) -> Any:
     """Return the targets of a batch that is a dict, or None if it has none."""
-    return next((batch[key] for key in LABEL_KEYS if key in batch), None) if isinstance(batch, Mapping) else None
+    return split_batch(batch)[1] if isinstance(batch, Mapping) else None
 
 
 def model_inputs(model: nn.Module, batch: Any) -> Any:
-    """Return a batch as the model takes it: a dict keeps its labels only if the model has a parameter for them."""
-    if (labels := find_labels(batch)) is None:
+    """Return a list of inputs or a dict as the model takes it. A dict keeps its labels only if the model gets them."""
+    if isinstance(batch, list):
+        return ModelCall.from_signature(model, (batch, None)).packed_arguments((batch, None))
+    if not isinstance(batch, Mapping) or not forward_parameters(model):
         return batch
-    try:
-        parameters = inspect.signature(model.forward).parameters
-    except ValueError:  # compiled code may have no signature
+    entries = dict(batch)
+    if "labels" in entries and "label" not in forward_parameters(model):
+        entries.pop("label", None)  # a dataset may have both
+    call = ModelCall.from_signature(model, entries, prefers_whole=True)
+    if call.passing == "whole":
         return batch
-    if any(key in batch and key in parameters for key in LABEL_KEYS):
-        return batch
-    inputs = {key: each for key, each in batch.items() if key not in LABEL_KEYS}
-    if "labels" in parameters:
-        return {**inputs, "labels": labels}
-    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-    is_spread = inputs.keys() <= parameters.keys() and isinstance(example_arguments(model, inputs)[0], KeywordArguments)
-    return inputs if is_spread and not takes_any else batch
+    positional, keywords = call.arguments(entries)
+    if not positional:
+        return keywords
+    return call.packed_arguments(entries) if keywords else positional[0]
 
 
-def split_dict(model: nn.Module, batch: Mapping[str, Any]) -> tuple[Any, Any]:
-    """Return the model's inputs in a dict, and the labels, which are None if it has none."""
-    return model_inputs(model, batch), find_labels(batch)
+def inputs_and_targets(model: nn.Module, batch: Any) -> tuple[Any, Any]:
+    """Return the model's inputs in a batch, and the targets, which are None if it has none."""
+    inputs, targets = split_batch(batch)
+    return model_inputs(model, batch if isinstance(batch, Mapping) else inputs), targets

@@ -17,7 +17,7 @@ from structlearn.training.compatibility import (
     check_methods,
     check_options,
 )
-from structlearn.training.model_conventions import declared_task, model_inputs, split_dict
+from structlearn.training.model_conventions import declared_task, inputs_and_targets, model_inputs
 from structlearn.training.task_losses import TASK_LOSSES, Criterion, InferredTaskLoss
 from structlearn.training.training import Training
 
@@ -104,9 +104,9 @@ def prepare(
     """
     if task is not None:
         check_choice("task", task, TASK_LOSSES)
-    batches, example = checked_samples(batches, example, partial(split_dict, model))
+    batches, example = checked_samples(batches, example, partial(inputs_and_targets, model))
     task = task or declared_task(model, example)
-    inputs = tuple(example) if isinstance(example, list) else model_inputs(model, example)
+    inputs = model_inputs(model, example)
     given = None if batches in ((), []) else batches
     steps = None if steps is None else check_count("steps", steps)
     takes_logits = criterion in (None, nn.functional.cross_entropy) or isinstance(criterion, nn.CrossEntropyLoss)

@@ -1,46 +1,16 @@
-"""The default loss function of each task."""
+"""The loss of a loop that names no task, and which criteria are the standard ones."""
 
 import warnings
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Final
 
 from torch import Tensor, nn
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, mse_loss
 
-from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.losses import Criterion as Criterion  # noqa: PLC0414 - a public name of this module
+from structlearn.tasks.target_kinds import TARGET_KINDS
 
-Criterion = Callable[[Any, Any], Tensor]
-
-
-def _sequence_loss(outputs: Tensor, targets: Tensor) -> Tensor:
-    return cross_entropy(outputs.flatten(0, -2), targets.flatten(0, outputs.dim() - 2))  # classes, or probabilities
-
-
-def _regression_loss(outputs: Tensor, targets: Tensor) -> Tensor:
-    if outputs.shape != targets.shape:  # torch would compare every output with every target
-        raise ValueError(
-            f"the model's outputs have the shape {tuple(outputs.shape)}, and the targets have {tuple(targets.shape)}; "
-            f"give both one shape: for example targets[:, None]"
-        )
-    return mse_loss(outputs, targets)
-
-
-def _multilabel_loss(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the mean binary cross-entropy over the targets that are not -100."""
-    labelled = targets != IGNORE_INDEX
-    total = binary_cross_entropy_with_logits(
-        outputs, targets.clamp(min=0).to(outputs.dtype), labelled.to(outputs.dtype), reduction="sum"
-    )
-    return total / labelled.sum()
-
-
-TASK_LOSSES: Final[Mapping[str, Criterion]] = {
-    "classification": cross_entropy,
-    "sequence": _sequence_loss,
-    "regression": _regression_loss,
-    "multilabel": _multilabel_loss,
-    "segmentation": cross_entropy,
-}
+TASK_LOSSES: Final[Mapping[str, Criterion]] = {name: kind.loss for name, kind in TARGET_KINDS.items()}
 
 
 def is_standard_loss(criterion: Criterion) -> bool:

@@ -29,7 +29,6 @@ from structlearn.training.compatibility import (
     check_methods,
 )
 from structlearn.training.epoch_end import Epoch
-from structlearn.training.model_conventions import is_causal_language_model
 from structlearn.training.model_export import finish_export
 from structlearn.training.resumable_model import ResumableModel
 from structlearn.training.training_loss import TrainingLoss
@@ -72,7 +71,7 @@ class Training(ResumableModel):
         criterion: Criterion | None = None,
         seed: int | None = None,
     ) -> None:
-        self._loss = TrainingLoss(setting.task, criterion, causal=is_causal_language_model(model))
+        self._loss = TrainingLoss.for_model(model, setting.task, criterion)
         check_methods(methods, criterion=self._loss.is_custom)
         if not self.exchanges_weights and any(isinstance(each, ExchangeMethod) for each in methods):
             raise ValueError("local_sgd and gossip need a DistributedTraining; create it with structlearn.prepare")

@@ -26,7 +26,7 @@ class Compute:
     | cause | how often |
     |---|---|
     | the progress display | when it shows a loss |
-    | `precision: float16` | every step |
+    | `precision: float16`; the lengths of packed sequences | every step |
     | Alrao; `auto` | every step; every fourth. Both wait only for a copy queued four steps earlier |
     | `auto`'s first losses; the check of `distill`'s teacher | once |
     | sums over ranks without NCCL | every sum |

@@ -274,6 +274,7 @@ class CustomModel(CustomSection):
     | `(x, mask, y)` or `((x, mask), y)` | `model(x, mask)` | `y` |
     | a dict | `model(**batch)`, without `labels` if `forward` does not take them | `labels` or `label` |
     | `{"image": x, "label": y}` | `model(x)`, unless `forward` has a parameter `image` | `y` |
+    | a dict, or `((a, b), y)` | `model(batch)` or `model((a, b))`, if only that works on the CPU | as above |
 
     In map-style samples `((a, b), y)`, inputs of one shape are stacked into one tensor, unless `data.collate` is set.
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.data.dataset import DataSet
-from structlearn.hpc.task.model_call import ModelCall
+from structlearn.tasks.model_call import ModelCall
 
 
 class MatchedWeights(NamedTuple):

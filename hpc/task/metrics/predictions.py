@@ -8,9 +8,9 @@ from torch import Tensor
 
 from structlearn.hpc.config.checks.metric_checks import unsuited_metric_advice
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.task.target_kinds import TARGET_KINDS
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import describe_tree
+from structlearn.tasks.target_kinds import TARGET_KINDS
 
 _CLASS_KINDS: Final = ("classification", "sequence", "segmentation")
 

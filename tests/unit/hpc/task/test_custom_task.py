@@ -28,7 +28,7 @@ class Weighted:
 def test_a_plain_class_computes_on_the_device_also_after_a_resume():
     model, inputs, targets = nn.Linear(3, 2), torch.randn(4, 3), torch.arange(4) % 2
     expected = Weighted().loss(model, (inputs, targets))
-    task = CustomTask("Weighted", Weighted(), "classification", torch.device("cuda", 0), torch.float32)
+    task = CustomTask("classification", torch.device("cuda", 0), torch.float32, name="Weighted", user=Weighted())
     batch = inputs.cuda(), targets.cuda()
     torch.testing.assert_close(task.user_loss(model.cuda(), batch)[0].cpu(), expected)
     task.load_state_dict(Weighted().state_dict())
@@ -45,7 +45,7 @@ def test_what_a_task_uses_on_the_cpu_stays_there():
             self.seen += batch[1].cpu().bincount()
             return nn.functional.cross_entropy(model(batch[0]), batch[1])
 
-    task = CustomTask("Counting", Counting(), "classification", torch.device("cuda", 0), torch.float32)
+    task = CustomTask("classification", torch.device("cuda", 0), torch.float32, name="Counting", user=Counting())
     task.user_loss(nn.Linear(3, 2).cuda(), (torch.randn(3, 3).cuda(), torch.tensor([0, 1, 1]).cuda()))
     assert task.user.seen.is_cpu
     assert task.user.seen.tolist() == [1, 2]

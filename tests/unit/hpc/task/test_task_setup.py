@@ -20,8 +20,8 @@ from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
-from structlearn.hpc.task.model_call import ModelCall
-from structlearn.hpc.task.target_kinds import TARGET_KINDS
+from structlearn.tasks.model_call import ModelCall
+from structlearn.tasks.target_kinds import TARGET_KINDS
 
 SUPPORT = Path(__file__).parents[3] / "support"
 PLAIN = {"epochs": 2, "answer": "last", "optimizer": {"name": "sgd", "lr": 0.5, "momentum": 0}}

@@ -58,7 +58,8 @@ def test_a_network_that_answers_with_more_than_one_tensor_needs_a_loss_of_its_ow
     run.optimizer()
     answer = run.model(SAMPLES)
     with pytest.raises(TypeError, match=r"takes one tensor of outputs, and got .* the type dict; .*criterion"):
-        run.loss({"logits": answer}, CLASSES)
+        run.loss({"scores": answer}, CLASSES)
+    assert run.loss({"logits": answer}, CLASSES) == cross_entropy(answer, CLASSES)
     run = prepared(criterion=lambda answers, targets: cross_entropy(answers["logits"], targets))
     assert run.loss({"logits": answer}, CLASSES) == cross_entropy(answer, CLASSES)
 
@@ -364,9 +365,9 @@ def test_methods_without_their_optimiser_are_told():
 
 def test_a_regression_of_two_shapes_is_told():
     run = prepared(model=nn.Linear(8, 1), task="regression")
-    run.loss(run.model(SAMPLES), torch.zeros(64, 1))
-    with pytest.raises(ValueError, match=r"shape \(64, 1\), and the targets have \(64,\).*targets\[:, None\]"):
-        run.loss(run.model(SAMPLES), torch.zeros(64))
+    assert run.loss(run.model(SAMPLES), SAMPLES[:, 0]) == run.loss(run.model(SAMPLES), SAMPLES[:, :1])
+    with pytest.raises(ValueError, match=r"shape \(64, 1\), but the targets are \(64, 2\); change one"):
+        run.loss(run.model(SAMPLES), torch.zeros(64, 2))
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,8 @@ _MAX_ENTRIES: Final = 100
 class AttributeMover:
     """Calls the methods of one object. If a first call fails on a GPU, it keeps the object's attributes there.
 
-    Moving them at once would break an object that keeps something on the CPU on purpose. First calls are the trials
-    before training, whose effects are undone.
+    Moving them at once would break an object that keeps something on the CPU on purpose. In a run, first calls are
+    the trials before training, whose effects are undone.
     """
 
     def __init__(self) -> None:

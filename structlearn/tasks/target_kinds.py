@@ -2,9 +2,8 @@
 
 To add a built-in task:
 
-1. Add its name to `Task` in ``structlearn/methods/method.py`` and to the key ``data.task``, and its loss to
-   ``structlearn/training/task_losses.py``.
-2. Add a subclass of `TargetKind` here, which sums and counts for evaluation.
+1. Add its name to `Task` in ``structlearn/methods/method.py`` and to the key ``data.task``.
+2. Add a subclass of `TargetKind` here, with its loss, and its sums and counts for evaluation.
 3. Add a row to `CASES` in ``tests/unit/hpc/task/test_task_setup.py``, which compares it with a plain loop.
 """
 
@@ -16,12 +15,14 @@ import torch
 from torch import Tensor
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, interpolate, mse_loss
 
-from structlearn.hpc.runtime.errors import RunError
-from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.training.task_losses import TASK_LOSSES
+from structlearn.arguments.method_defaults import IGNORE_INDEX
 
 TOP_K: Final = 5
 """The k of top-k accuracy."""
+
+
+class TargetShapeError(ValueError):
+    """Outputs and targets have shapes that a loss cannot compare."""
 
 
 class TargetKind:
@@ -43,6 +44,8 @@ class TargetKind:
 
     def fits(self, outputs: Tensor, targets: Tensor) -> bool:
         """Return whether outputs have the shape to predict the targets."""
+        if not self.has_classes:
+            return outputs.shape == targets.shape
         return outputs.dim() > 1 and outputs.movedim(self.class_axis, -1).shape[:-1] == targets.shape
 
     def labelled(self, targets: Tensor) -> Tensor:
@@ -51,7 +54,7 @@ class TargetKind:
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the mean loss over the labelled targets."""
-        return TASK_LOSSES[self.name](outputs, targets)
+        return cross_entropy(outputs, targets)
 
     def loss_sum(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the sum of the losses of all labelled targets, in float64."""
@@ -76,6 +79,10 @@ class SequenceKind(TargetKind):
 
     name = "sequence"
     output_shape = "(samples, positions, classes)"
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean loss over the labelled positions."""
+        return cross_entropy(outputs.flatten(0, -2), targets.flatten(0, outputs.dim() - 2))  # classes, or probabilities
 
 
 class SegmentationKind(TargetKind):
@@ -105,9 +112,13 @@ class MultiLabelKind(TargetKind):
         """Give a single target or output for each sample its axis, and all targets the type of the outputs."""
         return _with_last_axis(outputs), _with_last_axis(targets).to(outputs.dtype)
 
-    def fits(self, outputs: Tensor, targets: Tensor) -> bool:
-        """Return whether there is an output for each target."""
-        return outputs.shape == targets.shape
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the mean binary cross-entropy over the labelled targets."""
+        labelled = self.labelled(targets)
+        total = binary_cross_entropy_with_logits(
+            outputs, targets.clamp(min=0).to(outputs.dtype), labelled.to(outputs.dtype), reduction="sum"
+        )
+        return total / labelled.sum()
 
     def loss_sum(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the sum of the losses of all labelled targets, in float64."""
@@ -133,10 +144,6 @@ class RegressionKind(TargetKind):
         outputs, targets = _with_last_axis(outputs), _with_last_axis(targets)
         return outputs, targets if targets.is_floating_point() else targets.to(outputs.dtype)
 
-    def fits(self, outputs: Tensor, targets: Tensor) -> bool:
-        """Return whether there is an output for each target."""
-        return outputs.shape == targets.shape
-
     def labelled(self, targets: Tensor) -> Tensor:
         """Return a mask of all targets."""
         return torch.ones_like(targets, dtype=torch.bool)
@@ -144,7 +151,7 @@ class RegressionKind(TargetKind):
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the mean squared error."""
         if not self.fits(outputs, targets):  # torch would repeat the smaller one
-            raise RunError(
+            raise TargetShapeError(
                 f"model: its outputs have the shape {tuple(outputs.shape)}, but the targets are "
                 f"{tuple(targets.shape)}; change one of them"
             )
