@@ -4,7 +4,6 @@ import gc
 import math
 import os
 import random
-import runpy
 import shutil
 import signal
 import subprocess
@@ -27,9 +26,11 @@ import torch
 from devices import ON_CUDA, SIMULATED
 
 from structlearn.hpc.runtime.stop_signals import STOP_SIGNALS
+from tests.support import hanging
+from tests.support.transports import TRANSPORTS
+from tests.support.warm.start import start as start_warm_parents
 
 ROOT = Path(__file__).parent.parent
-TRANSPORTS: dict[str, dict[str, str]] = runpy.run_path(str(ROOT / "tests" / "support" / "transports.py"))["TRANSPORTS"]
 Started = subprocess.CompletedProcess[str]
 SUPPORT = ROOT / "tests" / "support"
 WARM = SUPPORT / "warm"
@@ -144,9 +145,8 @@ def pytest_timeout_set_timer(item: pytest.Item) -> Iterator[Any]:
     def tell(number: int, frame: Any) -> None:
         if pytest_timeout.is_debugging():
             return
-        hanging = runpy.run_path(str(ROOT / "tests" / "support" / "hanging.py"))
-        item.add_report_section("call", "processes that the test had started", hanging["where_all_stand"]())
-        hanging["end_all"](item.stash[BEFORE])
+        item.add_report_section("call", "processes that the test had started", hanging.where_all_stand())
+        hanging.end_all(item.stash[BEFORE])
         fail(number, frame)
 
     signal.signal(signal.SIGALRM, tell)
@@ -171,7 +171,7 @@ def environment(cold: dict[str, str]) -> dict[str, str]:
         os.close(os.pidfd_open(os.getpid()))
     except (AttributeError, OSError):
         return cold
-    runpy.run_path(str(WARM / "start.py"))["start"](cold)
+    start_warm_parents(cold)
     return cold | {"PYTHONPATH": f"{WARM}{os.pathsep}{cold['PYTHONPATH']}"}
 
 

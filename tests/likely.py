@@ -41,16 +41,23 @@ def likely(files: list[Path], tests: dict[Path, str]) -> list[Path]:
         stems = (f"test_{module.name}", f"test_{folder.name}_{module.name}")
         mirror = [test for test in tests if test.parent == folder and test.stem.startswith(stems)]
         words = rf"\b{re.escape(file.name)}\b"
+        if file.suffix == ".py" and file.parts[0] not in PACKAGES:  # shared test code, an example or an experiment
+            words += f"|{import_pattern(module.parts)}"
         if is_source := file.suffix == ".py" and file.parts[0] in PACKAGES:
             parts = module.parts if module.parts[0] == "structlearn" else ("structlearn", *module.parts)
-            dotted, package = re.escape(".".join(parts)), re.escape(".".join(parts[:-1]))
-            words = rf"^\s*(?:(?:from|import) {dotted}\b|from {package} import .*\b{module.name}\b)"
+            words = import_pattern(parts)
         naming = [test for test, text in tests.items() if re.search(words, text, re.MULTILINE)]
         if is_source and not mirror + naming:
             naming = nearest(folder, tests)
         mirrors += mirror
         others += naming
     return list(dict.fromkeys([*own, *mirrors, *others, ALWAYS]))
+
+
+def import_pattern(parts: tuple[str, ...]) -> str:
+    """A regular expression for the lines that import a module."""
+    dotted, package = re.escape(".".join(parts)), re.escape(".".join(parts[:-1]))
+    return rf"^\s*(?:(?:from|import) {dotted}\b|from {package} import .*\b{parts[-1]}\b)"
 
 
 def nearest(folder: Path, tests: Iterable[Path]) -> list[Path]:

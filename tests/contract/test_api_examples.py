@@ -3,7 +3,6 @@
 import ast
 import doctest
 import re
-import runpy
 from pathlib import Path
 
 import pytest
@@ -62,7 +61,9 @@ def test_an_example_prints_what_it_shows(name, tmp_path, monkeypatch, request):
 
 def test_each_package_of_the_reference_has_an_example(monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "docs")
-    packages = [*runpy.run_path(str(ROOT / "docs" / "make_python.py"))["PACKAGES"], "methods"]
+    from make_python import PACKAGES
+
+    packages = [*PACKAGES, "methods"]
     assert {"analysis/__init__.py:module", *(f"structlearn/{name}/__init__.py:module" for name in packages)} <= {
         *EXAMPLES
     }

@@ -2,7 +2,6 @@
 
 import json
 import re
-import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -14,13 +13,14 @@ from safetensors import safe_open
 from torch import nn
 
 import structlearn
+from docs.make_formats import pages
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.files.record_layout import ATTRIBUTES, TABLES
 from structlearn.hpc.files.record_tables import GROUPS
 from structlearn.hpc.trained.landscape.result_file import LandscapeResult
 
 ROOT = Path(__file__).parents[2]
-PAGE = "\n\n".join(runpy.run_path(str(ROOT / "docs" / "make_formats.py"))["pages"]()["reference/formats.md"]) + "\n"
+PAGE = "\n\n".join(pages()["reference/formats.md"]) + "\n"
 KINDS = {int: "i", float: "f", str: "S"}
 
 

@@ -10,6 +10,7 @@ import pytest
 
 ROOT = Path(__file__).parent.parent.parent
 PACKAGE = {"structlearn", "structlearn._old_names"}
+OPTIONS = {f"structlearn.arguments{name}" for name in ("", ".method_defaults", ".prior_data", ".sizes", ".spellings")}
 
 
 def loaded_by(*modules: str) -> set[str]:
@@ -37,9 +38,8 @@ def modules_of(*packages: str) -> list[str]:
 
 def methods(names: set[str]) -> set[str]:
     """Of the modules, those that a network is trained with: structlearn without options and the rest of the house."""
-    rest = {"hpc", "jobs", "analysis", "methods", "step_hook", "training", "_old_names", "spellings", "method_defaults"}
-    rest |= {"huggingface", "huggingface_job", "lightning", "prior_data", "sizes"}
-    return {name for name in names if name.startswith("structlearn.") and name.split(".")[1] not in rest}
+    rest = {"hpc", "jobs", "analysis", "methods", "training", "_old_names", "huggingface", "lightning"}
+    return {name for name in names - OPTIONS if name.startswith("structlearn.") and name.split(".")[1] not in rest}
 
 
 def test_the_command_line_loads_neither_torch_nor_mpi() -> None:
@@ -104,12 +104,9 @@ def test_structlearn_waits_with_torch_until_a_method_is_asked_for() -> None:
 def test_structlearn_loads_nothing_of_ours_beside_itself() -> None:
     loaded = loaded_by("structlearn", *methods(set(modules_of("structlearn"))))
     assert "torch" in loaded
-    assert {name for name in loaded if name.startswith("structlearn.")} == methods(loaded) | {
-        "structlearn.interfaces.step_hook",
-        "structlearn.arguments.sizes",
-        "structlearn.arguments.spellings",
-        "structlearn.arguments.method_defaults",
-        "structlearn.arguments.prior_data",
+    assert {name for name in loaded if name.startswith("structlearn.")} == {
+        *methods(loaded),
+        *OPTIONS,
         "structlearn._old_names",
     }
     assert not loaded & {"mpi4py", "h5py", "pydantic", "yaml", "typer"}
@@ -118,16 +115,19 @@ def test_structlearn_loads_nothing_of_ours_beside_itself() -> None:
 def test_structlearn_names_torch_numpy_and_the_standard_library_only() -> None:
     """The import rules can only forbid what somebody thought of; this allows what is allowed."""
     allowed = sys.stdlib_module_names | {"torch", "numpy", "structlearn", "_structlearn_aliases"}
-    options = {path.name for path in (ROOT / "structlearn" / "methods").glob("*.py")}
+    options = {f"methods/{path.name}" for path in (ROOT / "structlearn" / "methods").glob("*.py")}
     named: dict[str, set[str]] = {}
     for path in (ROOT / "structlearn").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
             names += [node.module or ""] if isinstance(node, ast.ImportFrom) and not node.level else []
             for name in names:
-                named.setdefault(name.partition(".")[0], set()).add(path.name)
+                named.setdefault(name.partition(".")[0], set()).add(f"{path.parent.name}/{path.name}")
     assert "torch" in named
-    assert named.pop("transformers") | named.pop("safetensors") == {"huggingface.py", "huggingface_job.py"}
+    assert named.pop("transformers") | named.pop("safetensors") == {
+        "huggingface/__init__.py",
+        "huggingface/huggingface_job.py",
+    }
     assert named.pop("pydantic") | named.pop("pydantic_core") <= options
-    assert named.pop("scipy") == {"hessian.py"}
+    assert named.pop("scipy") == {"spectrum/hessian.py"}
     assert {name: files for name, files in named.items() if name not in allowed} == {}

@@ -16,10 +16,10 @@ A page ``NAME.md`` may have a fixture ``fixtures/NAME.py`` (in lowercase, with u
 """
 
 import re
-import runpy
 import shutil
 import time
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -43,7 +43,7 @@ def shortened(found: list[Block], changes: dict[str, str]) -> list[Block]:
 @pytest.mark.parametrize("page", [page for page in RUNNABLE if blocks(page)], ids=page_id)
 def test_the_page_runs(page: Path, tmp_path: Path, environment: dict[str, str]) -> None:
     path = FIXTURES / f"{page_id(page)}.py"
-    fixture = runpy.run_path(str(path)) if path.exists() else {}
+    fixture = vars(import_module(f"tests.docs.fixtures.{path.stem}")) if path.exists() else {}
     found = shortened(blocks(page), fixture.get("SHORTEN", {}))
     folder, scratch = tmp_path / "reader", tmp_path / "scratch"
     folder.mkdir()

@@ -1,6 +1,5 @@
 """torch.distributed as the backend, through gloo: beside MPI, and under torchrun without it."""
 
-import importlib.util
 import json
 import socket
 import subprocess
@@ -12,12 +11,9 @@ import pytest
 import torch
 from devices import ON_CUDA
 
+from tests.support import identical
+
 SUPPORT = Path(__file__).parent.parent / "support"
-_spec = importlib.util.spec_from_file_location("identical", SUPPORT / "identical.py")
-assert _spec is not None
-assert _spec.loader is not None
-identical = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(identical)
 
 pytestmark = pytest.mark.parallel
 

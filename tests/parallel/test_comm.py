@@ -1,7 +1,7 @@
 """One body, one rank and many."""
 
-import importlib.util
 from collections import Counter
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +14,7 @@ HERE = Path(__file__).parent / "programs"
 
 def names_in(file: str) -> dict[str, Any]:
     """The bodies of a file in programs/, by name."""
-    spec = importlib.util.spec_from_file_location(file, HERE / f"{file}.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
+    module = import_module(f"tests.parallel.programs.{file}")
     return {body.__name__: body for body in module.BODIES}
 
 

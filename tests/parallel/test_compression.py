@@ -4,12 +4,13 @@ mpiexec -n 3 python test_compression.py FOLDER
 """
 
 import math
-import runpy
 import sys
 from pathlib import Path
 
 import pytest
 import torch
+
+from tests.support.identical import differences
 
 RUN = {
     "epochs": 2,
@@ -77,7 +78,6 @@ def weights(engine):
 
 
 def resumed_runs_end_with_the_same_bits(comm, folder):
-    differences = runpy.run_path(str(Path(__file__).parents[1] / "support" / "identical.py"))["differences"]
     for name, sections in RESUMED.items():
         stopped = train(engine_of(comm, folder / name, sections, stop=2), "stopped")
         assert stopped.components.exchange.state_dict()["compressed"]["step"] == 8

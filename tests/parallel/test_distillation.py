@@ -1,7 +1,6 @@
 """Distillation on several ranks: from another run, and from the uncut model."""
 
 import json
-import runpy
 import shutil
 from pathlib import Path
 
@@ -11,9 +10,9 @@ import pytest
 import torch
 
 from structlearn.hpc.files.checkpoints import tensorfile
+from tests.support.identical import differences
 
 SUPPORT = Path(__file__).parents[1] / "support"
-differences = runpy.run_path(str(SUPPORT / "identical.py"))["differences"]
 COMMON = ("--epochs", "2", "--data", "{name: digits, train_size: 640, batch_size: 16}")
 LOCAL_SGD = ("--exchange", "{name: persyn, tau: 7}")
 

@@ -1,11 +1,9 @@
 """Halving with real training: a promoted run ends with the bits that it has without halving."""
 
 import json
-import runpy
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import h5py
 import pytest
@@ -17,9 +15,9 @@ from structlearn.hpc.run_folder import complete_checkpoints, read_status
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.clusters.local_slots import FOLDER_VARIABLE
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from tests.support.identical import differences
 
 pytestmark = [pytest.mark.parallel, pytest.mark.slow]
-differences = runpy.run_path(str(Path(__file__).parents[1] / "support" / "identical.py"))["differences"]
 RUN = {
     "run_dir": "halved",
     "epochs": 5,

@@ -1,11 +1,10 @@
 """Starts that depend on the data, and scaled residual branches, on two ranks."""
 
-import runpy
 from pathlib import Path
 
 import pytest
 
-differences = runpy.run_path(str(Path(__file__).parents[1] / "support" / "identical.py"))["differences"]
+from tests.support.identical import differences
 
 OWN = """
 import os

@@ -3,7 +3,6 @@
 mpiexec -n 3 python test_master.py SEED NAME MASTER PROGRESS
 """
 
-import importlib.util
 import json
 import math
 import shutil
@@ -22,22 +21,10 @@ from structlearn.hpc.config.sections.exchange import Easgd, count_workers
 from structlearn.hpc.exchange import easgd
 from structlearn.hpc.exchange.downpour import DownpourStrategy
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from tests.support import identical, masters
 
 FILE = Path(__file__)
 SUPPORT = FILE.parent.parent / "support"
-
-
-def _load(name):
-    spec = importlib.util.spec_from_file_location(name, SUPPORT / f"{name}.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
-
-
-masters = _load("masters")
-identical = _load("identical")
 
 
 def chaos(seed, name, master, progress):

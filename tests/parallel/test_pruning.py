@@ -9,18 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.exchange_sections import EXCHANGES
+
 FILE = Path(__file__)
-EXCHANGES = {
-    "sync": {"name": "sync"},
-    "persyn": {"name": "persyn", "tau": 7, "momentum": "mix"},
-    "gossip": {"name": "gossip", "rho": 0.5},
-    "gossip of slices": {"name": "gossip", "rho": 0.5, "slices": 2, "momentum": "mix", "payload": "int8"},
-    "easgd in step": {"name": "easgd", "tau": 3, "mode": "sync"},
-    "easgd": {"name": "easgd", "tau": 3},
-    "easgd, a master by itself": {"name": "easgd", "tau": 3, "master": "own"},
-    "downpour": {"name": "downpour", "tau": 3},
-    "downpour, a master by itself": {"name": "downpour", "tau": 3, "master": "own"},
-}
 IN_STEP = {"sync", "persyn", "easgd in step"}
 """What these learn does not depend on the speeds of ranks, so that fewer steps are enough."""
 SGD = {"name": "sgd", "lr": 0.1, "momentum": 0.5}

@@ -1,19 +1,12 @@
 """Ranks go on with more epochs, batches of another size and another exchange."""
 
-import importlib.util
 import json
-from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
 
-SUPPORT = Path(__file__).parent.parent / "support"
-_spec = importlib.util.spec_from_file_location("identical", SUPPORT / "identical.py")
-assert _spec is not None
-assert _spec.loader is not None
-identical = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(identical)
+from tests.support import identical
 
 COMMON = ("--data.train_size", "320", "--model.widths", "[16]", "--progress", "plain", "--ranks", "2")
 

@@ -4,15 +4,16 @@ mpiexec -n 2 python test_sparsity.py SECTIONS RUN_DIR STEPS
 """
 
 import json
-import runpy
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support import exchange_sections
+from tests.support.identical import differences
+
 FILE = Path(__file__)
-EXCHANGES = runpy.run_path(str(FILE.with_name("test_pruning.py")))["EXCHANGES"] | {"none": {"name": "none"}}
-differences = runpy.run_path(str(FILE.parents[1] / "support" / "identical.py"))["differences"]
+EXCHANGES = exchange_sections.EXCHANGES | {"none": {"name": "none"}}
 TICKET = {"name": "ticket", "rate": 0.7, "rounds": 2, "rewind": 5}
 pytestmark = [pytest.mark.parallel, pytest.mark.slow]
 

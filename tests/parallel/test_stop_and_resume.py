@@ -1,6 +1,5 @@
 """A run that was stopped, killed or broken goes on as if nothing had happened, and leaves nobody behind."""
 
-import importlib.util
 import json
 import re
 import shutil
@@ -12,12 +11,9 @@ import psutil
 import pytest
 from waiting import PATIENCE_S, wait_until
 
+from tests.support import identical
+
 SUPPORT = Path(__file__).parent.parent / "support"
-_spec = importlib.util.spec_from_file_location("identical", SUPPORT / "identical.py")
-assert _spec is not None
-assert _spec.loader is not None
-identical = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(identical)
 
 COMMON = (
     *("--data.name", "digits", "--model.name", "troubled:build", "--epochs", "3"),

@@ -1,17 +1,16 @@
 """How tests start ranks: with libraries loaded, which changes nothing; and what is said when they hang."""
 
-import runpy
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import psutil
 import pytest
 
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command
+from tests.support import hanging
+from tests.support.identical import differences
 
-SUPPORT = Path(__file__).parents[1] / "support"
 RUN = ("--epochs", "2", "--data.name", "digits", "--exchange.name", "persyn", "--exchange.tau", "7", "--ranks", "2")
 NEVER = """
 import time
@@ -67,7 +66,6 @@ def test_what_libraries_put_into_the_environment_makes_no_start_cold(environment
 def test_a_run_that_starts_with_its_libraries_loaded_is_the_same_bit_for_bit(train, cold, tmp_path):
     assert train(*RUN, "--run_dir", "warm").returncode == 0
     assert train(*RUN, "--run_dir", "cold", env=cold).returncode == 0
-    differences = runpy.run_path(str(SUPPORT / "identical.py"))["differences"]
     assert differences(tmp_path / "warm", tmp_path / "cold") == []
 
 
@@ -77,13 +75,12 @@ def test_of_ranks_that_hang_it_is_said_who_waits_for_what(environment, tmp_path)
     program = tmp_path / "never.py"
     program.write_text(NEVER)
     line = mpiexec_command(find_mpiexec(), 2, [sys.executable, str(program)])
-    hanging = runpy.run_path(str(SUPPORT / "hanging.py"))
     before = psutil.pids()
     with subprocess.Popen(line, env=environment, stdout=subprocess.PIPE, text=True) as started:
         assert started.stdout.readline() == "here\n"
-        while "MpiCommunicator.barrier(" not in (said := hanging["where_all_stand"]()):
+        while "MpiCommunicator.barrier(" not in (said := hanging.where_all_stand()):
             time.sleep(0.1)
-        hanging["end_all"](before)
+        hanging.end_all(before)
         started.wait(60)
     first, second = (said.index(f", rank {rank}: ") for rank in (0, 1))
     waits = said.index('MpiCommunicator.barrier(label="the last word")')

@@ -1,7 +1,6 @@
 """A SLURM of two nodes as a fixture, with accounting and without; tests skip where its daemons cannot run."""
 
 import os
-import runpy
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -11,8 +10,8 @@ from typing import Any
 
 import pytest
 
-FILE = runpy.run_path(str(Path(__file__).parent / "cluster.py"))
-IDENTICAL = runpy.run_path(str(Path(__file__).parents[1] / "support" / "identical.py"))
+from tests.slurm.cluster import Cluster, missing
+from tests.support import identical
 
 
 @pytest.fixture(scope="session")
@@ -20,9 +19,9 @@ def cluster() -> Callable[..., AbstractContextManager[Any]]:
     """Start a cluster of one's own, with the options of ``Cluster``."""
 
     def start(**options: Any) -> AbstractContextManager[Any]:
-        if reason := FILE["missing"](accounting=options.get("accounting", False)):
+        if reason := missing(accounting=options.get("accounting", False)):
             pytest.skip(reason)
-        return FILE["Cluster"](**options)
+        return Cluster(**options)
 
     return start
 
@@ -61,7 +60,7 @@ def differences(environment: dict[str, str], tmp_path_factory: pytest.TempPathFa
                 check=False,
             )  # fmt: skip
             assert done.returncode == 0, done.stderr
-        found: list[str] = IDENTICAL["differences"](alone, run_dir)
+        found: list[str] = identical.differences(alone, run_dir)
         return found
 
     return compare

@@ -9,7 +9,6 @@ run must be done, and have been started once. ``instant.py`` says what stands in
 import argparse
 import json
 import re
-import runpy
 import subprocess
 import sys
 import time
@@ -119,15 +118,16 @@ def main() -> int:
     asked, good = parser.parse_args(), True
     if set(asked.settings) - set(SETTINGS):
         parser.error(f"the settings are {', '.join(SETTINGS)}")
-    cluster = runpy.run_path(str(HERE / "cluster.py"))["Cluster"]
+    from cluster import Cluster  # found beside this file, which runs as a script here
+
     for setting in asked.settings:
         options = {
             "max_array_size": asked.limit if setting == "MaxArraySize" else 10 * asked.runs,
             "scheduler": f"max_array_tasks={asked.limit}" if setting == "max_array_tasks" else "",
         }
         with (
-            cluster(accounting=True, limits=True, max_array_size=10 * asked.runs) as home,
-            cluster(beside=home, limits=True, cpus=6, slurmd_timeout_s=300, requeue_delay_s=120, **options) as target,
+            Cluster(accounting=True, limits=True, max_array_size=10 * asked.runs) as home,
+            Cluster(beside=home, limits=True, cpus=6, slurmd_timeout_s=300, requeue_delay_s=120, **options) as target,
             instant(target) as setup,
             few_jobs(target, setting, asked.limit),
         ):

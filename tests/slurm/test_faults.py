@@ -1,7 +1,6 @@
 """What clusters do to runs, on a real SLURM: each ends done, bit-identical to a run that was never disturbed."""
 
 import random
-import runpy
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,9 +9,9 @@ from typing import Any
 import pytest
 
 from structlearn.jobs.sweep.attempts import read_attempts
+from tests.slurm import faults
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  # its own waits say more
-faults = runpy.run_path(str(Path(__file__).parent / "faults.py"))
 
 RUN = {
     "epochs": 15,
@@ -72,7 +71,7 @@ def suffer(case: Case, cluster: Any, folder: Path, environment: dict[str, str]) 
     exchange, sweep = {"name": "persyn", "tau": 5}, {"seeds": case.seeds}
     values = RUN | {"exchange": exchange, "compute": {"deadline_s": case.deadline_s}, "sweep": sweep}
     with cluster() as started:
-        made = faults["Sweep"](started, folder / "sweep", random.Random(case.fault), environment)
+        made = faults.Sweep(started, folder / "sweep", random.Random(case.fault), environment)
         made.submit(values | {"resources": RESOURCES | case.resources})
         victim = list(made.runs)[-1]
 
@@ -82,7 +81,7 @@ def suffer(case: Case, cluster: Any, folder: Path, environment: dict[str, str]) 
             return made.step(victim) >= 20 and made.ages().get(victim, 0) > 7
 
         started.wait(due, "the run does not come so far", DEADLINE_S)
-        faults[case.fault](made, [victim])
+        getattr(faults, case.fault)(made, [victim])
         started.wait(made.over, "not all runs are done, and all jobs gone", DEADLINE_S)
         made.ended = made.states()
     return made

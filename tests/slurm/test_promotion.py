@@ -1,14 +1,11 @@
 """Halving on a real SLURM: a job takes another job's run, is preempted with it, and brings it to its end."""
 
-import runpy
-from pathlib import Path
-
 import pytest
 
 from structlearn.jobs.sweep.attempts import read_attempts
+from tests.slurm import faults
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  # its own waits say more
-faults = runpy.run_path(str(Path(__file__).parent / "faults.py"))
 
 SWEEP = {
     "epochs": 30,
@@ -21,11 +18,11 @@ SWEEP = {
 
 
 def test_a_promoted_run_is_preempted_and_ends_with_the_same_bits(slurm, tmp_path, environment, differences):
-    sweep = faults["Sweep"](slurm, tmp_path / "sweep", environment=environment)
+    sweep = faults.Sweep(slurm, tmp_path / "sweep", environment=environment)
     sweep.submit(SWEEP)
     best, poor = sweep.runs
     slurm.wait(lambda: sweep.step(best) >= 10, "the run is not promoted", 600)
-    faults["preempted"](sweep, [best])
+    faults.preempted(sweep, [best])
     slurm.wait(lambda: sweep.done(best) and not sweep.ask("squeue", "-h"), "the run is not done", 600)
     assert [(each["kind"], each["epoch"]) for each in sweep.states()] == [("done", 30), ("paused", 1)]
     first, *later = read_attempts(sweep.folder / best)

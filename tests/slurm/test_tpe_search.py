@@ -1,9 +1,7 @@
 """A search with TPE over a script, on a real SLURM: its job is preempted, and draws what an undisturbed one would."""
 
 import json
-import runpy
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -11,9 +9,9 @@ from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.search.tpe import Result, suggest_setting
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from tests.slurm import faults
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  # its own waits say more
-faults = runpy.run_path(str(Path(__file__).parent / "faults.py"))
 
 SPACE = {"x": {"uniform": [0, 1]}}
 SCRIPT = """
@@ -29,7 +27,7 @@ structlearn.job().log({"val/score": float(sys.argv[1])}, epoch=1)
 
 def test_a_preempted_search_draws_the_settings_of_an_undisturbed_one(slurm, tmp_path, environment):
     (tmp_path / "train.py").write_text(SCRIPT)
-    sweep = faults["Sweep"](slurm, tmp_path / "sweep", environment=environment)
+    sweep = faults.Sweep(slurm, tmp_path / "sweep", environment=environment)
     sweep.submit({
         "command": [sys.executable, "train.py", "{x}"],
         "monitor": {"name": "val/score", "mode": "max"},
@@ -37,7 +35,7 @@ def test_a_preempted_search_draws_the_settings_of_an_undisturbed_one(slurm, tmp_
         "resources": {"timeout_min": 20, "signal_s": 20, "partition": "low", "pack": 10},
     })  # fmt: skip
     slurm.wait((tmp_path / "held").exists, "the search does not draw its eleventh setting", 600)
-    faults["preempted"](sweep, [])
+    faults.preempted(sweep, [])
     slurm.wait(lambda: not sweep.ask("squeue", "-h"), "the search does not end", 600)
     history = []
     for _ in range(12):

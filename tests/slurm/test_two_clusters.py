@@ -2,8 +2,6 @@
 
 import json
 import os
-import runpy
-from pathlib import Path
 
 import pytest
 
@@ -15,10 +13,10 @@ from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.job_names import split_job_name
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from tests.slurm import limits
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 
-LIMITS = runpy.run_path(str(Path(__file__).parent / "limits.py"))
 HELD = ("--resources.sbatch.hold", "true")
 
 
@@ -114,7 +112,7 @@ def test_a_job_and_the_job_that_it_makes_go_where_sbatch_chooses(
 
 def test_the_room_of_all_clusters_is_used_and_the_advice_fits(home, other, send, folder) -> None:
     both = (*HELD, "--resources.sbatch.clusters", "all")
-    with LIMITS["few_jobs"](other, "MaxSubmitJobsPerUser", 2):
+    with limits.few_jobs(other, "MaxSubmitJobsPerUser", 2):
         with pytest.raises(RunError, match=r"QOSMaxSubmitJobPerUserLimit.*4 job.*5 run\(s\) are left.*pack 3$"):
             send(9, *both)
         assert (len(queue(home)), len(queue(other))) == (2, 2)
@@ -129,9 +127,9 @@ def test_an_unknown_cluster_is_refused_with_those_that_there_are(other, send) ->
 
 
 def test_a_sweep_beyond_two_limits_ends_whole(home, other, tmp_path, monkeypatch, environment) -> None:
-    with LIMITS["instant"](other) as setup, LIMITS["few_jobs"](other, "MaxSubmitJobs", 5):
+    with limits.instant(other) as setup, limits.few_jobs(other, "MaxSubmitJobs", 5):
         monkeypatch.setenv("PYTHONPATH", environment["PYTHONPATH"])
-        found = LIMITS["sweep"](home, other, tmp_path / "runs", 7, setup, pack=False)
-    assert LIMITS["whole"](found, 7), found
+        found = limits.sweep(home, other, tmp_path / "runs", 7, setup, pack=False)
+    assert limits.whole(found, 7), found
     assert found["arrays"][:2] == [3, 2]
     assert "AssocMaxSubmitJobLimit" in found["denials"][0]

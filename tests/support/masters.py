@@ -1,12 +1,10 @@
 """Workers and a parameter server in one process, and a replay of their events with numpy alone."""
 
 import functools
-import runpy
 import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,8 +14,7 @@ from torch import nn
 
 from structlearn.hpc.exchange.messages.exchanged_tensors import float_buffers
 from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
-
-channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parent / "channel.py")))
+from tests.support import channel
 
 DEADLINE_S = 120.0
 MANY = 10_000

@@ -60,7 +60,7 @@ def run_until_started(folder, arguments, is_rank, python_path):
     if is_module:
         runpy.run_module(program, run_name=name, alter_sys=True)
     else:
-        runpy.run_path(program, run_name=name)
+        runpy.run_path(program, run_name=name)  # noqa: TID251
     assert name == "imported", "it has run to its end"
 
 

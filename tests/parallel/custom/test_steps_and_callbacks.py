@@ -1,17 +1,16 @@
 """A budget in steps and the user's callbacks, on several ranks."""
 
 import json
-import runpy
 import shutil
 from pathlib import Path
 
 import pytest
 
 from structlearn.analysis import load
+from tests.support.identical import differences
 
 pytestmark = pytest.mark.parallel
 SUPPORT = Path(__file__).parents[2] / "support"
-differences = runpy.run_path(str(SUPPORT / "identical.py"))["differences"]
 RUN = (
     *("--model.name", "troubled:build", "--steps", "47", "--evaluation.every_steps", "20", "--progress", "none"),
     *("--schedule", "{name: 'torch.optim.lr_scheduler:OneCycleLR', max_lr: 0.05}", "--checkpoint.every_steps", "15"),

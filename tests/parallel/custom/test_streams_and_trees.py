@@ -1,18 +1,10 @@
 """Whole runs on padded dicts, by index and from a stream: on one rank and two, whole and interrupted."""
 
-import importlib.util
-from pathlib import Path
-
 import h5py
 import numpy as np
 import pytest
 
-SUPPORT = Path(__file__).parents[2] / "support"
-_spec = importlib.util.spec_from_file_location("identical", SUPPORT / "identical.py")
-assert _spec is not None
-assert _spec.loader is not None
-identical = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(identical)
+from tests.support import identical
 
 SOURCE = """
 import itertools, os, random, signal

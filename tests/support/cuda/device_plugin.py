@@ -29,7 +29,7 @@ def pytest_addoption(parser):
 def pytest_load_initial_conftests(early_config):
     options = early_config.known_args_namespace
     os.environ.pop(device_startup.DEVICE_VARIABLE, None)
-    gpus = runpy.run_path(str(TESTS.parent / "hpc" / "machine" / "gpus.py"))  # an import would precede its hook
+    gpus = runpy.run_path(str(TESTS.parent / "hpc" / "machine" / "gpus.py"))  # noqa: TID251 - an import would precede its hook
     has_gpu = gpus["count_cuda_devices"]() > 0
     if options.device == "cpu":
         if has_gpu:

@@ -241,7 +241,7 @@ def run(argv, path):
         sys.modules["__main__"] = main = types.ModuleType("__main__")
         exec(compile(program, "<string>", "exec"), vars(main))
     else:
-        runpy.run_path(kind, run_name="__main__")
+        runpy.run_path(kind, run_name="__main__")  # noqa: TID251
 
 
 def end(code, number=None):

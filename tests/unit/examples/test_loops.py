@@ -54,7 +54,7 @@ def test_an_example_learns_and_ends_with_a_smaller_network(environment, command)
 def test_the_trainer_example_learns_and_saves_a_sparse_model(monkeypatch, capsys):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: int(ON_CUDA))  # Trainer takes all GPUs that it sees
     monkeypatch.syspath_prepend(EXAMPLES)
-    assert runpy.run_path(str(EXAMPLES / "loop_trainer.py"))["accuracy"] > 0.8
+    assert runpy.run_path(str(EXAMPLES / "loop_trainer.py"))["accuracy"] > 0.8  # noqa: TID251
     assert "50% of the saved output layer is zero" in capsys.readouterr().out
 
 
@@ -127,11 +127,11 @@ def test_the_penalty_is_the_same_with_accumulated_and_scaled_gradients(proximal,
 def test_lightnings_closure_trains_as_a_plain_loop_does(monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLES)
     import lightning
+    from loop_lightning import Digits
 
-    module = runpy.run_path(str(EXAMPLES / "loop_lightning.py"))["Digits"]
     methods = m.norm(strength=0.01), m.shade(strength=0.01), m.clip(norm=0.5)
 
-    class Same(module):
+    class Same(Digits):
         def __init__(self):
             lightning.LightningModule.__init__(self)
             self.run, self.made = prepared(*methods)
@@ -156,9 +156,9 @@ def test_lightnings_closure_trains_as_a_plain_loop_does(monkeypatch):
 def test_pruning_is_refused_where_lightning_has_several_devices(monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLES)
     import lightning
+    from loop_lightning import Digits
 
-    module = runpy.run_path(str(EXAMPLES / "loop_lightning.py"))["Digits"]
-    digits = module(nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 3)), INPUTS[0])
+    digits = Digits(nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 3)), INPUTS[0])
     digits.trainer = lightning.Trainer(devices=2, accelerator="cpu", logger=False, enable_checkpointing=False)
     with pytest.raises(ValueError, match="use devices=1"):
         digits.configure_optimizers()

@@ -1,6 +1,5 @@
 """Processes that a run leaves behind are found by the folder that they name, and killed."""
 
-import importlib.util
 import subprocess
 import sys
 from pathlib import Path
@@ -8,18 +7,16 @@ from pathlib import Path
 import pytest
 from waiting import PATIENCE_S, wait_until
 
+from experiments import leftover_processes
+
 psutil = pytest.importorskip("psutil")
-FILE = Path(__file__).parents[3] / "experiments" / "leftover_processes.py"
 SLEEP = "import time; time.sleep(600)"
 
 
 @pytest.fixture
 def left(monkeypatch):
-    spec = importlib.util.spec_from_file_location("leftover_processes", FILE)
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    monkeypatch.setattr(module, "ORPHAN_S", 0.3)
-    return module
+    monkeypatch.setattr(leftover_processes, "ORPHAN_S", 0.3)
+    return leftover_processes
 
 
 def start(*words, **environment):

@@ -48,7 +48,7 @@ def test_they_are_made_again_byte_for_byte(name, tmp_path, monkeypatch):
     folder = ROOT / "experiments" / name
     monkeypatch.setattr(sys, "argv", ["figure.py", "--out", str(tmp_path)])
     with mpl.rc_context():
-        runpy.run_path(str(folder / "figure.py"), run_name="__main__")
+        runpy.run_path(str(folder / "figure.py"), run_name="__main__")  # noqa: TID251
     made = sorted(tmp_path.iterdir())
     assert {path.suffix for path in made} == {".md", ".png"}
     pinned = all(f"{library}=={version(library)}" in PINNED for library in ("matplotlib", "numpy", "pillow"))

@@ -2,7 +2,6 @@
 
 import ast
 import json
-import runpy
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -11,6 +10,7 @@ import h5py
 import pytest
 import yaml
 
+from experiments.sweep import named_combinations
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.loading import config_from_stored, config_to_dict, load_config
@@ -39,7 +39,7 @@ def test_a_file_gives_the_training_settings_of_its_records(file, tmp_path):
     path, base = EXPERIMENTS / file, tmp_path / "base.yaml"
     values = yaml_io.load_yaml(path)
     base.write_text(yaml_io.dump_yaml({key: values[key] for key in values if key not in {"sweep", "resources"}}))
-    for name, chosen in runpy.run_path(str(EXPERIMENTS / "sweep.py"))["named_combinations"](path).items():
+    for name, chosen in named_combinations(path).items():
         overrides = {key: value for key, value in chosen.items() if key != "resources.ranks"}
         today = load_config(base, [word for key in overrides for word in (f"--{key}", json.dumps(overrides[key]))])
         with h5py.File(path.parent / "results" / name / "record.h5") as record:

@@ -85,9 +85,8 @@ def test_the_engine_trains_what_the_plain_loop_trains(scripts, tmp_path, monkeyp
 
 
 def test_the_usual_way_takes_the_rate_by_validation_and_counts_every_run():
-    import runpy
+    from experiments.three_promises.figure import totals
 
-    totals = runpy.run_path(str(EXPERIMENTS / "three_promises" / "figure.py"))["totals"]
     rows = [
         ("ours", "", 1, None, 65, 60, 61, 30, 5),
         ("usual", "", 1, 0.01, 0, 58, 57, None, None),

@@ -1,11 +1,11 @@
 """The runner of experiments keeps each run's record under a readable name, and trains nothing twice."""
 
-import runpy
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 
+from experiments.sweep import keep_records
 from structlearn.analysis import load
 
 SCRIPT = Path(__file__).parents[3] / "experiments" / "sweep.py"
@@ -29,5 +29,5 @@ def test_records_are_kept_by_name_and_not_made_again(tmp_path, environment):
     ]
     assert (work / "one" / "small-0-sgd-x1-seed0" / "checkpoints").is_dir()
     shutil.rmtree(work)
-    runpy.run_path(str(SCRIPT))["keep_records"](file, work, results)
+    keep_records(file, work, results)
     assert not work.exists()

@@ -109,6 +109,6 @@ def test_the_example_has_two_added_lines_and_resumes(tmp_path, monkeypatch):
     monkeypatch.setenv("PL_GLOBAL_SEED", "0")
     assert EXAMPLE.read_text().count("# added") == 2
     for name, rung in (("whole", 0), ("run", 1), ("run", 0)):
-        attempt(tmp_path / name, lambda: runpy.run_path(str(EXAMPLE)), rung)
+        attempt(tmp_path / name, lambda: runpy.run_path(str(EXAMPLE)), rung)  # noqa: TID251
     assert tables(tmp_path / "run") == tables(tmp_path / "whole")
     assert tables(tmp_path / "run")[0][-1]["val_acc"] > 0.7

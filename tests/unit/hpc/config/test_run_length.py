@@ -3,8 +3,6 @@
 import copy
 import json
 import math
-import runpy
-from pathlib import Path
 
 import h5py
 import pandas as pd
@@ -21,8 +19,8 @@ from structlearn.hpc.run import build_components, train_run
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.sweep.halving_rule import Halving
+from tests.support.identical import differences
 
-differences = runpy.run_path(str(Path(__file__).parents[3] / "support" / "identical.py"))["differences"]
 SMALL = {"model": {"name": "mlp", "widths": [8]}, "data": {"name": "digits", "batch_size": 128}}  # 10 steps a pass
 ONE_CYCLE = {"name": "torch.optim.lr_scheduler:OneCycleLR", "max_lr": 0.5}
 

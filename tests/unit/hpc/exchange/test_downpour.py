@@ -1,9 +1,5 @@
 """Downpour against its definition: in matrices, and under messages that take their time."""
 
-import runpy
-from pathlib import Path
-from types import SimpleNamespace
-
 import numpy as np
 import pytest
 import torch
@@ -14,9 +10,7 @@ from structlearn.hpc.exchange.downpour import DownpourStrategy
 from structlearn.hpc.exchange.messages.exchanged_tensors import float_buffers
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.study import mixing_matrices
-
-masters = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "support" / "masters.py")))
-channel = masters.channel
+from tests.support import channel, masters
 
 
 def build(**keys):

@@ -1,9 +1,6 @@
 """Elastic averaging against its definition: by hand, in matrices, and under messages that take their time."""
 
-import runpy
 from dataclasses import replace
-from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -18,9 +15,7 @@ from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.parameter_server import NUM_REQUEST_SLOTS
 from structlearn.hpc.exchange.study import mixing_matrices
 from structlearn.hpc.runtime.errors import ConfigError, RankTimeoutError
-
-masters = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "support" / "masters.py")))
-channel = masters.channel
+from tests.support import channel, masters
 
 
 def build(**keys):

@@ -1,9 +1,7 @@
 """Gossip and means of a model that is larger than the limit of a message: what is allocated, sent and conserved."""
 
 import copy
-import runpy
 import time
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +10,7 @@ from torch import nn
 
 from structlearn.hpc import exchange
 from structlearn.hpc.comm import coalesce, flat_buffer
+from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Gossip, NoExchange, PerSyn
 from structlearn.hpc.exchange import gossip, push_sum
@@ -20,9 +19,9 @@ from structlearn.hpc.exchange.messages.exchanged_tensors import weights_and_buff
 from structlearn.hpc.exchange.messages.slices import slice_views, split_slices, tensor_aligned_ends
 from structlearn.hpc.recovery.merge_ranks import WeightedMean
 from structlearn.schedule_free import ScheduleFreeAdamW
-
-shared = SimpleNamespace(**runpy.run_path(str(Path(__file__).with_name("test_gossip.py"))))
-World, together, Run, Net = shared.World, shared.together, shared.Run, shared.Net
+from tests.support import channel
+from tests.support.channel import World, together
+from tests.support.gossip_ranks import NEVER, Net, Run, bits
 
 GIB = 2**30
 NUMEL = 81
@@ -58,7 +57,7 @@ def test_a_billion_parameters_with_leads_take_at_most_a_gib_of_pinned_and_of_dev
     monkeypatch.setattr(message_format, "HostBuffer", host_buffer)
     monkeypatch.setattr(message_format.Workspace, "get", counted)
     monkeypatch.setattr(gossip.GossipStrategy, "_untrained_tensors", lambda _self: frozenset())  # by address
-    comm = shared.channel.Rank(World(2), 0)
+    comm = channel.Rank(World(2), 0)
     strategy = gossip.GossipStrategy(
         comm, model, ScheduleFreeAdamW(model.parameters()), Gossip(rho=rho, payload=payload, consensus_every=None),
         exchange.PauseSchedule(1, None, 2), seed=0, deadline_s=1, shrinks=shrinks,
@@ -132,7 +131,7 @@ def test_a_checkpoint_with_whole_messages_keeps_them_and_can_be_merged(monkeypat
 
     runs, states, (expected, _) = zip(*together(World(2), body), strict=True)
     monkeypatch.setattr(gossip, "MAX_MESSAGE_BYTES", 64)
-    fresh = Run(shared.SingleProcess(), slices=2)
+    fresh = Run(SingleProcess(), slices=2)
     assert len(fresh.exchange.push_sum_weights) == 6
     mean = WeightedMean(values := weights_and_buffers(fresh.model), fresh.exchange)
     for rank, (run, state) in enumerate(zip(runs, states, strict=True)):
@@ -153,7 +152,7 @@ def test_aligned_slices_are_split_between_tensors():
     assert split_slices(values, [3, 8], 100) == ([3, 8], [0, 1])
 
 
-@pytest.mark.parametrize("section", [PerSyn(tau=1), NoExchange(), Gossip(rho=shared.NEVER)])
+@pytest.mark.parametrize("section", [PerSyn(tau=1), NoExchange(), Gossip(rho=NEVER)])
 def test_means_and_the_consensus_go_through_a_buffer_of_limited_size_with_the_same_bits(section, monkeypatch):
     sizes, init = [], flat_buffer.FlatBuffer.__init__
 
@@ -166,10 +165,10 @@ def test_means_and_the_consensus_go_through_a_buffer_of_limited_size_with_the_sa
         optimizer, schedule = torch.optim.SGD(model.parameters()), exchange.PauseSchedule(9, None, 3)
         strategy = exchange.build_exchange(Config(exchange=section), comm, model, optimizer, schedule)
         with strategy.consensus():
-            consensus = shared.bits(model)
+            consensus = bits(model)
         if isinstance(section, PerSyn):
             strategy.after_step(1)
-        return consensus, shared.bits(model), strategy.counters.bytes_sent
+        return consensus, bits(model), strategy.counters.bytes_sent
 
     monkeypatch.setattr(flat_buffer.FlatBuffer, "__init__", counted)
     whole = together(World(3), body)

@@ -1,9 +1,6 @@
 """PowerSGD among ranks that are threads of this process, against the paper's algorithm written by hand."""
 
 import copy
-import runpy
-from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -16,9 +13,9 @@ from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange import PauseSchedule, build_exchange, powersgd
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.structure import Plan, Structure
+from tests.support.averaging_ranks import together
 
 # Its ranks poison values in flight, and check that all start the same means in the same order.
-together = SimpleNamespace(**runpy.run_path(str(Path(__file__).with_name("test_sync_ddp.py")))).together
 
 SHAPES = {"tall": (24, 10), "twin": (24, 10), "wide": (9, 4, 3, 3), "table": (1, 12, 20), "thin": (3, 40), "bias": (7,)}
 MATRICES = ("tall", "twin", "wide", "table")

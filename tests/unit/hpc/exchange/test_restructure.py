@@ -1,10 +1,7 @@
 """Every strategy follows a pruning step: the new consensus model is the old one, pruned."""
 
 import copy
-import runpy
 import time
-from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -28,16 +25,10 @@ from structlearn.hpc.methods.weight_averaging import find_weight_average
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan, Structure
+from tests.support import channel
+from tests.support.channel import World, together
+from tests.support.least import Least
 
-SUPPORT = Path(__file__).parents[3] / "support"
-
-
-def support(name):
-    return SimpleNamespace(**runpy.run_path(str(SUPPORT / f"{name}.py")))
-
-
-channel, least = support("channel"), support("least")
-World, together, Least = channel.World, channel.together, least.Least
 EXAMPLE = torch.zeros(2, 6, dtype=torch.float64)
 
 

@@ -1,12 +1,9 @@
 """Exchange strategies among ranks that are threads of this process."""
 
 import copy
-import runpy
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
-from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -29,8 +26,7 @@ from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedul
 from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy
 from structlearn.hpc.exchange.strategy import STOP_VOTE_EVERY, ExchangeCounters
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
-
-channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "support" / "channel.py")))
+from tests.support import channel
 
 
 class World(channel.World):

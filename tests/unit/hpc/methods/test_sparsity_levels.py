@@ -1,7 +1,6 @@
 """Whole sparse runs, in this process: what they keep, record, write, refuse, and end with."""
 
 import json
-import runpy
 from pathlib import Path
 
 import numpy as np
@@ -30,8 +29,8 @@ from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import export_model
 from structlearn.hpc.trained.score_samples import evaluate
 from structlearn.jobs.sweep.halving_rule import Halving
+from tests.support.identical import differences
 
-differences = runpy.run_path(str(Path(__file__).parents[3] / "support" / "identical.py"))["differences"]
 DIGITS = {"epochs": 2, "model": {"name": "mlp", "widths": [32, 16]}, "data": {"name": "digits", "batch_size": 64}}
 WEIGHTS = 64 * 32 + 32 * 16 + 16 * 10
 TICKET = {"name": "ticket", "rate": 0.7, "rounds": 2}

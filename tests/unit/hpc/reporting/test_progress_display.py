@@ -5,7 +5,6 @@ import io
 import math
 import os
 import re
-import runpy
 import struct
 import subprocess
 import sys
@@ -33,6 +32,7 @@ from structlearn.hpc.reporting.progress_display import (
     wrap_fields,
 )
 from structlearn.hpc.runtime.console import message_stream, print_line
+from tests.support.screen import Screen
 
 
 class Time:
@@ -333,7 +333,7 @@ def test_a_terminal_that_gets_narrower_shows_whole_lines(chosen, monkeypatch):
     """The ranks' output goes through a pipe; their terminal tells its width."""
     ours, theirs = os.openpty()
     monkeypatch.setenv(TERMINAL_VARIABLE, f"100 {os.ttyname(theirs)}")
-    screen = runpy.run_path(str(Path(__file__).parents[3] / "support" / "screen.py"))["Screen"](100)
+    screen = Screen(100)
     bar, epochs = chosen("auto", screen), []
 
     def resize(width):

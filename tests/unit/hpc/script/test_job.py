@@ -201,7 +201,7 @@ def test_the_example_has_four_added_lines_and_resumes(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["plain.py", "--epochs", "3"])
     assert (EXAMPLES / "plain.py").read_text().count("# added") == 4
     for name, rung in (("whole", 0), ("run", 1), ("run", 0)):
-        attempt(tmp_path / name, lambda: runpy.run_path(str(EXAMPLES / "plain.py")), rung)
+        attempt(tmp_path / name, lambda: runpy.run_path(str(EXAMPLES / "plain.py")), rung)  # noqa: TID251
     assert tables(tmp_path / "run") == tables(tmp_path / "whole")
     assert tables(tmp_path / "run")[0][-1]["valid_accuracy"] > 0.8
 

@@ -1,19 +1,17 @@
 """A run forked from the fork server equals one in a new process. Queues, slots and signals: test_local.py."""
 
 import json
-import runpy
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import pytest
 from devices import ON_CUDA
 
 from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from tests.support.identical import differences
 
-differences = runpy.run_path(str(Path(__file__).parents[3] / "support" / "identical.py"))["differences"]
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="a worker needs Linux")
 
 MODEL = """

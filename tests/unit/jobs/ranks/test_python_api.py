@@ -1,6 +1,5 @@
 """``structlearn.train`` gives the same run as the command line."""
 
-import importlib.util
 import json
 import signal
 import subprocess
@@ -15,10 +14,7 @@ from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.run_folder import RECORD_FILE, STATUS_FILE, read_status, write_final_status
 from structlearn.jobs.ranks import python_api
-
-_spec = importlib.util.spec_from_file_location("identical", Path(__file__).parents[3] / "support" / "identical.py")
-identical = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(identical)
+from tests.support import identical
 
 SMALL = {"run_dir": "run", "epochs": 2, "data": {"name": "digits", "train_size": 64}, "model": {"widths": [8]}}
 MINE = """

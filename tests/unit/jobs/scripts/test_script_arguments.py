@@ -44,7 +44,7 @@ def received(script, arguments, value, key="x"):
     seen = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "argv", run.launch.words[1:])
-        seen.append(runpy.run_path("train.py", {"seen": seen}).get("x"))
+        seen.append(runpy.run_path("train.py", {"seen": seen}).get("x"))  # noqa: TID251
     return seen[0], warnings
 
 

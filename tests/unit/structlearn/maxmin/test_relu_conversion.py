@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import copy
-import runpy
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
@@ -16,12 +14,11 @@ from torch.nn import functional as F  # noqa: N812
 
 from structlearn.maxmin import MaxMin, convert
 from structlearn.models import MODELS, build
+from tests.support.surgery import assert_equal, stir
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "surgery.py"))
-assert_equal, stir = support["assert_equal"], support["stir"]
 
 SHAPES = {"mlp": (3, 4, 5), "cvnn": (3, 16, 17), "cnn": (3, 8, 9), "lenet": (1, 12, 13)}
 SUMS = {"resnet18", "resnet50"}  # activated sums go on as shortcuts

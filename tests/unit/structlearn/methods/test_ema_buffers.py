@@ -1,8 +1,5 @@
 """EMA and SWA of models with constants, spectral norm, and uncommon dtypes."""
 
-import runpy
-from pathlib import Path
-
 import pytest
 import torch
 from torch import nn
@@ -12,9 +9,8 @@ import structlearn
 from structlearn import methods as m
 from structlearn.landscape import line
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics
+from tests.support.buffered import Buffered, assert_constants, assert_normalized
 
-SUPPORT = runpy.run_path(str(Path(__file__).parents[3] / "support" / "buffered.py"))
-Buffered, assert_constants, assert_normalized = map(SUPPORT.get, ("Buffered", "assert_constants", "assert_normalized"))
 INPUTS, CLASSES = torch.randn(32, 64, generator=torch.Generator().manual_seed(0)), torch.arange(32) % 10
 AVERAGES = [m.ema(decay=0.9), m.swa(steps=20, start=0.1)]
 

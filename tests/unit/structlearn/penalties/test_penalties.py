@@ -1,8 +1,6 @@
 """Penalties against sums written out, their gradients against autograd, proximal steps against a minimiser."""
 
 import math
-import runpy
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,9 +12,8 @@ from torch import nn
 from structlearn.penalties import L1, L2, Entries, GroupLasso, Groups, SparseGroupLasso
 from structlearn.pruning.unit_weight_groups import group_by_unit, penalized_weights
 from structlearn.structure import Structure
+from tests.support.prunable import NETS, network
 
-support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "prunable.py"))
-network, NETS = support["network"], support["NETS"]
 PENALTIES = ("l2", "l1", "incoming", "outgoing", "sparse")
 
 

@@ -1,17 +1,12 @@
 """BN-Lasso: which scales are penalised, and whose channels go."""
 
-import runpy
-from pathlib import Path
-
 import pytest
 import torch
 from torch import nn
 
 from structlearn.pruning import BnLasso
 from structlearn.structure import Structure
-
-support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "prunable.py"))
-network = support["network"]
+from tests.support.prunable import network
 
 
 def bn_lasso(name, scaling=None, **options):

@@ -1,8 +1,5 @@
 """The norm rule (Wolinski 2020, section 4.8.1) on networks whose norms are known."""
 
-import runpy
-from pathlib import Path
-
 import pytest
 import torch
 from torch import nn
@@ -10,9 +7,8 @@ from torch import nn
 from structlearn.penalties import penalise
 from structlearn.pruning import Norm
 from structlearn.structure import Plan, Structure
+from tests.support.prunable import network
 
-support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "prunable.py"))
-network = support["network"]
 INCOMING = ("l2", "l1", "group_lasso", "sparse_group_lasso")
 
 

@@ -1,8 +1,6 @@
 """What every method keeps to: the contract of :class:`structlearn.pruning.Pruner`, in a training loop."""
 
 import copy
-import runpy
-from pathlib import Path
 
 import pytest
 import torch
@@ -11,9 +9,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from structlearn.pruning import BnLasso, Norm, ScaLP
 from structlearn.structure import Structure
-
-support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "prunable.py"))
-network = support["network"]
+from tests.support.prunable import network
 
 METHODS = {
     **{f"scalp-{penalty}": (ScaLP, {"penalty": penalty}) for penalty in ("l2", "l1", "group_lasso")},

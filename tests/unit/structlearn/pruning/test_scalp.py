@@ -2,9 +2,7 @@
 
 import copy
 import math
-import runpy
 from functools import cache
-from pathlib import Path
 
 import pytest
 import torch
@@ -15,9 +13,8 @@ from torch import nn
 from structlearn.pruning import ScaLP
 from structlearn.scala import Scaled, adopt
 from structlearn.structure import Plan, Structure
+from tests.support.prunable import NETS, network
 
-support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "prunable.py"))
-network, NETS = support["network"], support["NETS"]
 SCALINGS = ("uniform", "sqrt_log", "inverse")
 CHAINS = ("mlp", "lenet", "maxmin")
 PENALTIES = ("l2", "l1", "group_lasso")

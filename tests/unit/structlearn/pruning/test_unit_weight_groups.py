@@ -1,17 +1,12 @@
 """Which tensors are weights, and which of their entries lie in one group."""
 
-import runpy
-from pathlib import Path
-
 import pytest
 import torch
 from torch import nn
 
 from structlearn.pruning.unit_weight_groups import group_by_unit, penalized_weights
 from structlearn.structure import Plan, Structure
-
-support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "prunable.py"))
-network = support["network"]
+from tests.support.prunable import network
 
 WEIGHTS = {
     "mlp": ["0.weight", "3.weight", "6.weight"],

@@ -1,8 +1,5 @@
 """Targeted dropout: which weights drop out, and how often."""
 
-import runpy
-from pathlib import Path
-
 import pytest
 import torch
 from torch import nn
@@ -58,9 +55,10 @@ def test_mistakes_are_told(options, told):
 
 
 def test_the_example_of_a_method_of_ones_own_drops_the_same_weights():
-    example = runpy.run_path(str(Path(__file__).parents[4] / "examples" / "targeted_dropout.py"))
+    from examples import targeted_dropout as example
+
     weights = []
-    for method in (example["TargetedDropout"](), m.targeted_dropout()):
+    for method in (example.TargetedDropout(), m.targeted_dropout()):
         torch.manual_seed(0)
         net = structlearn.prepare(nn.Sequential(nn.Linear(20, 4)), method).model
         weights.append(used(net, net[0], torch.ones(1, 20)))

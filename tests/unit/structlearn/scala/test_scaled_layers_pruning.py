@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import copy
-import runpy
 from functools import cache
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,9 +14,7 @@ from structlearn.models import MODELS, build
 from structlearn.scala import Scaled, adopt, rescale
 from structlearn.structure import Structure
 from structlearn.structure.verify import outgoing_entries, random_plan, zero_entries
-
-support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "surgery.py"))
-stir = support["stir"]
+from tests.support.surgery import stir
 
 SHAPES = {"mlp": (3, 4, 5), "lstm": (6,), "gpt": (6,), "cvnn": (3, 16, 16), "lenet": (1, 12, 12)}
 BOTH = pytest.mark.parametrize("examples", [2, 64])  # few: the inputs are multiplied; many: the weights

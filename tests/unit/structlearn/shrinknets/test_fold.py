@@ -1,9 +1,7 @@
 """Switches folded into linear maps: the same function, and none left; never across a non-linearity."""
 
 import copy
-import runpy
 from functools import cache
-from pathlib import Path
 
 import pytest
 import torch
@@ -11,8 +9,7 @@ from torch import Tensor, nn
 
 from structlearn.models import build
 from structlearn.shrinknets import Switch, adopt, fold
-
-stir = runpy.run_path(str(Path(__file__).parents[3] / "support" / "surgery.py"))["stir"]
+from tests.support.surgery import stir
 
 IMAGES = (3, 16, 16)
 NETWORKS = {

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import runpy
 import threading
-from pathlib import Path
 
 import pytest
 import torch
@@ -14,9 +12,7 @@ from torch.nn import functional as F  # noqa: N812
 from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
 
 from structlearn.structure import Structure, verify
-
-support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "surgery.py"))
-cut_and_compare = support["cut_and_compare"]
+from tests.support.surgery import cut_and_compare
 
 
 class Squeezed(nn.Module):

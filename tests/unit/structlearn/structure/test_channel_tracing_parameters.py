@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import runpy
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -13,9 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F  # noqa: N812
 
 from structlearn.structure import Plan, Structure, verify
-
-support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "surgery.py"))
-assert_equal, cut_and_compare = support["assert_equal"], support["cut_and_compare"]
+from tests.support.surgery import assert_equal, cut_and_compare
 
 
 class Learned(nn.Module):

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import copy
-import runpy
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -20,9 +18,7 @@ from structlearn import scala, shrinknets
 from structlearn.models import build
 from structlearn.structure import Plan, Structure, verify
 from structlearn.structure.verify import outgoing_entries, random_plan, zero_entries
-
-support = runpy.run_path(str(Path(__file__).parents[3] / "support" / "surgery.py"))
-stir, assert_equal, cut_and_compare = (support[name] for name in ("stir", "assert_equal", "cut_and_compare"))
+from tests.support.surgery import assert_equal, cut_and_compare, stir
 
 PLANS = 100
 NETS = {

@@ -1,9 +1,6 @@
 """Compressed gossip among simulated ranks: one thread steps them in a seeded order, and none can wait."""
 
 import random
-import runpy
-from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -18,8 +15,8 @@ from structlearn.hpc.exchange.compressed.last_step import LastStep
 from structlearn.hpc.exchange.compressed.neighbors import OfferSchedule, neighbors_of
 from structlearn.hpc.exchange.messages import message_format
 from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
+from tests.support import channel
 
-channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[4] / "support" / "channel.py")))
 NUMEL = 500
 
 

@@ -1,8 +1,6 @@
 """Compressed local SGD and DiLoCo among ranks that are threads, against algorithms written by hand."""
 
 import copy
-import runpy
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -19,8 +17,8 @@ from structlearn.hpc.exchange.messages import flat_weights
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.structure import Plan, Structure
+from tests.support import channel
 
-channel = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[4] / "support" / "channel.py")))
 NUMEL = 3072
 """The trained weights of `net`: 12 blocks, which 2, 3 and 4 ranks divide."""
 
