@@ -184,6 +184,7 @@ MOVED_MODULES: Final = {
     "structlearn.hpc.exchange.study.matrices": "structlearn.hpc.exchange.study.mixing_matrices",
     "structlearn.hpc.exchange.sync": "structlearn.hpc.exchange.sync_ddp",
     "structlearn.hpc.export": "structlearn.hpc.trained.export_model",
+    "structlearn.hpc.files.atomic_replace": "structlearn.hpc.locks.atomic_write",
     "structlearn.hpc.files.checkpoint": "structlearn.hpc.files.checkpoints.manager",
     "structlearn.hpc.files.hdf5": "structlearn.hpc.files.hdf5_create",
     "structlearn.hpc.files.headers": "structlearn.hpc.files.checkpoints.hdf5_headers",

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from structlearn.hpc.callbacks.callback import HOOKS, implements
 from structlearn.hpc.config.sections.callbacks import CallbackSection
-from structlearn.hpc.config.user_code import call_user_function, user_error_location
+from structlearn.hpc.config.user_code import call_user_function, describe_user_error
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
@@ -70,9 +70,7 @@ class CustomCallback:
             return getattr(self._callback, method)(*arguments)
         except Exception as error:
             when = f" at step {arguments[0].step}" if method in HOOKS else ""
-            raise RunError(
-                f"{self._label}.{method} failed{when} with {type(error).__name__}: {error}{user_error_location(error)}"
-            ) from error
+            raise RunError(f"{self._label}.{method} failed{when} with {describe_user_error(error)}") from error
 
     def _check_methods(self) -> None:
         callback, allowed = self._callback, f"the hooks are {', '.join(HOOKS)}"

@@ -216,3 +216,9 @@ def sum_over_ranks_(comm: Communicator, values: torch.Tensor, label: str) -> Non
     comm.all_reduce_(sent, label)
     if sent is not values:
         values.copy_(sent)
+
+
+def find_differing_ranks(comm: Communicator, value: Any, label: str) -> list[int]:
+    """Return the ranks whose JSON-serializable value is not that of rank 0. Collective: all ranks get the same list."""
+    values = comm.all_gather(value, label)
+    return [rank for rank, theirs in enumerate(values) if theirs != values[0]]

@@ -68,6 +68,11 @@ def call_user_function(
         ) from error
 
 
+def describe_user_error(error: BaseException) -> str:
+    """Return the type and text of an error that the user's code has raised, and its line there."""
+    return f"{type(error).__name__}: {error}{user_error_location(error)}"
+
+
 def user_error_location(error: BaseException) -> str:
     """Return the line of user code that raised an error, in parentheses; empty if the call never entered that code."""
     ours = str(Path(__file__).parents[1])

@@ -6,10 +6,10 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from structlearn.hpc.files.atomic_replace import replacing_atomically
 from structlearn.hpc.files.hdf5_create import create_hdf5_file
 from structlearn.hpc.files.record_layout import TABLES
 from structlearn.hpc.files.record_packed_copy import pack_record
+from structlearn.hpc.locks.atomic_write import replacing_atomically
 
 SCHEMA_VERSION: Final = 1
 
@@ -40,7 +40,10 @@ class RecordContents(NamedTuple):
         """Replace the record's file. Raises OSError where it cannot be written; the old file then stays."""
         datasets = {f"{name}/{key}": array for name, arrays in self.groups.items() for key, array in arrays.items()}
         copy = pack_record(self.attributes, dict.fromkeys(self.groups) | datasets)
-        with replacing_atomically(path) as temporary, create_hdf5_file(temporary, packed=io.BytesIO(copy)) as file:
+        with (
+            replacing_atomically(path, only_writer=True) as temporary,
+            create_hdf5_file(temporary, packed=io.BytesIO(copy)) as file,
+        ):
             for name, value in self.attributes.items():
                 file.attrs[name] = np.bytes_(value.encode()) if isinstance(value, str) else value
             for name, arrays in self.groups.items():

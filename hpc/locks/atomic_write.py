@@ -25,20 +25,42 @@ def open_atomically(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
 
     ``durable`` also waits until the content is on disk; a heartbeat does not need that.
     """
-    confirm_ownership()
-    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.tmp")
     try:
-        with temporary.open("wb") as file:
+        with replacing_atomically(path, durable=durable) as temporary, temporary.open("wb") as file:
             yield file
             if durable:
                 file.flush()
                 os.fsync(file.fileno())
+    except OSError as error:
+        if error.errno in DISK_FULL_ERRNOS:
+            error.filename = error.filename or str(path)  # the error of a write names no file
+        raise
+
+
+@contextmanager
+def replacing_atomically(path: Path, *, durable: bool = True, only_writer: bool = False) -> Iterator[Path]:
+    """Yield a temporary path, and rename it to ``path`` on success. After an error, the old file is unchanged.
+
+    Args:
+        path: the file to replace.
+        durable: wait until the rename is on disk. The caller syncs the content.
+        only_writer: no other process writes this file. The temporary file then has a fixed name, so that those of
+            killed processes do not pile up.
+    """
+    confirm_ownership()
+    if only_writer:
+        temporary = path.with_name(f".{path.name}.tmp")
+        temporary.unlink(missing_ok=True)
+    else:
+        temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.tmp")
+    try:
+        yield temporary
         confirm_ownership()
         temporary.replace(path)
-    except BaseException as error:
+    except BaseException:
+        if only_writer:
+            confirm_ownership()  # another run may own the folder by now, and use the same name
         temporary.unlink(missing_ok=True)
-        if isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS:
-            error.filename = error.filename or str(path)  # the error of a write names no file
         raise
     if durable:
         sync_folder(path.parent)

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, CustomSchedule
-from structlearn.hpc.config.user_code import load_user_function, user_error_location
+from structlearn.hpc.config.user_code import describe_user_error, load_user_function
 from structlearn.hpc.runtime.errors import ConfigError
 
 LENGTH_PARAMETERS: Final = ("total_steps", "num_training_steps", "T_max", "total_iters", "max_steps", "num_steps")
@@ -108,8 +108,7 @@ class CustomScheduler:
             return function()
         except Exception as error:
             raise ConfigError(
-                f"schedule.name: {self._name} failed with the options {self._options}: {type(error).__name__}: "
-                f"{error}{user_error_location(error)}"
+                f"schedule.name: {self._name} failed with the options {self._options}: {describe_user_error(error)}"
             ) from error
 
 

@@ -8,7 +8,11 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.config.sections.loss import Loss
-from structlearn.hpc.config.user_code import call_user_function, load_user_function, user_error_location
+from structlearn.hpc.config.user_code import (
+    call_user_function,
+    describe_user_error,
+    load_user_function,
+)
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.attribute_mover import AttributeMover
@@ -52,8 +56,7 @@ class CustomLoss:
             padded = not targets.is_floating_point() and targets.is_cpu and bool((targets == IGNORE_INDEX).any())
             advice = f"; targets of {IGNORE_INDEX} mark padding or a missing label: mask them out in the loss" * padded
             raise RunError(
-                f"loss.name: {self._name} failed with {shapes}: {type(error).__name__}: {error}"
-                f"{user_error_location(error)}{advice}"
+                f"loss.name: {self._name} failed with {shapes}: {describe_user_error(error)}{advice}"
             ) from error
         if not isinstance(loss, Tensor) or loss.dim():
             got = f"a tensor {tuple(loss.shape)}" if isinstance(loss, Tensor) else type(loss).__name__

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from structlearn.hpc.config.user_code import user_error_location
+from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task
@@ -143,7 +143,7 @@ class CustomTask(Task):
                 raise  # a device that is full, say
             raise RunError(
                 f"task.name: {self.name}: {method}(model, batch) failed with the batch {describe_tree(batch)}: "
-                f"{type(error).__name__}: {error}{user_error_location(error)}"
+                f"{describe_user_error(error)}"
             ) from error
 
     def _value_and_count(self, result: Any, what: str) -> tuple[Tensor, Tensor | None]:

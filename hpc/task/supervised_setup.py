@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import one_hot
 
-from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.training_checks import auto_strength_keys
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync
@@ -82,7 +82,7 @@ def adapt_to_data(
     if output is None:
         output = torch.empty(*targets.shape[1:], *[dataset.outputs] * (dataset.task != "regression"))
     found = detect_reduction(task.criterion, output, targets)
-    if len(set(comm.all_gather(found.kind, "compare the reductions of the loss"))) > 1:  # a loss that draws at random
+    if find_differing_ranks(comm, found.kind, "compare the reductions of the loss"):  # a loss that draws at random
         found = Reduction("unknown")
     if found.kind in {"sum", "joint"} and comm.all_gather(_began_as_mean(config), "look for a checkpoint")[0]:
         found = replace(found, kind="unknown")

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.task import TaskSection
-from structlearn.hpc.config.user_code import call_user_function, user_error_location
+from structlearn.hpc.config.user_code import call_user_function, describe_user_error
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.custom_task import CustomTask
@@ -209,8 +209,8 @@ def _call_model(name: str, task: SupervisedTask, model: nn.Module, batch: Batch)
         if isinstance(error, RuntimeError) and type(error) is not RuntimeError:  # a device that is full, say
             raise
         raise ConfigError(
-            f"model.name: {name} fails on the batch {describe_tree(batch)}: {type(error).__name__}: {error}"
-            f"{user_error_location(error)}; change the model, or the batch (data.collate)"
+            f"model.name: {name} fails on the batch {describe_tree(batch)}: "
+            f"{describe_user_error(error)}; change the model, or the batch (data.collate)"
         ) from error
 
 

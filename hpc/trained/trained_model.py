@@ -16,7 +16,7 @@ from structlearn.hpc import data
 from structlearn.hpc.accelerator.gpu_check import default_device
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
-from structlearn.hpc.config.user_code import user_error_location
+from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.standardization import TargetScaler
@@ -122,8 +122,7 @@ class TrainedModel:
             if self.config.task is not None:
                 advice += ", or give the task a method predict(model, batch) that calls it"
             raise RunError(
-                f"model.name: {self.config.model.name} fails on {what}: {type(error).__name__}: {error}"
-                f"{user_error_location(error)}; {advice}"
+                f"model.name: {self.config.model.name} fails on {what}: {describe_user_error(error)}; {advice}"
             ) from error
 
     @property

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters import sbatch, slurm_cli
 from structlearn.jobs.clusters.slurm_cli import require_command, run_slurm_command
@@ -104,10 +105,10 @@ def _write_job_pickle(call: Callable[[], object], file: Path, resources: Resourc
     """Write the pickle from which submitit loads a job's function. A job that starts earlier waits a minute for it."""
     from submitit.core.utils import DelayedSubmission
 
-    delayed, draft = DelayedSubmission(call), file.with_suffix(".tmp")
+    delayed = DelayedSubmission(call)
     delayed.set_timeout(resources.timeout_min, max_num_timeout=3)  # submitit's default
-    delayed.dump(draft)
-    draft.replace(file)
+    with replacing_atomically(file, durable=False) as temporary:
+        delayed.dump(temporary)
 
 
 def _on(cluster: str, call: Callable[[], object]) -> object:

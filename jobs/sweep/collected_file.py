@@ -40,18 +40,17 @@ import errno
 import hashlib
 import io
 import os
-import secrets
 import stat
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Final, Literal
 
-from structlearn.hpc.locks.atomic_write import sync_folder
+from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, STATUS_FILE
 from structlearn.hpc.runtime.errors import RunError
@@ -124,22 +123,19 @@ def write_collected_file(out: Path, folder: SweepFolder, states: Sequence[RunSta
     """
     from structlearn.hpc.files.hdf5_create import create_hdf5_file
 
-    temporary = out.with_name(f".{out.name}.{secrets.token_hex(4)}.tmp")
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         # A copied object stays in the format in which it was written, which may be newer than that of our records.
-        with tempfile.TemporaryFile(dir=out.parent) as packed, create_hdf5_file(temporary, "latest", packed) as file:
-            parts = _write_contents(file, packed, folder, states)
-        temporary.replace(out)
-        sync_folder(out.parent)
+        with (
+            replacing_atomically(out) as temporary,
+            tempfile.TemporaryFile(dir=out.parent) as packed,
+            create_hdf5_file(temporary, "latest", packed) as file,
+        ):
+            return _write_contents(file, packed, folder, states)
     except OSError as error:
         raise RunError(
             f"{out} cannot be written ({error.strerror or error}); free some space, or choose another --out"
         ) from None
-    finally:
-        with suppress(OSError):  # it was renamed, or never made
-            temporary.unlink()
-    return parts
 
 
 def _write_contents(

@@ -11,6 +11,7 @@ import pytest
 ROOT = Path(__file__).parent.parent.parent
 PACKAGE = {"structlearn", "structlearn._old_names"}
 OPTIONS = {f"structlearn.arguments{name}" for name in ("", ".method_defaults", ".prior_data", ".sizes", ".spellings")}
+OPTIONS |= {"structlearn.interfaces", "structlearn.interfaces.step_hook"}
 
 
 def loaded_by(*modules: str) -> set[str]:

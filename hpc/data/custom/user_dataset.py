@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 from torch import Tensor
 
-from structlearn.hpc.config.user_code import user_error_location
+from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.custom.arrays import (
     Array,
     image_to_array,
@@ -96,9 +96,7 @@ class UserDataset:
             with ThreadLocalRng(draw):
                 sample = self.samples[number]
         except Exception as error:
-            raise RunError(
-                f"{what} cannot be read: {type(error).__name__}: {error}{user_error_location(error)}"
-            ) from error
+            raise RunError(f"{what} cannot be read: {describe_user_error(error)}") from error
         if not _is_pair(sample):
             raise NotAPairError(
                 f"{what} is of type {type(sample).__name__}; return an input and its target: (input, target)"

@@ -7,7 +7,7 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from structlearn.hpc.config.user_code import user_error_location
+from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.custom.arrays import to_input_tensor
 from structlearn.hpc.data.custom.masks import MaskEncoding, to_masks
 from structlearn.hpc.data.dataset import Task
@@ -82,7 +82,7 @@ class Batcher:
             entries = samples[0].items() if isinstance(samples[0], Mapping) else ()
             texts = ", ".join(str(key) for key, value in entries if isinstance(value, str))
             raise RunError(
-                f"data.collate fails on {what}: {type(error).__name__}: {error}{user_error_location(error)}; it gets "
+                f"data.collate fails on {what}: {describe_user_error(error)}; it gets "
                 f"a list of {len(samples)} samples such as {describe_tree(samples[0])}, and returns their batch"
                 + (f". If it takes no text, remove these columns from the dataset: {texts}" if texts else "")
             ) from error

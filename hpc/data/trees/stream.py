@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
-from structlearn.hpc.config.user_code import user_error_location
+from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.sample_hashing import Keys
@@ -131,7 +131,7 @@ class StreamPass:
         except Exception as error:
             raise RunError(
                 f"{stream.batcher.name}: sample {self.count + len(samples)} of the stream {stream.part!r} cannot be "
-                f"read: {type(error).__name__}: {error}{user_error_location(error)}"
+                f"read: {describe_user_error(error)}"
             ) from error
         self._states, self._ended = _rng_states(), len(samples) < count
         self.count += len(samples)

@@ -8,7 +8,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Subset
 
-from structlearn.hpc.config.user_code import user_error_location
+from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MAX_HASHED_SAMPLES
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.lazy_samples import BatchFormat
@@ -160,8 +160,7 @@ class TreeSamples:
         except Exception as error:
             which = f"the batch that begins with sample {chosen[0]}" if at_once else f"sample {chosen[len(samples)]}"
             raise RunError(
-                f"{self.batcher.name}: {which} of {self.part!r} cannot be read: {type(error).__name__}: {error}"
-                f"{user_error_location(error)}"
+                f"{self.batcher.name}: {which} of {self.part!r} cannot be read: {describe_user_error(error)}"
             ) from error
         return samples
 

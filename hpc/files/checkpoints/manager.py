@@ -34,12 +34,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from structlearn.hpc.files.atomic_replace import replacing_atomically
 from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
 from structlearn.hpc.files.checkpoints.snapshot import Snapshot, take_snapshot
 from structlearn.hpc.files.checkpoints.tensorfile import FORMAT, VERSION, DamagedFileError
 from structlearn.hpc.files.writer_thread import WriterThread
-from structlearn.hpc.locks.atomic_write import sync_folder, write_atomically
+from structlearn.hpc.locks.atomic_write import replacing_atomically, sync_folder, write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.run_folder import CHECKPOINT_NAME, MANIFEST_FILE
 from structlearn.hpc.runtime.errors import RunError
@@ -310,7 +309,7 @@ class CheckpointManager:
         return files
 
     def _write_file(self, path: Path, state: Snapshot) -> dict[str, Any]:
-        with replacing_atomically(path) as temporary:
+        with replacing_atomically(path, only_writer=True) as temporary:
             return tensorfile.write_state(temporary, state)
 
     def _commit(self, folder: Path, step: int, files: dict[str, Any]) -> None:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from structlearn.folding.batch_norm_merging import MergedBatchNorm, merge_batch_norms, unmerge_batch_norms
 from structlearn.folding.output_rescaling import find_last_linear, fold_into_last_layer
-from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.pretrained_checks import check_pretrained_weights
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.dataset import DataSet
@@ -108,8 +108,10 @@ def make_weight_loader(
             note = f"model.weights: loaded all layers from {given}"
         known = None if matcher is None else matcher.known
         notes = [note, _match_target_units(model, pretrained, dataset.scaler, fresh, known)]
-        sums = comm.all_gather(state_checksum(pretrained.tensors[1].values()), "compare the weights to start from")
-        if others := [rank for rank, each in enumerate(sums) if each != sums[0]]:
+        others = find_differing_ranks(
+            comm, state_checksum(pretrained.tensors[1].values()), "compare the weights to start from"
+        )
+        if others:
             raise ConfigError(
                 f"model.weights: {given} holds other weights for rank(s) {others} than for rank 0; make the copies on "
                 f"their machines alike"

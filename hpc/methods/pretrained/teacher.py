@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from structlearn import methods
-from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.teacher_checks import names_function
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.user_code import load_user_object, user_error_location
+from structlearn.hpc.config.user_code import describe_user_error, load_user_object
 from structlearn.hpc.data.dataset import DataSet, fingerprints_match
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole
 from structlearn.hpc.data.standardization import TargetScaler
@@ -51,8 +51,8 @@ def distillation_methods(
                 teacher = _from_function(key, given, dataset, config.seed)
             else:
                 teacher = _from_run(key, given, config, dataset, notify if comm.rank == 0 else None)
-        sums = comm.all_gather(state_checksum(teacher.state_dict().values()), "compare the teachers")
-        if others := [rank for rank, checksum in enumerate(sums) if checksum != sums[0]]:
+        others = find_differing_ranks(comm, state_checksum(teacher.state_dict().values()), "compare the teachers")
+        if others:
             raise ConfigError(
                 f"{key}: {given} gives other weights on rank(s) {others} than on rank 0; make the copies on their "
                 f"machines alike"
@@ -72,7 +72,7 @@ def _from_function(key: str, given: str, dataset: DataSet, seed: int) -> nn.Modu
         teacher = function(**taken)
     except Exception as error:
         raise ConfigError(
-            f"{key}: {given} failed: {type(error).__name__}: {error}{user_error_location(error)}; name a function that "
+            f"{key}: {given} failed: {describe_user_error(error)}; name a function that "
             f"returns a model, and takes no arguments but input_shape and outputs"
         ) from error
     if not isinstance(teacher, nn.Module):

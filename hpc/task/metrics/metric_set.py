@@ -14,7 +14,7 @@ import torch
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import RESERVED_NAMES, Mode, mode_by_name
-from structlearn.hpc.config.user_code import user_error_location
+from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.custom_task import CustomTask
@@ -172,7 +172,7 @@ class MetricSet:
             raise
         except Exception as error:  # noqa: BLE001 - a user's code may raise anything
             given = f"; {batch.describe()}" if batch is not None else ""
-            self._error = f"{entry.title} failed: {type(error).__name__}: {error}{user_error_location(error)}{given}"
+            self._error = f"{entry.title} failed: {describe_user_error(error)}{given}"
 
     def _with_results(self, score: Score, results: Sequence[_Result]) -> Score:
         """Return the score with the results under their names, whose directions are noted."""

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TextIO
 
-from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.locks.fence import write_fence
@@ -75,8 +75,8 @@ def _measure_landscape(
     device_setup.configure_torch(compute, comm)
     evaluator = PointEvaluator(request, device_setup.select_device(compute, comm), comm)
     result, reported_at = evaluator.result, time.monotonic()
-    inputs = comm.all_gather([result.inputs["weights"], result.inputs["data"]], "compare the runs")
-    if others := [rank for rank, theirs in enumerate(inputs) if theirs != inputs[0]]:
+    others = find_differing_ranks(comm, [result.inputs["weights"], result.inputs["data"]], "compare the runs")
+    if others:
         raise RunError(f"rank {others[0]} has read other weights or samples than rank 0; give all ranks the same files")
 
     def notify(text: str) -> None:
