@@ -1,6 +1,5 @@
 """Choose the library that carries the ranks' tensors (``compute.backend``), and say why."""
 
-import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -21,7 +20,7 @@ from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.checks.backend_checks import launcher_problems
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.machine.interconnect import SLINGSHOT_ADVICE, slingshot_problem
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RankTimeoutError, RunError
 
 TRIAL_TIMEOUT_S: Final = 120.0
@@ -157,5 +156,5 @@ def _describe(error: Exception) -> str:
 
 
 def _print_and_abort(comm: Communicator, error: Exception) -> None:
-    print_line(f"structlearn: rank {comm.rank}: {error}", sys.stderr)
+    print_notice(f"rank {comm.rank}: {error}")
     comm.abort(EXIT_STOPPED)

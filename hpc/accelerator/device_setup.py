@@ -3,7 +3,6 @@
 import math
 import os
 import socket
-import sys
 
 import torch
 from torch import nn
@@ -12,7 +11,7 @@ from structlearn.hpc.accelerator.gpu_check import check_gpu
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, count_cuda_devices, usable_cores
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.backend_precision import set_tf32
 
@@ -28,11 +27,10 @@ def select_device(config: Compute, comm: Communicator) -> torch.device:
         raise RunError("compute.device: got cuda, but torch finds no CUDA device here; use cpu or auto")
     kind, version = ("ROCm", torch.version.hip) if torch.version.hip else ("CUDA", torch.version.cuda)
     if config.device == "auto" and not cuda and version and not comm.local_rank and (found := count_cuda_devices()):
-        print_line(
-            f"structlearn: warning: this runs on the CPU. compute.device: auto finds {found} {kind} device(s) here, "
+        print_notice(
+            f"warning: this runs on the CPU. compute.device: auto finds {found} {kind} device(s) here, "
             f"which torch cannot use: it is built for {kind} {version}; give it a newer driver, take a torch for an "
-            f"older {kind}, or set compute.device: cpu",
-            sys.stderr,
+            f"older {kind}, or set compute.device: cpu"
         )
     if not cuda:
         device, identity = torch.device("cpu"), f"cpu of rank {comm.rank}"

@@ -28,7 +28,7 @@ from structlearn.hpc.data.reading.prefetch import PendingBatch, pin_batch
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import configured_mean_std
 from structlearn.hpc.images.bit_depth import PixelRanges, describe_ranges, range_fits
-from structlearn.hpc.images.color import LookupNormalizer, color_jitter
+from structlearn.hpc.images.color import JITTER_DRAWS, LookupNormalizer, color_jitter
 from structlearn.hpc.images.content_hash import Keys, content_keys, keys_checksum
 from structlearn.hpc.images.crop import CROP_DRAWS, center_box, random_box
 from structlearn.hpc.images.decode import ImageError, Values, decode_box, to_bytes
@@ -45,7 +45,7 @@ from structlearn.hpc.images.open_dataset import (
 )
 from structlearn.hpc.images.packed_file import PackedFile
 from structlearn.hpc.images.split_folders import normalize_name
-from structlearn.hpc.images.trivial_augment import trivial_augment
+from structlearn.hpc.images.trivial_augment import TRIVIAL_DRAWS, trivial_augment
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.torch_utils.buffer_pool import BufferPool
@@ -60,7 +60,10 @@ MAX_IMAGES_PER_TASK: Final = 16
 MIN_TASKS_PER_BATCH: Final = 4
 """Minimum number of thread tasks per batch. With prefetching, several times as many are queued."""
 # Where each augmentation's uniform numbers start in an image's row of them.
-_FLIP, _TRIVIAL, _JITTER, _MIX = CROP_DRAWS, CROP_DRAWS + 1, CROP_DRAWS + 4, CROP_DRAWS + 7
+_FLIP = CROP_DRAWS
+_TRIVIAL = _FLIP + 1
+_JITTER = _TRIVIAL + TRIVIAL_DRAWS
+_MIX = _JITTER + JITTER_DRAWS
 
 
 class ImageSamples:

@@ -2,7 +2,6 @@
 
 import os
 import secrets
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -13,7 +12,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.locks.fence import confirm_ownership, write_fence
 from structlearn.hpc.locks.lease import POLL_S, PRESUMED_DEAD_S, TAKEOVER_S, Lease
 from structlearn.hpc.run_folder import LOCK_FILE
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 _tokens: Final[dict[Path, str]] = {}
@@ -66,9 +65,7 @@ def _acquire_lock(lease: Lease | None, run_dir: Path, comm: Communicator, timeou
                 )
             elif now - alive > PRESUMED_DEAD_S and not warned:
                 warned, then = True, f"this one takes over after {TAKEOVER_S:.0f} s of silence"
-                print_line(
-                    f"structlearn: {run_dir}: the run that holds this folder has no heartbeat; {then}", sys.stderr
-                )
+                print_notice(f"{run_dir}: the run that holds this folder has no heartbeat; {then}")
         problem, token = comm.all_gather([problem, token], "lock the run folder")[0]
         if problem:
             raise RunError(problem)
@@ -89,10 +86,9 @@ def _exit_if_replaced(run_dir: Path, token: str, lease: Lease | None) -> None:
     """Exit if this run has lost the folder. Raising would run cleanup code that deletes the other run's files."""
     found = _read_token(run_dir)
     if found and (found != token or (lease is not None and not lease.is_still_held())):
-        print_line(
-            f"structlearn: {run_dir}: another process has taken this folder while this run was suspended or cut off; "
-            f"this one ends and writes nothing more. structlearn status says how the other is doing",
-            sys.stderr,
+        print_notice(
+            f"{run_dir}: another process has taken this folder while this run was suspended or cut off; "
+            f"this one ends and writes nothing more. structlearn status says how the other is doing"
         )
         os._exit(1)
 

@@ -24,6 +24,11 @@ def print_line(text: str, out: TextIO | None) -> None:
         _write_safely(f"{text}\n", out)
 
 
+def print_notice(text: str) -> None:
+    """Print a warning or an error on standard error, after the program's name."""
+    print_line(f"structlearn: {text}", sys.stderr)
+
+
 def format_bytes(count: int) -> str:
     """Format a number of bytes for display."""
     size = float(count)

@@ -1,6 +1,5 @@
 """Eigenvalues for a trained model (``structlearn spectrum``): of a covariance, or of the Hessian of its loss."""
 
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -17,7 +16,7 @@ from structlearn.hpc.data.calibration_batch import FixedBatches
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.spectrum import denoising, sample_covariance
@@ -116,11 +115,10 @@ class RunSpectra:
         size = "parameters" if gradients else "values" if flat else "units"
         for name, p in [(name, self._count_features(name, estimator, size)) for name in names]:
             if p > self.samples and (gigabytes := 4e-9 * p * self.samples) > memory_gb:
-                print_line(
-                    f"structlearn: {name}: its {gigabytes:,.2f} GB of values are computed up to "
+                print_notice(
+                    f"{name}: its {gigabytes:,.2f} GB of values are computed up to "
                     f"{1 + ceil(gigabytes / memory_gb):,} times; more --memory-gb, fewer --samples or a smaller "
-                    f"--layer is quicker",
-                    sys.stderr,
+                    f"--layer is quicker"
                 )
         found = []
         for name in names:

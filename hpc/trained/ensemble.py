@@ -5,7 +5,6 @@ the samples itself. Members are loaded one after the other, and only the sum of 
 """
 
 import hashlib
-import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -19,7 +18,7 @@ from structlearn.hpc.config.sections.data import TextFiles
 from structlearn.hpc.data.dataset import PartName, TensorSamples
 from structlearn.hpc.data.sample_history import SampleRole, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.trained.output_mean import OutputMean
 from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score, task_of_outputs
@@ -113,10 +112,9 @@ class Ensemble:
             )
         for name, positions in shared.items():
             if len(positions) < len(first[name]):
-                print_line(
-                    f"structlearn: the ensemble takes {len(positions):,} of {len(first[name]):,} {name} samples; the "
-                    f"others were trained on by a member, or are in another part of its split",
-                    sys.stderr,
+                print_notice(
+                    f"the ensemble takes {len(positions):,} of {len(first[name]):,} {name} samples; the "
+                    f"others were trained on by a member, or are in another part of its split"
                 )
         test_indices = np.flatnonzero(np.isin(first.get("test", ()), shared.get("test", ())))
         return SharedSamples(data, {name: each for name, each in shared.items() if len(each)}, test_indices, carry)

@@ -1,7 +1,6 @@
 """Which runs form an ensemble: those that the user lists, or the seeds of one setting of a sweep."""
 
 import json
-import sys
 from collections.abc import Iterable
 from os import PathLike
 from pathlib import Path
@@ -11,7 +10,7 @@ from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.run_folder import CONFIG_FILE, SWEEP_DIR, read_status
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 
 RunFolders = Path | str | Iterable[Path | str]
@@ -35,7 +34,7 @@ class Setting(NamedTuple):
                 f"ensemble needs two or more; raise sweep.seeds, or see structlearn status"
             )
         if left_out := [run.name for run in self.runs if run not in done]:
-            print_line(f"structlearn: not done, and left out of the ensemble: {', '.join(left_out)}", sys.stderr)
+            print_notice(f"not done, and left out of the ensemble: {', '.join(left_out)}")
         return done
 
 

@@ -19,7 +19,6 @@ import json
 import math
 import platform
 import re
-import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -32,7 +31,7 @@ from torch import Tensor, nn
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import read_status
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.trained.export_formats import ExportableModel
 from structlearn.hpc.trained.export_inputs import Inputs
 from structlearn.tasks.batch_tree import iter_tensors, map_tensors
@@ -70,13 +69,13 @@ def record_latency(
         gpu = config is not None and config.compute.device != "cpu" and torch.cuda.is_available()
         found = measure_latency(exportable.tensor_module(), exportable.example, gpu=gpu)
     except Exception as error:  # noqa: BLE001 - a user's network may raise anything, and its scores still count
-        print_line(f"structlearn: {run_dir}: no inference time ({type(error).__name__}: {error})", sys.stderr)
+        print_notice(f"{run_dir}: no inference time ({type(error).__name__}: {error})")
         return {}
     try:
         if store:
             write_atomically(path, json.dumps(network | found) + "\n")
     except OSError as error:
-        print_line(f"structlearn: {path} cannot be written ({error.strerror}), so reports lack this time", sys.stderr)
+        print_notice(f"{path} cannot be written ({error.strerror}), so reports lack this time")
     return found
 
 

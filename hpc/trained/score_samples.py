@@ -1,12 +1,11 @@
 """Evaluate a run's trained model on the run's held-out samples or on other data (``structlearn evaluate``)."""
 
-import sys
 from collections.abc import Mapping
 from os import PathLike
 from typing import Any
 
 from structlearn.hpc.config.user_paths import expand_user_path
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.trained.ensemble import score_ensemble
 from structlearn.hpc.trained.ensemble_members import RunFolders, find_members
 from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score
@@ -62,14 +61,12 @@ def score_model(network: TrainedModel, data: Mapping[str, Any] | None = None) ->
 def _warn_if_trained_on(split: ScoredSplit) -> None:
     these = f"these {len(split.samples):,} {split.name} samples"
     if count := int(split.network.trained_on(split.samples).sum()):
-        print_line(
-            f"structlearn: {count:,} of {these} were trained on, so the score is too good; without other data, "
-            f"evaluate scores the run's own held-out samples",
-            sys.stderr,
+        print_notice(
+            f"{count:,} of {these} were trained on, so the score is too good; without other data, "
+            f"evaluate scores the run's own held-out samples"
         )
     elif len(split.samples) == split.network.about["split"].get("samples"):
-        print_line(
-            f"structlearn: {these} are as many as the run had in all. If they are edited or resized copies of those, "
-            f"the score includes training samples and is too good",
-            sys.stderr,
+        print_notice(
+            f"{these} are as many as the run had in all. If they are edited or resized copies of those, "
+            f"the score includes training samples and is too good"
         )

@@ -1,7 +1,6 @@
 """The samples that a trained model is scored on, the run's held-out ones or other data, and its scores on them."""
 
 import math
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -29,7 +28,7 @@ from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.images.image_folder import format_some
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.metrics.metric_set import build_metrics
@@ -149,7 +148,7 @@ def splits_to_score(
     prior = datasets.PriorTraining.for_evaluation(network.about)
     source = datasets.read_dataset(config, network.about["split"]["data_seed"], prior, limits=network.read_limits)
     for note in source.notes if isinstance(config, CustomData | ImageFolders) and not quiet else ():
-        print_line(f"structlearn: {note}", sys.stderr)
+        print_notice(note)
     published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}
     parts = {name: part for name, part in published.items() if part} or {"test": _all_samples(source, network)}
     numbers = _output_indices(source, parts.values(), config, network.about)
@@ -168,7 +167,7 @@ def _all_samples(source: RawDataset, network: TrainedModel) -> Samples:
         return source.train
     samples, notes = read_evaluation_stream(source.train.stream, network.config.evaluation.samples)
     for note in notes:
-        print_line(f"structlearn: {note}", sys.stderr)
+        print_notice(note)
     return samples
 
 

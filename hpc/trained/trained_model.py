@@ -1,6 +1,5 @@
 """A run's trained model, loaded for inference: on a GPU if there is one."""
 
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -23,7 +22,7 @@ from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained import data_inheritance
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
@@ -57,7 +56,7 @@ class TrainedModel:
     def __init__(self, run_dir: Path, device: torch.device | None = None, size: float | str | None = None) -> None:
         self.finished = finished = load_finished_run(run_dir, plain=False, size=size)
         for text in finished.skipped_checkpoints:
-            print_line(f"structlearn: {text}", sys.stderr)
+            print_notice(text)
         self.config, self.about, self.scaler = finished.config, finished.data, finished.scaler
         self.device = device or default_device()
         self.model = finished.model.to(self.device)

@@ -9,7 +9,7 @@ import typer
 from structlearn import __version__
 from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.recovery.resource_errors import explain_disk_error, explain_memory_error
-from structlearn.hpc.runtime.console import print_line, redirect_to_devnull
+from structlearn.hpc.runtime.console import print_notice, redirect_to_devnull
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.cli import analysis_commands, epilogs, model_epilogs, run_commands, sweep_commands
 from structlearn.jobs.cli.data_commands import data, data_info, data_pack, data_sets, data_verify
@@ -117,4 +117,4 @@ def _print_error(message: str) -> None:
     except ConfigError:  # the launcher's variables are invalid, and the message says so
         launcher = None
     if launcher is None or not launcher.rank:
-        print_line(f"structlearn: {message}", sys.stderr)
+        print_notice(message)

@@ -14,7 +14,7 @@ from typing import IO
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.run_folder import CONFIG_FILE, LOGS_DIR, OUTPUT_LOG
-from structlearn.hpc.runtime.console import SafeOutput, print_line
+from structlearn.hpc.runtime.console import SafeOutput, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.clusters.launchers import launcher_of
@@ -54,7 +54,7 @@ def _run_training(run_dir: Path, resources: Resources, rung: int) -> tuple[int, 
             progress="auto", as_json=False, print_config=False, print_schema=False,
         ), ""  # fmt: skip
     except RunError as error:
-        print_line(f"structlearn: {error}", sys.stderr)
+        print_notice(str(error))
         return error.exit_code, str(error).partition("\n")[0]
     finally:
         del os.environ[RUNG_VARIABLE]

@@ -16,13 +16,13 @@ import errno
 import fcntl
 import os
 import stat
-import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.machine import cores_and_mpi
 from structlearn.hpc.machine.cores_and_mpi import count_cuda_devices
 from structlearn.hpc.machine.gpus import visible_devices_variable
 from structlearn.hpc.runtime.errors import RunError
@@ -158,8 +158,7 @@ def _try_flock(descriptor: int, how: int) -> int | None:
 
 def usable_cores() -> list[str]:
     """Return the ids of the CPU cores in this process's affinity mask. Another mask gives other slots."""
-    numbers = sorted(os.sched_getaffinity(0)) if sys.platform == "linux" else range(os.cpu_count() or 1)
-    return [str(number) for number in numbers]
+    return [str(number) for number in cores_and_mpi.usable_cores()]
 
 
 def visible_gpus(environ: Mapping[str, str] = os.environ) -> list[str]:

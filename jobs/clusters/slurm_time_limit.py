@@ -6,13 +6,12 @@ manual and slurmctld's source, 20.11 to 26.05). Ranks that start later miss it, 
 
 import math
 import os
-import sys
 import time
 from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.sections.durations import parse_seconds
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.jobs.ranks import probes
 from structlearn.jobs.sweep.resources import Resources
 
@@ -31,10 +30,9 @@ def seconds_to_train(resources: Resources) -> float:
     """Return the seconds from now until the job has to signal its ranks to stop."""
     left = _seconds_left(resources)
     if left <= resources.signal_s:
-        print_line(
-            f"structlearn: the job has {left:.0f} s left after its setup, less than resources.signal_s "
-            f"({resources.signal_s}); it trains only briefly, so raise resources.timeout_min",
-            sys.stderr,
+        print_notice(
+            f"the job has {left:.0f} s left after its setup, less than resources.signal_s "
+            f"({resources.signal_s}); it trains only briefly, so raise resources.timeout_min"
         )
     return max(left - resources.signal_s, min(MIN_TRAINING_S, left / 2))
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.run_folder import read_status
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.jobs.clusters.launchers import launcher_of, srun_prefix
 from structlearn.jobs.clusters.slurm import submit_job
@@ -143,7 +143,7 @@ class SlurmJob:
         try:
             requeue_job(job)
         except RunError as error:
-            print_line(f"structlearn: {error}; submitting a new job instead", sys.stderr)
+            print_notice(f"{error}; submitting a new job instead")
             with self.folder.locked():
                 rest = SlurmJob(self.remaining_runs(job), self.resources, self.mpi)
                 runs = [run_dir.name for run_dir in rest.run_dirs]

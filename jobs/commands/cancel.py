@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from structlearn.hpc.run_folder import process_state, read_status
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
 from structlearn.jobs.clusters.run_watcher import SLURM_POLL_S
@@ -134,18 +134,16 @@ def _wait_for_runs(folder: SweepFolder, jobs: Mapping[str, str]) -> None:
     """Wait until the runs in `jobs` (run id to job name) have stopped, or their `resources.signal_s` has run out."""
     planned = folder.runs()
     timeout = max(planned[run].resources.signal_s for run in jobs) + MARK_DELAY_S
-    print_line(
-        f"structlearn: waiting for {len(jobs)} run(s) to stop at a checkpoint, at most {timeout:.0f} s "
-        f"(after Ctrl-C they still stop)",
-        sys.stderr,
+    print_notice(
+        f"waiting for {len(jobs)} run(s) to stop at a checkpoint, at most {timeout:.0f} s "
+        f"(after Ctrl-C they still stop)"
     )
     began = asked = time.monotonic()
     while jobs := {run: job for run, job in jobs.items() if not _has_stopped(folder.run_dir(run))}:
         if time.monotonic() - began > timeout:
-            print_line(
-                f"structlearn: {len(jobs)} run(s) did not stop in time ({', '.join(list(jobs)[:3])}), and may lose "
-                f"their progress since the last checkpoint; resources.signal_s gives runs more time",
-                sys.stderr,
+            print_notice(
+                f"{len(jobs)} run(s) did not stop in time ({', '.join(list(jobs)[:3])}), and may lose "
+                f"their progress since the last checkpoint; resources.signal_s gives runs more time"
             )
             return
         time.sleep(POLL_S)

@@ -13,7 +13,7 @@ from rich.table import Table
 from structlearn.hpc.config.overrides import parse_overrides
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.run_folder import read_status
-from structlearn.hpc.runtime.console import SafeOutput, message_stream, print_line
+from structlearn.hpc.runtime.console import SafeOutput, message_stream, print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.trained_run import (
     SPLIT_NAMES,
@@ -109,7 +109,7 @@ def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], size: str | None,
             if data and not scored and isinstance(error, ConfigError):  # all runs would fail in the same way
                 raise
             errors[run.id] = str(error)
-            print_line(f"structlearn: {run.id}: {error}", sys.stderr)
+            print_notice(f"{run.id}: {error}")
         else:
             print_line(f"{run.id}  {_format_scores(scored[run.id])}  {run.label}", message_stream(as_json))
     print_line(
@@ -134,7 +134,7 @@ def _evaluate_settings(sweep: Path, data: dict[str, Any], size: str | None, *, a
             if len(settings) == 1:
                 raise
             errors.append({"setting": setting.label, "error": str(error)})
-            print_line(f"structlearn: {setting.label}: {error}", sys.stderr)
+            print_notice(f"{setting.label}: {error}")
         else:
             scored.append({"setting": setting.label, **found})
             if not as_json:

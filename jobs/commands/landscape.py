@@ -10,7 +10,7 @@ from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.machine.launcher import detect_launch
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.landscape.request import LandscapeRequest
@@ -104,14 +104,14 @@ def _launch_landscape_ranks(
     if result is not None and not result.missing() and result.options == request.options():
         return 0
     if ended.code != EXIT_STOPPED and not ended.stop_requested:
-        print_line(f"structlearn: a rank was killed or ran out of memory (mpiexec returned {ended.code})", sys.stderr)
+        print_notice(f"a rank was killed or ran out of memory (mpiexec returned {ended.code})")
     return EXIT_STOPPED
 
 
 def _report_stopped(folder: Path, *, as_json: bool) -> None:
     result = LandscapeResult.read(folder)
     done = len(result.scores) if result else 0
-    print_line(f"structlearn: {folder}: stopped with {done:,} point(s) done; {_RESUME_HINT}", sys.stderr)
+    print_notice(f"{folder}: stopped with {done:,} point(s) done; {_RESUME_HINT}")
     if as_json:
         print_line(json.dumps({"state": "stopped", "folder": str(folder), "done": done}), sys.stdout)
 

@@ -12,7 +12,7 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.loading import load_raw_values, resolve_config
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 
@@ -36,7 +36,7 @@ def run_signal(path: Path | None, overrides: Sequence[str]) -> SignalReport:
     if whole.task is not None:
         raise ConfigError("task: signal needs a model from one tensor to logits, without a custom task; leave it out")
     if "sweep" in values:
-        _print_notice("the values under sweep are ignored; give one of them as --KEY VALUE")
+        print_notice("the values under sweep are ignored; give one of them as --KEY VALUE")
     with TemporaryDirectory() as empty:
         config = Config(
             run_dir=empty, seed=whole.seed, epochs=whole.epochs, data=whole.data, model=whole.model,
@@ -47,7 +47,7 @@ def run_signal(path: Path | None, overrides: Sequence[str]) -> SignalReport:
             raise RunError("signal needs torch, not installed here; pip install 'structlearn[train]'")
         from structlearn.hpc.methods.signal_propagation import measure_propagation
 
-        found = measure_propagation(config, _print_notice)
+        found = measure_propagation(config, print_notice)
     keys = [getattr(config.model, key, None) for key in ("activation", "initialisation", "residual_scale")]
     options = "".join(f", {each}" for each in keys if each not in {None, "he", "none"})
     return SignalReport(f"{config.model.name}{options}, on {config.data.name}", str(found), found.as_dict())
@@ -60,7 +60,3 @@ def print_signal_report(measured: SignalReport, picture: Path | None, *, as_json
         return
     drawn = picture or "none; pip install 'structlearn[analysis]' for one"
     print_line(f"{measured.title}\n\n{measured.text}\nfigure: {drawn}", sys.stdout)
-
-
-def _print_notice(text: str) -> None:
-    print_line(f"structlearn: {text}", sys.stderr)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
 from structlearn.jobs.clusters.launchers import launcher_named
@@ -59,11 +59,9 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         for preset in _site_presets(expanded):
             _print_line(f"site preset: {preset}")
     if expanded.earlier:
-        print_line(
-            "structlearn: this sweep keeps the earlier defaults of its runs; a new run_dir has today's", sys.stderr
-        )
+        print_notice("this sweep keeps the earlier defaults of its runs; a new run_dir has today's")
     if expanded.halving and expanded.kind.loss_columns(expanded.runs):
-        print_line(f"structlearn: {LOSSES_DIFFER}", sys.stderr)
+        print_notice(LOSSES_DIFFER)
     _print_warnings(expanded)
     launches = _describe_launches(expanded.runs, cluster)
     if dry_run:
@@ -84,10 +82,9 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         _save_halving_state(folder, halving, promote=expanded.halving is not None)
         begun = any(state.epoch or state.kind == "done" for state in states)
         if modules := find_edited_modules(folder, expanded.kind.source_checksums(expanded.runs), begun=begun):
-            print_line(
-                f"structlearn: the code of {', '.join(modules)} has changed since runs of this sweep were trained with "
-                f"it; if it now gives other results, restore it, or give the sweep a new run_dir",
-                sys.stderr,
+            print_notice(
+                f"the code of {', '.join(modules)} has changed since runs of this sweep were trained with "
+                f"it; if it now gives other results, restore it, or give the sweep a new run_dir"
             )
         with ThreadPoolExecutor(_NUM_THREADS) as pool:
             for _ in pool.map(partial(_prepare_run_folder, folder), expanded.runs, states):
@@ -104,7 +101,7 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
 def _print_warnings(expanded: ExpandedSweep) -> None:
     missing = missing_library_warnings(name for run in expanded.runs for name in run.logger_names)
     for text in (*expanded.kind.warnings(expanded.runs), *missing.values()):
-        print_line(f"structlearn: {text}", sys.stderr)
+        print_notice(text)
 
 
 def _save_halving_state(folder: SweepFolder, halving: HalvingState | None, *, promote: bool) -> None:
@@ -114,7 +111,7 @@ def _save_halving_state(folder: SweepFolder, halving: HalvingState | None, *, pr
     else:
         folder.halving_file.unlink(missing_ok=True)
     if promote and halving and (aside := sum(trial.aside for trial in halving.trials.values())):
-        print_line(f"structlearn: {aside:,} earlier run(s) are not in this file: they no longer compete", sys.stderr)
+        print_notice(f"{aside:,} earlier run(s) are not in this file: they no longer compete")
     if promote or not halving:
         folder.halted_file.unlink(missing_ok=True)
 

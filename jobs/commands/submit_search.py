@@ -1,9 +1,8 @@
 """The part of ``structlearn submit`` and ``retry`` that concerns a search with TPE."""
 
-import sys
 from collections.abc import Sequence
 
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import ClusterName
 from structlearn.jobs.clusters.local import jobs_that_fit
@@ -27,7 +26,7 @@ def check_search(source: SweepSource, cluster: ClusterName) -> tuple[SearchState
     search, sample, warnings = new_search(source, resources)
     search.workers = _count_workers(search, cluster)
     for warning in warnings:
-        _warn(warning)
+        print_notice(warning)
     return search, sample
 
 
@@ -35,7 +34,9 @@ def draw_first_settings(search: SearchState) -> ExpandedSweep:
     """Return the runs that a search has after this submission. Nothing is written. Raises ConfigError."""
     expanded, dropped = plan_search(search)
     if dropped:
-        _warn(f"{dropped:,} earlier setting(s) do not fit this file: the search neither counts nor learns from them")
+        print_notice(
+            f"{dropped:,} earlier setting(s) do not fit this file: the search neither counts nor learns from them"
+        )
     return expanded
 
 
@@ -45,7 +46,7 @@ def save_search(folder: SweepFolder, search: SearchState | None) -> None:
         search.save()
     elif folder.search_file.exists():
         end_search(folder)
-        _warn("this file has no sweep.sampler: tpe, so the folder's search draws no more settings")
+        print_notice("this file has no sweep.sampler: tpe, so the folder's search draws no more settings")
 
 
 def continue_search(
@@ -76,7 +77,3 @@ def _count_workers(search: SearchState, cluster: ClusterName) -> int:
     resources = Resources(**search.file["resources"])
     room = {"debug": 1, "local": jobs_that_fit(resources)} if cluster != "slurm" else {}
     return max(1, min(search.concurrent_runs, resources.parallel, room.get(cluster, resources.parallel)))
-
-
-def _warn(text: str) -> None:
-    print_line(f"structlearn: {text}", sys.stderr)

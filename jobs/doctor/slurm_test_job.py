@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters import slurm
 from structlearn.jobs.clusters.backends import detect_mpi_plugin
@@ -151,7 +151,7 @@ def run_test_job(resources: Resources, limit_s: float) -> list[Finding]:
             except RunError as error:
                 return [rejection_finding(str(error))]
             what = f"{resources.ranks} ranks on {resources.nodes} node(s), --mpi={mpi}"
-            _print_notice(f"job {job}: {what}; waiting for it, at most {limit_s / 60:g} min (Ctrl-C cancels it)")
+            print_notice(f"job {job}: {what}; waiting for it, at most {limit_s / 60:g} min (Ctrl-C cancels it)")
             submitted = time.time()
             status = _wait_for_job(job, folder, time.monotonic() + limit_s)
             found = _collect_findings(job, folder, submitted, status, mpi, resources)
@@ -177,7 +177,7 @@ def _wait_for_job(job: str, folder: Path, until: float) -> JobStatus | None:
         known, reply = _query_job(number, env)
         status = reply or status
         if status and (text := _describe_status(status)) != last_text:
-            _print_notice(f"job {job}: {text}")
+            print_notice(f"job {job}: {text}")
             last_text = text
         if known and (reply is None or reply.state in _FINAL_STATES):
             ended_at = ended_at or now
@@ -228,17 +228,17 @@ def _clean_up(job: str, folder: Path, *, keep: bool) -> None:
         env, until = cluster_environment(cluster), time.monotonic() + SETTLE_S
         _, status = _query_job(number, env)
         if status and status.state not in _FINAL_STATES and not (folder / OUTCOME_FILE).exists():
-            _print_notice(f"cancelling job {job}")
+            print_notice(f"cancelling job {job}")
             if not (result := probes.run_with_timeout(("scancel", number), QUERY_TIMEOUT_S, env)).ok:
                 there = f"--clusters={cluster} " if cluster else ""
-                _print_notice(f"scancel: {result.problem}; do it by hand: scancel {there}{number}")
+                print_notice(f"scancel: {result.problem}; do it by hand: scancel {there}{number}")
         while status and status.state not in _FINAL_STATES and time.monotonic() < until:
             time.sleep(min(POLL_S, 0.5))
             _, status = _query_job(number, env)
     if not keep:
         shutil.rmtree(folder, ignore_errors=True)
         if folder.exists():
-            _print_notice(f"cannot be removed yet: {folder}")
+            print_notice(f"cannot be removed yet: {folder}")
 
 
 @contextlib.contextmanager
@@ -262,7 +262,3 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 def _ignore_signals() -> None:
     for number in _SIGNALS:
         signal.signal(number, signal.SIG_IGN)
-
-
-def _print_notice(text: str) -> None:
-    print_line(f"structlearn: {text}", sys.stderr)

@@ -25,7 +25,7 @@ from structlearn.hpc.config.run_config import ProgressMode
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.machine.launcher import RANKS_VARIABLE, detect_launch
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, is_resumable, read_status
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import end_with_parent
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
@@ -211,7 +211,7 @@ def main() -> int:
             Path(config), (), ranks=int(ranks), progress=progress, as_json=False, print_config=False, print_schema=False
         )
     except RunError as error:
-        print_line(f"structlearn: {error}", sys.stderr)
+        print_notice(str(error))
         return error.exit_code
 
 

@@ -26,7 +26,7 @@ from structlearn.hpc.run_folder import (
     read_status,
     write_final_status,
 )
-from structlearn.hpc.runtime.console import message_stream, print_line
+from structlearn.hpc.runtime.console import message_stream, print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RANK_LOST_MESSAGE, ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.ranks.mpi_launch import check_mpiexec, check_rank_count, launch_ranks
@@ -74,7 +74,7 @@ def _print_config(config: Config, ranks: int | None) -> None:
         if not is_done_without_checkpoint(Path(config.run_dir)):
             check_can_resume(config)
     except ConfigError as error:
-        print_line(f"structlearn: warning: this configuration could not be trained here:\n{error}", sys.stderr)
+        print_notice(f"warning: this configuration could not be trained here:\n{error}")
 
 
 def _check_and_train(
@@ -201,10 +201,10 @@ def _repeat_rank_error(run_dir: Path, status: dict[str, Any], stderr: str, first
     """Print the ranks' last error if mpiexec dropped it, and name the lost rank if the others could not."""
     error, code = status["error"], status["exit_code"]
     if error.partition("\n")[0] not in stderr:  # MPICH's mpiexec drops what it has not read when a rank ends it
-        print_line(f"structlearn: {error}", sys.stderr)
+        print_notice(str(error))
     if RANK_LOST_MESSAGE in error and first.startswith("rank"):
         message = f"{first} was the first to end. {OUT_OF_MEMORY_ADVICE}"
-        print_line(f"structlearn: {message}", sys.stderr)
+        print_notice(message)
         write_final_status(run_dir, status["state"], f"{error}\n{message}", code)
 
 
@@ -247,7 +247,7 @@ def _launch_and_classify(
     can_resume = is_resumable(run_dir)
     remedy = f"run the same command again to {'resume from the last checkpoint' if can_resume else 'start over'}"
     if interrupted_twice:
-        print_line(f"structlearn: interrupted twice, ended without a checkpoint; {remedy}", sys.stderr)
+        print_notice(f"interrupted twice, ended without a checkpoint; {remedy}")
         return 130
     message = f"{first} was ended by a signal (mpiexec returned {code}): killed, out of memory, or see above"
     if stop_requested:  # ranks that are still starting just exit
@@ -255,5 +255,5 @@ def _launch_and_classify(
     code = EXIT_STOPPED if can_resume or stop_requested else 1
     if status.get("state") != "done":  # a finished run stays done, whatever happens to a second launch
         _write_final_status(run_dir, "stopped" if code == EXIT_STOPPED else "failed", message, code)
-    print_line(f"structlearn: {message}; {remedy}{'' if stop_requested else f'. {OUT_OF_MEMORY_ADVICE}'}", sys.stderr)
+    print_notice(f"{message}; {remedy}{'' if stop_requested else f'. {OUT_OF_MEMORY_ADVICE}'}")
     return code

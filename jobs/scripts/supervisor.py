@@ -24,7 +24,7 @@ from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.reporting.loggers import RunLoggers
 from structlearn.hpc.run_folder import STOP_FILE, read_status, try_lock_folder
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.hpc.script.protocol import ScriptLog, begin_attempt, request_stop
@@ -240,7 +240,7 @@ class Supervisor:
 
 def _exit_if_replaced(run_dir: Path, lease: Lease) -> None:
     if not lease.is_still_held():
-        print_line(f"structlearn: {run_dir}: another process has taken this folder; this one ends", sys.stderr)
+        print_notice(f"{run_dir}: another process has taken this folder; this one ends")
         os._exit(1)
 
 
@@ -249,7 +249,7 @@ def main(arguments: Sequence[str]) -> int:
     run_dir, layout = Path(arguments[0]), Layout(*map(int, arguments[1:5]))
     with StopRequest(last=True) as stop, try_lock_folder(run_dir) as lease:
         if lease is None:
-            print_line(f"structlearn: {run_dir}: another process is running in this folder", sys.stderr)
+            print_notice(f"{run_dir}: another process is running in this folder")
             return 1
         if read_status(run_dir).get("state") == "done":
             return 0

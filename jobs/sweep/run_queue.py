@@ -26,7 +26,7 @@ from typing import Final
 
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.run_folder import read_status
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.jobs.sweep.halving_state import HalvingState, resources_key
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.search.drawing import advance_search, runs_needing_workers, take_waiting_run
@@ -148,7 +148,7 @@ class RunQueue:
                 self._submitting.wait(LOCK_TIMEOUT_S)
             self._submitting = subprocess.Popen(line, env=self.env, stdin=subprocess.DEVNULL)
         except (OSError, subprocess.TimeoutExpired) as error:
-            print_line(f"structlearn: no jobs were submitted for waiting runs: {error}", sys.stderr)
+            print_notice(f"no jobs were submitted for waiting runs: {error}")
 
 
 def runs_needing_jobs(state: HalvingState, due: Mapping[str, int]) -> list[str]:

@@ -20,7 +20,7 @@ from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.recovery.abort import abort_command
 from structlearn.hpc.run_folder import LOCK_FILE
-from structlearn.hpc.runtime.console import message_stream, print_line
+from structlearn.hpc.runtime.console import message_stream, print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.startup.process_setup import set_up_process
@@ -151,7 +151,7 @@ def main() -> int:
                 LandscapeRequest(**request), Path(folder), Compute(**compute), stop, as_json=as_json
             )
         except RunError as error:
-            print_line(f"structlearn: {error}", sys.stderr)
+            print_notice(str(error))
             return error.exit_code
 
 

@@ -3,7 +3,6 @@
 import hashlib
 import math
 import os
-import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -22,7 +21,7 @@ from structlearn.hpc.data.dataset import PartName, fingerprints_match
 from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.files.checkpoints.snapshot import take_snapshot
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
-from structlearn.hpc.runtime.console import format_bytes, print_line
+from structlearn.hpc.runtime.console import format_bytes, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.task.evaluation import evaluate_model
@@ -150,10 +149,9 @@ class PointEvaluator:
                     f"{value!s:.60} here; take runs of one network on the same data"
                 )
         if not fingerprints_match(other.fingerprint, self._first.fingerprint) and self._comm.rank == 0:
-            print_line(
-                f"structlearn: {name} has other samples or another split (each seed has its own); all points are "
-                f"measured on those of {self._names[0]}, scaled as there",
-                sys.stderr,
+            print_notice(
+                f"{name} has other samples or another split (each seed has its own); all points are "
+                f"measured on those of {self._names[0]}, scaled as there"
             )
 
     def _check_code(self, name: str, other: nn.Module, loss: float) -> None:
