@@ -80,6 +80,7 @@ MOVED_MODULES: Final = {
     "structlearn.hpc.config.check": "structlearn.hpc.config.checks.all_checks",
     "structlearn.hpc.config.check_record": "structlearn.hpc.config.checks.training_checks",
     "structlearn.hpc.config.check_sparsity": "structlearn.hpc.config.checks.pruning_checks",
+    "structlearn.hpc.config.checks.ignored_options": "structlearn.hpc.config.checks.method_checks",
     "structlearn.hpc.config.choices": "structlearn.hpc.config.catalog",
     "structlearn.hpc.config.data": "structlearn.hpc.config.sections.data",
     "structlearn.hpc.config.devices": "structlearn.hpc.machine.cores_and_mpi",

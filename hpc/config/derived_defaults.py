@@ -16,11 +16,8 @@ from structlearn.hpc.config.pretrained_stem import STEM_KEY, stem_for_weights
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData, Tabular, TextFiles
 from structlearn.hpc.config.sections.model import Lstm, effective_norm
-from structlearn.hpc.config.sections.optimizer import AlraoAdam
-from structlearn.hpc.config.sections.pruning import uses_proximal_steps
-from structlearn.methods.penalties import KinkedPenalty
 from structlearn.methods.scala import Scaled
-from structlearn.methods.unit_pruning import UnitPruning, prunes_by_epochs
+from structlearn.methods.unit_pruning import prunes_by_epochs
 
 STANDARDIZE_KEY: Final = "data.standardize_targets"
 UNTIL_EPOCH_KEY: Final = "pruning.until_epoch"
@@ -120,16 +117,15 @@ def lr_max_for_variational_weights(config: Config, given: Collection[str]) -> Ma
 @_rule
 def lr_max_above_given_lr_min(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Keep Alrao-Adam's earlier upper end where a given `lr_min` leaves no interval below the default one."""
-    applies = isinstance(config.optimizer, AlraoAdam) and config.optimizer.lr_min >= config.optimizer.lr_max
+    options = vars(config.optimizer)
+    applies = config.optimizer.name == "alrao-adam" and options["lr_min"] >= options["lr_max"]
     return {"optimizer.lr_max": defaults.ALRAO_LR_MAX} if applies else {}
 
 
 @_rule
 def clip_proximal_steps(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Let `clip_norm` shorten proximal steps (`optimizer.clip_proximal`). Runs without them keep their identity."""
-    prunes = isinstance(config.pruning, UnitPruning) and uses_proximal_steps(config.pruning, config.optimizer)
-    penalizes = any(isinstance(each, KinkedPenalty) and each.proximal for each in config.penalties)
-    applies = config.optimizer.clip_norm is not None and (prunes or penalizes)
+    applies = config.optimizer.clip_norm is not None and config.proximal_keys
     return {"optimizer.clip_proximal": True} if applies else {}
 
 

@@ -17,7 +17,6 @@ from structlearn.hpc.config.sections.named_unions import (
     tagged_members,
     union_members,
 )
-from structlearn.hpc.config.sections.optimizer import Auto
 from structlearn.hpc.config.sections.pruning import NoPruning
 from structlearn.hpc.config.user_input import RejectedValue
 from structlearn.hpc.config.yaml_limits import decimal_comma_advice
@@ -39,6 +38,7 @@ def explain_validation_error(error: ValidationError, root: Any = Config) -> list
     matched furthest is returned. Line breaks and control characters in a key are escaped.
     """
     lines: dict[str, str] = {}
+    wants_number: set[str] = set()
     for problem in error.errors(include_url=False):
         key, owner, leaf = _resolve_location(problem["loc"], root)
         if any(other.startswith(f"{key}.") for other in lines):
@@ -47,10 +47,16 @@ def explain_validation_error(error: ValidationError, root: Any = Config) -> list
             del lines[shorter]
         if problem["type"] == "float_type" and is_refused_auto(leaf, problem["input"]):
             lines.setdefault(key, f"{key}: got auto; {AUTO_ADVICE}")
-        elif lines.get(key, "").endswith("valid number") and problem.get("ctx") == {"expected": "'auto'"}:
+        elif problem["type"] == "float_type" and key not in lines and not _has_own_advice(problem["input"]):
+            wants_number.add(key)
+        elif key in wants_number and problem.get("ctx") == {"expected": "'auto'"}:
             lines[key] += " or auto"
         lines.setdefault(key, _format_problem(problem, key, owner, leaf))
     return ["".join(each if each.isprintable() else repr(each)[1:-1] for each in line) for line in lines.values()]
+
+
+def _has_own_advice(given: Any) -> bool:
+    return isinstance(given, RejectedValue) or bool(_TIME_OR_COMMA_NUMBER.fullmatch(str(given)))
 
 
 def _format_problem(problem: Any, key: str, owner: Any, leaf: str) -> str:
@@ -86,17 +92,32 @@ def _format_problem(problem: Any, key: str, owner: Any, leaf: str) -> str:
                 f"got {given}; {kind} of your own {'are' if kind == 'data' else 'is'} written package.module:function"
             )
         case _:
-            message = f"got {given}; {problem['msg'][0].lower()}{problem['msg'][1:]}"
-            message = message.replace("valid tuple", "list").replace("tuple", "list").replace(" after validation", "")
-            message = message.replace("valid dictionary", "mapping of keys to values")
+            message = f"got {given}; {_expectation(problem)}"
     return f"{key}: {message}"
+
+
+def _expectation(problem: Any) -> str:
+    """Say what a value should be. Containers have the names of YAML, where pydantic has those of Python."""
+    kind, facts = problem["type"], problem.get("ctx", {})
+    if kind == "tuple_type":
+        return "input should be a list"
+    if kind == "dict_type":
+        return "input should be a mapping of keys to values"
+    if kind in {"too_short", "too_long"}:
+        container = "mapping" if isinstance(problem["input"], dict) else "list"
+        bound, count = ("least", facts["min_length"]) if kind == "too_short" else ("most", facts["max_length"])
+        items = "item" if count == 1 else "items"
+        return f"{container} should have at {bound} {count} {items}, not {facts['actual_length']}"
+    return f"{problem['msg'][0].lower()}{problem['msg'][1:]}"
 
 
 def _unknown_key_advice(owner: Any, leaf: str, known: list[str]) -> str:
     if owner is Config and leaf in SWEEP_SECTIONS:
         return "; it belongs to a sweep, which structlearn submit takes"
-    if owner is Auto and leaf == "lr":
-        return "; auto chooses the learning rate itself, so leave lr out, or take optimizer.name: schedule_free"
+    if getattr(owner, "chooses_lr", False) and leaf == "lr":
+        return (
+            f"; {owner.name} chooses the learning rate itself, so leave lr out, or take optimizer.name: schedule_free"
+        )
     if owner is NoPruning and leaf in {*MEASURES, "sizes"}:
         return "; to prune to a size, add pruning.name: budget"
     if isinstance(owner, type) and issubclass(owner, UnitPruning) and leaf in MEASURES:

@@ -94,9 +94,9 @@ def check_same_experiment(config: Config) -> None:
     """Raise ConfigError, listing the differing keys, if the folder's frozen configuration is another experiment's."""
     run_dir = Path(config.run_dir)
     before = load_frozen_config(run_dir)
-    lines = [] if before is None else identity_differences(before, config)
-    if keys := [line for line in lines if not is_changeable(line.partition(":")[0])]:
-        listed = "\n  ".join(keys)
+    lines = [] if before is None else identity_differences(before, config, skip=is_changeable)
+    if lines:
+        listed = "\n  ".join(lines)
         raise ConfigError(
             f"run_dir: {run_dir} holds a run of another configuration; choose another run_dir, "
             f"or give the same values:\n  {listed}"

@@ -8,7 +8,7 @@ only those of new runs. The keys of the released versions, which are always hash
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import MISSING, fields, is_dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -96,14 +96,14 @@ def hash_identity(identity: Mapping[str, Any]) -> str:
     return hashlib.blake2b(canonical.encode(), digest_size=6).hexdigest()
 
 
-def identity_differences(old: Config, new: Config) -> list[str]:
-    """Return one line for each key of :func:`run_identity` in which two configurations differ."""
+def identity_differences(old: Config, new: Config, skip: Callable[[str], bool] = lambda _: False) -> list[str]:
+    """Return one line for each key of :func:`run_identity` in which two configurations differ, unless it is skipped."""
     before, after = run_identity(old), run_identity(new)
     missing = "(not set)"
     return [
         f"{key}: {before.get(key, missing)!r} in the folder, {after.get(key, missing)!r} given"
         for key in sorted(before.keys() | after.keys())
-        if before.get(key, missing) != after.get(key, missing)
+        if before.get(key, missing) != after.get(key, missing) and not skip(key)
     ]
 
 

@@ -25,6 +25,7 @@ from structlearn.hpc.config.sections.record import RecordConfig
 from structlearn.hpc.config.sections.regularization import PenaltyConfig, RegularizerConfig
 from structlearn.hpc.config.sections.task import TaskSection
 from structlearn.hpc.config.sections.weight_averaging import Ema, Swa
+from structlearn.methods.facts import MethodFacts
 from structlearn.methods.options import Count, Natural, PathText, section
 
 
@@ -158,6 +159,21 @@ class Config:
         other = copy(self)
         object.__setattr__(other, "exchange", exchange)
         return other
+
+    @property
+    def method_sections(self) -> dict[str, MethodFacts]:
+        """The sections that declare facts, by their dotted keys."""
+        sections: dict[str, MethodFacts] = {"optimizer": self.optimizer, "pruning": self.pruning}
+        if self.sparsity is not None:
+            sections["sparsity"] = self.sparsity
+        for key in ("regularizers", "penalties"):
+            sections |= {f"{key}.{number}": method for number, method in enumerate(getattr(self, key))}
+        return sections | {"exchange": self.exchange}
+
+    @property
+    def proximal_keys(self) -> list[str]:
+        """The dotted keys of the methods that take proximal steps."""
+        return [key for key, method in self.method_sections.items() if method.shrinks(sgd=self.optimizer.is_sgd)]
 
     @property
     def custom_sections(self) -> dict[str, CustomSection]:

@@ -24,7 +24,9 @@ def load_user_function(key: str, section: CustomSection) -> Callable[..., Any]:
     Raises:
         ConfigError: there is no such function.
     """
-    if problem := missing_module_problem(key, section):  # unlike a new run, a finished run was not checked beforehand
+    if problem := missing_module_problem(
+        f"{key}.name", section.name
+    ):  # unlike a new run, a finished run was not checked beforehand
         raise ConfigError(problem)
     function: Callable[..., Any] = load_user_object(f"{key}.name", section.name)
     return function

@@ -9,11 +9,9 @@ from functools import partial
 from torch import nn
 from torch.optim import Optimizer
 
-from structlearn.alrao import Alrao
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.exchange import AutoExchange, Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync
-from structlearn.hpc.config.sections.optimizer import PerUnit
+from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync
 from structlearn.hpc.exchange.compressed.gossip import CompressedGossipStrategy
 from structlearn.hpc.exchange.compressed.local_sgd import CompressedLocalSgdStrategy
 from structlearn.hpc.exchange.downpour import DownpourStrategy
@@ -28,7 +26,7 @@ from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy
 from structlearn.hpc.exchange.powersgd import PowerSgdStrategy
 from structlearn.hpc.exchange.strategy import Exchange as Exchange
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
-from structlearn.methods.unit_pruning import UnitRemoval
+from structlearn.torch_utils.model_traits import ModelTraits
 
 
 def build_exchange(  # noqa: PLR0911  one case for each strategy
@@ -36,14 +34,19 @@ def build_exchange(  # noqa: PLR0911  one case for each strategy
 ) -> Exchange:
     """Build the exchange strategy that a configuration selects."""
     seed, deadline_s = config.seed, config.compute.deadline_s
-    drops_heads = isinstance(config.optimizer, PerUnit) and config.optimizer.drop_heads_after is not None
     match config.exchange:
         case NoExchange(consensus_every=every):
             return NoExchangeStrategy(comm, model, pause_schedule, seed=seed, consensus_every=every)
         case Sync() as sync:
-            mixtures = [module for module in model.modules() if isinstance(module, Alrao)]
+            wrappers = [module for module in model.modules() if isinstance(module, ModelTraits)]
             strategy = partial(PowerSgdStrategy, seed=seed) if sync.compress == "powersgd" else SyncStrategy
-            return strategy(comm, model, pause_schedule, sync, lambda: [each.evidence for each in mixtures])
+            return strategy(
+                comm,
+                model,
+                pause_schedule,
+                sync,
+                lambda: [tensor for wrapper in wrappers for tensor in wrapper.summed_tensors()],
+            )
         case PerSyn() as persyn:
             kind = LocalSgdStrategy if persyn.compress == "none" else CompressedLocalSgdStrategy
             return kind(comm, model, optimizer, persyn, pause_schedule, seed=seed)
@@ -52,11 +55,11 @@ def build_exchange(  # noqa: PLR0911  one case for each strategy
         case Gossip() as gossip:
             return GossipStrategy(
                 comm, model, optimizer, gossip, pause_schedule, seed=seed, deadline_s=deadline_s,
-                shrinks=isinstance(config.pruning, UnitRemoval) or drops_heads or config.sparsity is not None,
+                shrinks=config.pruning.removes_units or config.optimizer.drops_heads or config.sparsity is not None,
             )  # fmt: skip
         case Easgd() as elastic:
             return build_easgd(comm, model, elastic, pause_schedule, seed=seed, deadline_s=deadline_s)
         case Downpour() as downpour:
             return DownpourStrategy(comm, model, downpour, pause_schedule, seed=seed, deadline_s=deadline_s)
-        case AutoExchange():
-            raise AssertionError("apply_choice replaces auto before an exchange is built")
+        case _:  # apply_choice replaces auto before an exchange is built
+            raise AssertionError(f"no strategy is known for the exchange {config.exchange.name}")

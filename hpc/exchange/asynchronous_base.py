@@ -9,13 +9,14 @@ from functools import partial
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, count_workers
+from structlearn.hpc.config.sections.exchange import count_workers
 from structlearn.hpc.exchange.messages.consensus_monitor import ConsensusMonitor
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.pause_agreement import PauseAgreement, ProgressReport
 from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
 from structlearn.hpc.exchange.messages.progress_thread import Transport, TransportOptions
 from structlearn.hpc.exchange.strategy import Exchange
+from structlearn.methods.exchange import AsynchronousOptions
 
 
 class AsynchronousExchange(Exchange):
@@ -37,7 +38,7 @@ class AsynchronousExchange(Exchange):
         self,
         comm: Communicator,
         model: nn.Module,
-        config: Gossip | Easgd | Downpour,
+        config: AsynchronousOptions,
         pause_schedule: PauseSchedule,
         *,
         seed: int,

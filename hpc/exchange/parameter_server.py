@@ -12,7 +12,7 @@ from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all, split_like
-from structlearn.hpc.config.sections.exchange import Downpour, Easgd
+from structlearn.hpc.config.sections.exchange import ServerOptions
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
@@ -55,7 +55,7 @@ class ParameterServerExchange(AsynchronousExchange):
         self,
         comm: Communicator,
         model: nn.Module,
-        config: Easgd | Downpour,
+        config: ServerOptions,
         pause_schedule: PauseSchedule,
         *,
         seed: int,

@@ -2,8 +2,9 @@
 
 To add a strategy:
 
-1. In ``hpc/config/sections/exchange.py``, add a section with its keys, and its tag in `ExchangeConfig`. Options that
-   `prepare` takes too are in ``structlearn/methods/exchange.py``.
+1. Declare its options, facts and rules in one class. If `prepare` takes it too, that is an `ExchangeMethod` in
+   ``structlearn/methods/exchange.py``, with a line in ``structlearn/methods/__init__.py``. Otherwise it is an
+   `ExchangeOptions` in ``hpc/config/sections/exchange.py``, listed in `ExchangeConfig`.
 2. Add a module here with a subclass of `SynchronousExchange`, `AsynchronousExchange`, `ParameterServerExchange` or
    `Exchange`. Put its state into `state_dict`, count what it sends, and prune its copies of the model in `restructure`.
    If the consensus is not the mean of the ranks, override `consensus_weights` and `copy_center_into`, so that another

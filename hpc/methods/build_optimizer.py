@@ -1,29 +1,24 @@
-"""Build the configured optimizer: one of torch.optim in its fastest implementation, Alrao's, or a custom one.
+"""Build the configured optimizer: one of torch.optim in its fastest implementation, a method's, or a custom one.
 
-To add a built-in optimizer (users can name any other by its import path):
-
-1. In ``hpc/config/sections/optimizer.py``, add a subclass of `OptimizerSection`, and its tag in `OptimizerConfig`.
-2. Add a case to `build_optimizer`. An update rule that torch lacks is a `torch.optim.Optimizer` in ``structlearn/``,
-   which knows nothing of ranks or files; with a rate for each unit, it is a `PerUnit`. If it needs hooks or changes
-   what is evaluated, it is also a method, as `auto` is in ``structlearn/methods/schedule_free.py``.
-3. Refuse what it cannot be combined with in ``hpc/config/checks/optimizer_checks.py``.
-4. Test the update rule against its definition, and that a resumed run ends bit-identical.
+To add an optimizer, see `OptimizerMethod` in ``structlearn/methods/optimizer_method.py``. Test its update rule against
+its definition, and that a resumed run ends bit-identical.
 """
 
 import inspect
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from structlearn.hpc.config.checks.method_checks import method_problems
+from structlearn.hpc.config.checks.optimizer_checks import optimizer_problems
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.optimizer import (
     Adagrad,
     Adam,
-    Alrao,
-    AlraoAdam,
     CustomOptimizer,
     OptimizerConfig,
     Prodigy,
@@ -40,13 +35,37 @@ from structlearn.hpc.methods.optim.parameter_groups import (
     divide_parameters,
 )
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.methods.optimizer_method import OptimizerMethod, find_optimizer_method, mark_auto_decay
 from structlearn.methods.options import initial_decay
-from structlearn.methods.schedule_free import ScheduleFreeMethod
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
-from structlearn.torch_utils.seeding import seed_for
 from structlearn.torch_utils.sparse_gradients import densify_gradients
 from structlearn.training import Training
-from structlearn.training.compatibility import check_optimizer
+from structlearn.training.compatibility import check_optimizer, summarize_optimizer
+
+
+def load_optimizer_method(config: Config) -> OptimizerMethod | None:
+    """Return the method that ``optimizer`` names, built in or by its import path; None for a plain optimizer.
+
+    Raises:
+        ConfigError: a custom method refuses its options, or its facts do not fit the run.
+    """
+    section = config.optimizer
+    if not isinstance(section, CustomOptimizer):
+        return find_optimizer_method([section])
+    try:
+        named = load_user_function("optimizer", section)
+    except ConfigError:  # an export needs no optimizer; for a training, building it reports this
+        return None
+    if not (isinstance(named, type) and issubclass(named, OptimizerMethod)):
+        return None
+    try:
+        method = named(**section.optimizer_options())
+    except (TypeError, ValueError) as error:
+        raise ConfigError(f"optimizer: {error}") from error
+    problems = [*method_problems(config, None, method), *optimizer_problems(config, method)]
+    if problems:
+        raise ConfigError(problems)
+    return method
 
 
 def build_checked_optimizer(
@@ -61,15 +80,19 @@ def build_checked_optimizer(
         rank: this rank.
         notify: called with messages for the user.
     """
-    model = training.model
-    optimizer = build_optimizer(config.optimizer, model, config.seed, rank, user)
+    model, method = training.model, find_optimizer_method(training.methods)
+    optimizer = build_optimizer(config.optimizer, model, config.seed, rank, user, method)
     parts = divide_parameters(config.optimizer, model, user)
     for part in parts:
-        if isinstance(part.section, CustomOptimizer | Prodigy):
+        if method is None and isinstance(part.section, CustomOptimizer | Prodigy):
             try_optimizer(config, model, part, _build_part)
+    # A class's own defaults, such as its weight decay, show only now.
+    problems = list(method_problems(config, None, method, summarize_optimizer(optimizer, config.optimizer.name)))
+    if problems:
+        raise ConfigError(problems)
     try:
         check_optimizer(optimizer, model, training.methods)
-    except ValueError as error:  # such as weight decay that is a class's own default, which no configuration shows
+    except ValueError as error:
         raise ConfigError(f"optimizer: {error}") from error
     for line in (*describe_frozen(model), *describe_groups(config.optimizer, parts)):
         notify(line)
@@ -77,7 +100,12 @@ def build_checked_optimizer(
 
 
 def build_optimizer(
-    config: OptimizerConfig, model: nn.Module, seed: int = 0, rank: int = 0, user: UserParameters | None = None
+    config: OptimizerConfig,
+    model: nn.Module,
+    seed: int = 0,
+    rank: int = 0,
+    user: UserParameters | None = None,
+    method: OptimizerMethod | None = None,
 ) -> Optimizer:
     """Build the configured optimizer for all trainable parameters of a model.
 
@@ -90,35 +118,50 @@ def build_optimizer(
         seed: the run's seed, for random learning rates.
         rank: this rank, for random learning rates that differ between ranks.
         user: the model's parameters before methods changed it; None: they have not.
+        method: the result of :func:`load_optimizer_method`; by default the section, if that is a method.
     """
     if not any(parameter.requires_grad for parameter in model.parameters()):
         raise RunError("model: it has no parameter that can be trained; give one that has")
-    if isinstance(config, Alrao | AlraoAdam):
-        return config.optimizer(model, seed_for(seed, "rates", *([rank] if config.rates == "per_rank" else [])))
+    method = method or find_optimizer_method([config])
+    if method is not None and method.decay == "weights":
+        config = replace(config, decay="weights")  # it may be the default of a custom method
     parts = divide_parameters(config, model, user or UserParameters(model))
+    if method is not None:
+        (part,) = parts
+        optimizer = method.build(model, _param_groups(part), seed, rank)
+        _check_group_options(part, optimizer)
+        return _apply_layer_decay(part, optimizer)
     built = [_build_part(part) for part in parts]
     alone = len(parts) == 1 and not isinstance(parts[0].section, CustomOptimizer | Prodigy)
     return built[0] if alone else CombinedOptimizer(built)
 
 
-def _build_part(part: OptimizerPart) -> Optimizer:
-    groups = [
-        {"params": list(each.parameters.values()), **each.options, **({} if each.decays else {"weight_decay": 0.0})}
-        for each in part.groups
+def _param_groups(part: OptimizerPart) -> list[dict[str, Any]]:
+    return [
+        {"params": list(group.parameters.values()), **group.options, **({} if group.decays else {"weight_decay": 0.0})}
+        for group in part.groups
     ]
+
+
+def _build_part(part: OptimizerPart) -> Optimizer:
+    groups = _param_groups(part)
     if isinstance(part.section, CustomOptimizer):
         optimizer = _build_custom(part.key, part.section, groups)
         _check_custom(part, optimizer)
-    elif isinstance(part.section, ScheduleFreeMethod):
-        optimizer = part.section.optimizer(groups)
+        _check_group_options(part, optimizer)
     elif isinstance(part.section, Prodigy):
         optimizer = _build_prodigy(part.section, groups)
     else:
         optimizer = _build_builtin(part.section, groups)
+        mark_auto_decay(optimizer, part.section.weight_decay)
     if isinstance(optimizer, torch.optim.SparseAdam):
         optimizer.register_step_pre_hook(_make_gradients_sparse)
-    elif not isinstance(part.section, CustomOptimizer | ScheduleFreeMethod):
+    elif not isinstance(part.section, CustomOptimizer):
         optimizer.register_step_pre_hook(_make_gradients_dense)
+    return _apply_layer_decay(part, optimizer)
+
+
+def _apply_layer_decay(part: OptimizerPart, optimizer: Optimizer) -> Optimizer:
     factors = {parameter: each.lr_factor for each in part.groups for parameter in each.parameters.values()}
     for group in optimizer.param_groups:
         group["lr"] = float(group["lr"]) * next((factors.get(each, 1) for each in group["params"]), 1)
@@ -198,7 +241,7 @@ def _build_custom(key: str, config: CustomOptimizer, groups: list[dict[str, Any]
 
 
 def _check_custom(part: OptimizerPart, optimizer: Optimizer) -> None:
-    """Raise ConfigError if an optimizer needs more than ``step()``, has no learning rate, or ignores an option."""
+    """Raise ConfigError if an optimizer needs more than ``step()``, or has no learning rate."""
     subject = f"{part.key}.name: {part.section.name}"
     closure = inspect.signature(optimizer.step).parameters.get("closure")
     if closure is not None and closure.default is inspect.Parameter.empty:
@@ -213,6 +256,10 @@ def _check_custom(part: OptimizerPart, optimizer: Optimizer) -> None:
         )
     if not all(isinstance(group.get("lr"), int | float | torch.Tensor) for group in optimizer.param_groups):
         raise ConfigError(f"{subject} has no number lr in its param_groups, which a schedule scales; give it an lr")
+
+
+def _check_group_options(part: OptimizerPart, optimizer: Optimizer) -> None:
+    """Raise ConfigError if a group has an option that the optimizer would ignore."""
     for group in part.groups:
         if unknown := sorted(group.options.keys() - optimizer.defaults.keys()):
             raise ConfigError(

@@ -15,6 +15,7 @@ from structlearn.hpc.config.sections.regularization import CustomMethod
 from structlearn.hpc.config.user_code import call_user_function
 from structlearn.hpc.methods import build_model
 from structlearn.hpc.methods.build_model import DataSizes
+from structlearn.hpc.methods.build_optimizer import load_optimizer_method
 from structlearn.hpc.methods.module_modes import enter_training_mode
 from structlearn.hpc.methods.optim.freezing import check_head_is_trained, freeze_parameters
 from structlearn.hpc.methods.sparsity_levels import MaskFromFile
@@ -35,8 +36,8 @@ def configured_methods(config: Config) -> dict[str, Method]:
     found: dict[str, Method] = {"pruning.name": config.pruning}
     if (sparsity := config.sparsity) is not None:
         found["sparsity.name"] = MaskFromFile(**vars(sparsity)) if isinstance(sparsity, MaskFile) else sparsity
-    if isinstance(config.optimizer, Method):
-        found["optimizer.name"] = config.optimizer
+    if (optimizer := load_optimizer_method(config)) is not None:
+        found["optimizer.name"] = optimizer
     for number, each in enumerate(config.regularizers):
         if isinstance(each, CustomMethod):
             found[f"regularizers.{number}.name"] = _custom_method(number, each)

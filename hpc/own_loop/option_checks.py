@@ -6,38 +6,39 @@ from typing import Any
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.checks.distributed_checks import compression_problems, gossip_problems, persyn_problems
+from structlearn.hpc.config.checks.distributed_checks import gossip_matrix_problems
 from structlearn.hpc.config.run_config import Config
-from structlearn.methods.exchange import gossip
+from structlearn.methods.facts import Context
 from structlearn.methods.method import Method
-from structlearn.methods.sparsity import Sparsity
-from structlearn.methods.unit_pruning import UnitRemoval
+from structlearn.training.compatibility import refuse_problems
 
 
 def check_exchange_options(config: Config, methods: Sequence[Method], world_size: int) -> None:
-    """Raise ValueError if the options of the exchange do not fit each other, the ranks, or the other methods."""
-    name = type(config.exchange).__name__
-    for problem in (*persyn_problems(config), *gossip_problems(config, world_size), *compression_problems(config)):
-        raise ValueError(f"{name}: {problem.replace('exchange.', '').replace('persyn', name)}")
-    for each in methods:
-        if isinstance(each, Sparsity):
-            raise ValueError(  # noqa: TRY004  each alone is of the right type
-                f"{each.name} does not work with {name} in your own loop; use DistributedDataParallel, or "
+    """Raise ValueError if the exchange does not fit the ranks, or a method needs pauses that a user's loop lacks."""
+    context = Context(ranks=world_size)
+    name = context.label(config.exchange)
+    refuse_problems(methods, context)
+    for problem in gossip_matrix_problems(config, world_size, f"{name}: matrix"):
+        raise ValueError(problem)
+    for method in methods:
+        if method.masks_weights:
+            raise ValueError(
+                f"{method.name} does not work with {name} in your own loop; use DistributedDataParallel, or "
                 f"structlearn.train"
             )
-        if isinstance(each, UnitRemoval) and each.size_target is None:
+        if method.removes_units and method.needs_validation:
             raise ValueError(
-                f"{each.name} removes units at the ends of epochs, which does not work with {name} in your own loop; "
+                f"{method.name} removes units at the ends of epochs, which does not work with {name} in your own loop; "
                 f"prune to a size, with methods.budget(...) or the option target, or use structlearn.train"
             )
 
 
 def check_transport(config: Config, comm: Communicator) -> None:
-    """Raise ValueError if the launcher's processes cannot gossip."""
-    if isinstance(config.exchange, gossip) and comm.size > 1 and not comm.has_channels:
+    """Raise ValueError if the launcher's processes cannot send messages to single ranks."""
+    if config.exchange.is_asynchronous and comm.size > 1 and not comm.has_channels:
         raise ValueError(
-            "gossip needs MPI, but these processes were started by a launcher of torch.distributed; start them with "
-            "mpiexec or srun, or use methods.local_sgd(...)"
+            f"{config.exchange.name} needs MPI, but these processes were started by a launcher of torch.distributed; "
+            f"start them with mpiexec or srun, or use methods.local_sgd(...)"
         )
 
 

@@ -66,7 +66,8 @@ NORM_NOISE_SHIFT: Final = 0.5
 NORM_NOISE_SCALE: Final = 1.25
 NORM_NOISE_SPREAD: Final = 0.1
 AUTO_DECAY_START: Final = 1e-20
-"""The weight decay that an optimizer is built with for `auto`. It has no effect, and marks the groups to adjust."""
+"""The weight decay that an optimizer is built with for `auto`. It is also the least that `auto` sets: too small to
+have an effect, but unlike 0 it keeps the optimizer on one code path."""
 REVE_STRENGTH: Final = 1e-4
 REVE_VARIANCE: Final = 1e-2
 REVE_SAMPLES: Final = 12

@@ -19,6 +19,7 @@ from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed
 from structlearn.torch_utils.example_inputs import place_arguments
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.model_traits import user_layer_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -250,7 +251,8 @@ def _fixed_layer_note(structure: Structure) -> str:
     if not fixed:
         return ""
     largest = max(fixed, key=lambda name: sizes.get(name, 0))
-    return f". The largest layer whose units cannot be removed is {largest}: {structure.fixed[largest]}"
+    shown = user_layer_name(structure.model, largest)
+    return f". The largest layer whose units cannot be removed is {shown}: {structure.fixed[largest]}"
 
 
 def _pruned_copy(structure: Structure, plan: Plan) -> nn.Module:

@@ -6,8 +6,9 @@ from pydantic import Field, Strict, model_validator
 from pydantic_core import ArgsKwargs
 
 from structlearn.arguments import method_defaults as defaults
+from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Setting
-from structlearn.methods.optimizer_method import OptimizerMethod
+from structlearn.methods.optimizer_method import OptimizerMethod, nesterov_problems
 from structlearn.methods.options import Count, Flag, Fraction, NonNegative, Positive, Text, section
 from structlearn.methods.task_kinds import refuse_tasks
 
@@ -71,6 +72,12 @@ class AllRates(OptimizerMethod):
             if getattr(self, option) != getattr(AllRates, option):
                 yield option, "it has no effect with heads: 1, where no copies are weighted; leave it out"
 
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Refuse an empty interval of learning rates."""
+        if self.lr_min > self.lr_max:
+            upper = context.setting(self, "lr_max", self.lr_max)
+            yield "lr_min", f"got {self.lr_min:g}, above {upper}; rates are drawn from the interval between them"
+
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Wrap the model in Alrao, which has one copy of the output layer for each of several learning rates."""
         from structlearn.alrao import Alrao
@@ -84,12 +91,6 @@ class AllRates(OptimizerMethod):
     def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":  # type: ignore[override]
         """Return the optimizer, with per-unit learning rates drawn from `seed`."""
         raise NotImplementedError
-
-    def optimizer_class(self) -> "type[PerUnit]":
-        """Return the base class of optimizers with a rate for every unit."""
-        from structlearn.alrao import PerUnit
-
-        return PerUnit
 
     def build(self, model: "nn.Module", groups: "Iterable[Any]", seed: int | None, rank: int = 0) -> "PerUnit":
         """Return the optimizer, which finds the units in the model."""
@@ -135,6 +136,11 @@ class alrao(AllRates):
         from structlearn.alrao import SGD
 
         return SGD(model, momentum=self.momentum, nesterov=self.nesterov, **self._optimizer_options(seed))
+
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Also refuse Nesterov's momentum without a momentum."""
+        yield from super().own_problems(context)
+        yield from nesterov_problems(self, context)
 
 
 @section

@@ -38,6 +38,8 @@ class bn_lasso(UnitPruning):
     """Add a scaling before each layer, as `scala` does, and a BatchNorm after each layer that has none; then train with
     ``optimizer: {name: sgd, lr: 1, momentum: 0}``. null: leave the model as it is."""
 
+    penalizes_scales = True
+
     def shrinks(self, *, sgd: bool) -> bool:
         """Return whether the method takes proximal steps: by default, whenever the optimizer allows them."""
         return sgd if self.proximal is None else self.proximal

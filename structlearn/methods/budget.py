@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import Field
 
 from structlearn.arguments.sizes import ALL_UNITS, UnitKind
+from structlearn.methods.facts import Context, MethodFacts, OptionProblems
 from structlearn.methods.method import Setting
 from structlearn.methods.options import Flag, section
 from structlearn.methods.size_target import AnySize, SizeTarget
@@ -83,6 +84,12 @@ class budget(UnitRemoval, SizeTarget):
 
     def _earlier_sizes(self) -> tuple[float | str, ...]:
         return self.sizes
+
+    def problems_beside(self, other: MethodFacts, context: Context) -> OptionProblems:
+        """Refuse a second teacher."""
+        if self.distill and other.has_teacher:
+            reason = f"it has a teacher already ({context.locate(other, 'teacher')})"
+            yield "distill", f"true makes the uncut model teach the model, but {reason}; leave one out"
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer | None":
         """Attach the distillation from the uncut model."""

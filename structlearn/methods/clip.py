@@ -38,9 +38,9 @@ class Clipping(StepHook):
     """A step hook that clips the gradients of all parameters except Alrao's heads."""
 
     def __init__(self, model: "nn.Module", norm: float, *, shorten: bool) -> None:
-        from structlearn.alrao import Heads
+        from structlearn.torch_utils.model_traits import model_traits
 
-        heads = {id(each) for part in model.modules() if isinstance(part, Heads) for each in part.parameters()}
+        heads = {id(head) for module in model.modules() for head in model_traits(module).head_parameters().values()}
         self.parameters = [parameter for parameter in model.parameters() if id(parameter) not in heads]
         self._norm, self._shorten = norm, shorten
 

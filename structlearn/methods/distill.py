@@ -59,6 +59,8 @@ class distill(Method):
     temperature: Positive = defaults.DISTILLATION_TEMPERATURE
     """The logits of both models are divided by it. A higher one gives more weight to the unlikely classes."""
 
+    has_teacher = True
+
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model, and try the teacher on the example, if there is one."""
         from structlearn import regularizers

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn.methods.method import Method, Setting, resolve_layer_names
+from structlearn.methods.method import LayerRegularizer, Setting, resolve_layer_names
 from structlearn.methods.options import Flag, Fraction, Layers, section
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @section
-class dropconnect(Method):
+class dropconnect(LayerRegularizer):
     """Set each weight of a linear layer to 0 with some probability, with a new mask for each batch.
 
     The others are scaled up, so that their expectation stays the same. In evaluation nothing is set to 0.

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Literal
 
-from structlearn.methods.method import Method, Setting, resolve_layer_names
+from structlearn.methods.method import LayerRegularizer, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, section
 
 if TYPE_CHECKING:
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 @section
-class dropout(Method):
+class dropout(LayerRegularizer):
     """Set each input of a linear layer to 0 with some probability, independently for each example.
 
     The others are scaled up, so that their expectation stays the same. In evaluation nothing is set to 0.

@@ -1,10 +1,10 @@
 """The `local_sgd` and `gossip` methods: ranks train their own copies of a model, and exchange weights now and then."""
 
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field, Strict
 
-from structlearn.methods.facts import MethodFacts
+from structlearn.methods.facts import Context, MethodFacts, OptionProblems
 from structlearn.methods.method import Method
 from structlearn.methods.options import Count, PathText, Positive, section
 
@@ -22,8 +22,49 @@ class ExchangeOptions(MethodFacts):
         return False
 
 
+class AsynchronousOptions(ExchangeOptions):
+    """The options that every exchange declares whose ranks do not wait for each other."""
+
+    consensus_every: int | None
+    progress: Literal["thread", "inline"]
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether it sends messages between single ranks."""
+        return True
+
+
 class ExchangeMethod(ExchangeOptions, Method):
-    """Base class of the methods by which ranks share their weights. :mod:`structlearn.hpc.exchange` implements them."""
+    """Base class of the methods by which ranks share their weights. :mod:`structlearn.hpc.exchange` implements them.
+
+    A subclass may declare `momentum` and `compress` as options.
+    """
+
+    momentum: Literal["keep", "mix", "reset"] = "keep"
+    compress: Compression = "none"
+    with_compression: ClassVar[dict[str, tuple[object, ...]]] = {"momentum": ("keep",)}
+    """The options that `compress` restricts, with the values that it allows."""
+
+    @property
+    def has_anchor(self) -> bool:
+        """Whether the ranks hold shared weights, against which they measure their changes."""
+        return self.compress != "none"
+
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Refuse the options that have no meaning with `compress`."""
+        for option, allowed in self.with_compression.items():
+            value = getattr(self, option)
+            if self.compress != "none" and value not in allowed:
+                compress, values = context.setting(self, "compress", self.compress), " or ".join(map(str, allowed))
+                yield option, f"got {value}, but {compress} works only with {values}; leave one of the two out"
+
+    def problems_beside(self, other: MethodFacts, context: Context) -> OptionProblems:
+        """Refuse to discard an optimizer's essential state, or to move masked weights."""
+        if self.momentum == "reset" and not other.can_reset:
+            lost = "the average of the weights" if other.averages_weights else "more than running averages"
+            yield "momentum", f"reset would discard {lost}, which {context.label(other)} keeps in its state; take keep"
+        if self.compress == "sign" and other.masks_weights:
+            yield "compress", f"sign would move the weights that {other.name} holds at zero; use int8"
 
 
 @section
@@ -77,9 +118,27 @@ class local_sgd(ExchangeMethod):
         """Whether the ranks do more than average their weights."""
         return self.outer_lr != 1 or self.outer_momentum != 0
 
+    @property
+    def has_anchor(self) -> bool:
+        """Whether changes are compressed, or applied by an outer step."""
+        return super().has_anchor or self.has_outer_step
+
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Also require exactly one of `tau` and `rate`, and `compress` for a `delay`."""
+        yield from super().own_problems(context)
+        if self.tau is None and self.rate is None:
+            advice = "give the steps between two averagings, or the fraction of the steps after which there is one"
+            yield "tau", f"missing; {context.label(self)} needs it, or {context.option(self, 'rate')}: {advice}"
+        if self.tau is not None and self.rate is not None:
+            tau = context.setting(self, "tau", self.tau)
+            yield "rate", f"got {self.rate:g}, beside {tau}; both say how often weights are averaged: leave one out"
+        if self.delay is not None and self.compress == "none":
+            compress = context.option(self, "compress")
+            yield "delay", f"got {self.delay}, but only {compress} overlaps with steps; give both"
+
 
 @section
-class gossip(ExchangeMethod):
+class gossip(ExchangeMethod, AsynchronousOptions):
     """Send the weights to another rank at random steps, without waiting (GoSGD; Blot 2018, algorithms 3 and 4).
 
     Ranks train asynchronously, so results are not deterministic. An epoch ends when together they have made its steps.
@@ -141,4 +200,14 @@ class gossip(ExchangeMethod):
     has up to four neighbors, or two with `peers: ring`.
     """
 
-    is_asynchronous = True
+    with_compression = ExchangeMethod.with_compression | {
+        "payload": ("float32",),
+        "slices": (1,),
+        "peers": ("uniform", "ring"),
+    }
+
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Also require a `matrix` exactly if `peers` needs one."""
+        yield from super().own_problems(context)
+        if (self.peers == "matrix") != (self.matrix is not None):
+            yield "matrix", f"got {self.matrix}, with {context.setting(self, 'peers', self.peers)}; one needs the other"

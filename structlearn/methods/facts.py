@@ -1,6 +1,12 @@
-"""What the options of a method declare about it, so that other code need not know its class."""
+"""What the options of a method declare about it, and what the rules in ``rules.py`` know beside that."""
 
-from typing import ClassVar
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import ClassVar, Literal, NamedTuple
+
+Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation", "custom"]
+OptionProblems = Iterator[tuple[str, str]]
+"""Pairs of an option and a reason, as in :class:`Problem`."""
 
 
 class MethodFacts:
@@ -18,14 +24,26 @@ class MethodFacts:
     """Whether it computes the task's loss itself, so that a custom one cannot be used."""
     supports_groups: ClassVar[bool] = True
     """Of an optimizer: whether it takes parameter groups."""
-    can_reset: ClassVar[bool] = True
+    can_reset: bool = True
     """Of an optimizer: whether its state may be set to zero during training."""
     chooses_lr: ClassVar[bool] = False
     """Of an optimizer: whether it finds one learning rate for all parameters, on which `lr` is only a factor."""
     has_lr_per_unit: ClassVar[bool] = False
     """Of an optimizer: whether each unit has a random learning rate, so that some are meant to diverge."""
+    removes_units: ClassVar[bool] = False
+    """Whether it is structured pruning."""
+    masks_weights: ClassVar[bool] = False
+    """Whether it holds single weights at zero."""
+    has_teacher: ClassVar[bool] = False
+    """Whether it learns from the model that its option `teacher` gives."""
+    is_replicated: ClassVar[bool] = False
+    """Of an exchange: whether all ranks hold the same model after every step."""
+    penalizes_scales: ClassVar[bool] = False
+    """Whether its penalty is on the scales of BatchNorms, and not on the weights of layers."""
     undecayed: ClassVar[str] = ""
     """Description of the method's parameters that must not have weight decay; empty if there are none."""
+    decay_option: ClassVar[str] = ""
+    """The option that replaces weight decay then, if there is one."""
 
     @property
     def has_auto_strength(self) -> bool:
@@ -41,3 +59,102 @@ class MethodFacts:
     def is_asynchronous(self) -> bool:
         """Of an exchange: whether it sends messages between single ranks, which only MPI carries."""
         return False
+
+    @property
+    def adds_scaling(self) -> bool:
+        """Whether it inserts scaling layers, which are designed for the learning rate 1."""
+        return getattr(self, "scaling", None) is not None
+
+    @property
+    def penalized_layers(self) -> set[str] | None:
+        """The layers to which its penalty is limited; None: all."""
+        return None
+
+    def shrinks(self, *, sgd: bool) -> bool:
+        """Return whether the method takes proximal steps, given whether the optimizer is torch's SGD."""
+        return False
+
+    def own_problems(self, context: "Context") -> OptionProblems:
+        """Yield (option, reason) for each option that contradicts another one, or the context."""
+        yield from ()
+
+    def problems_beside(self, other: "MethodFacts", context: "Context") -> OptionProblems:
+        """Yield (option, reason) for each option that the facts of a method in the same training rule out."""
+        yield from ()
+
+    def overridden_options(self) -> OptionProblems:
+        """Yield (option, reason) for each option that another option overrides. New trainings reject these.
+
+        A pair of options that a release has accepted belongs in :meth:`unused_options`.
+        """
+        yield from ()
+
+    def unused_options(self, trained: Callable[[], bool]) -> OptionProblems:
+        """Yield (option, reason) for each option that was set but has no effect. These cause a warning.
+
+        Args:
+            trained: Returns whether the model is pretrained.
+        """
+        yield from ()
+
+
+class Problem(NamedTuple):
+    """A reason to refuse a training."""
+
+    method: MethodFacts
+    option: str
+    """The option at fault; empty for several. With "name" it is the method, which is then the subject of `reason`."""
+    reason: str
+    """What was given, why that fails, and what to do."""
+
+
+@dataclass
+class OptimizerSummary(MethodFacts):
+    """What the rules need to know of an optimizer, whether it is configured or built. None: not known yet."""
+
+    name: str
+    is_sgd: bool
+    lr: float | None
+    weight_decay: float | str | None
+    can_reset: bool = True
+
+    key = "optimizer"
+
+
+@dataclass(frozen=True)
+class Context:
+    """What is known of a training beside its methods; None: not known yet. It also spells what a message names.
+
+    The spelling here is that of `prepare`. A configuration has a subclass, which writes dotted keys.
+    """
+
+    task: Task | None = None
+    custom_loss: str = ""
+    """The argument or key that gives a custom loss; empty if there is none."""
+    ranks: int | None = None
+    optimizer: OptimizerSummary | None = None
+
+    sgd: ClassVar[str] = "torch.optim.SGD"
+    task_option: ClassVar[str] = "task"
+
+    def label(self, method: MethodFacts) -> str:
+        """Spell a method. The `name` of an exchange is its released key, which may differ from its function."""
+        return type(method).__name__ if method.key == "exchange" else method.name
+
+    def option(self, method: MethodFacts, option: str) -> str:
+        """Spell an option within a sentence."""
+        return option
+
+    def setting(self, method: MethodFacts, option: str, value: object) -> str:
+        """Spell an option with a value."""
+        return f"{option}={value!r}"
+
+    def locate(self, method: MethodFacts, option: str) -> str:
+        """Spell an option at the start of a message."""
+        return f"{self.label(method)}: {option}" if option else self.label(method)
+
+    def describe(self, problem: Problem) -> str:
+        """Return the message for a problem."""
+        if problem.option == "name":
+            return f"{self.label(problem.method)} {problem.reason}"
+        return f"{self.locate(problem.method, problem.option)}: {problem.reason}"

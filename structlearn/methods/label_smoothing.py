@@ -28,7 +28,11 @@ class label_smoothing(Method):
         """Attach the regularizer to the model."""
         from structlearn import regularizers
 
-        refuse_tasks(setting, "it is for classes", "regression", "custom")
+        self.check_task(setting)
         if setting.task == "multilabel":
             return regularizers.BinaryLabelSmoothing(model, self.rate)
         return regularizers.LabelSmoothing(model, self.rate, **class_options(model, setting))
+
+    def check_task(self, setting: Setting) -> None:
+        """Refuse a task without classes."""
+        refuse_tasks(setting, "it is for classes", "regression", "custom")

@@ -20,7 +20,8 @@ To add a method:
      ``structlearn/penalties/layer_factors.py``, and its name and layers in
      ``structlearn/penalties/network_penalty.py``.
 
-3. In ``hpc/config/checks/``, refuse what it cannot be combined with, if that is known before a rank starts.
+3. Declare its facts (``structlearn/methods/facts.py``), from which follows what it can be combined with. Rules that
+   concern only this method go into its `own_problems`, `problems_beside` and `check_task`.
 4. Test its formula against one that is written from the publication. Then add it to the common tests:
 
    - pruning: ``tests/unit/hpc/methods/test_structured_pruning.py`` and ``tests/parallel/test_pruning.py``;
@@ -28,10 +29,12 @@ To add a method:
    - a penalty: `by_hand` in ``tests/unit/structlearn/penalties/test_network_penalty.py``.
 """
 
+from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
-from structlearn.methods.facts import MethodFacts
+from structlearn.methods.facts import Context, MethodFacts, OptionProblems
+from structlearn.methods.facts import Task as Task  # noqa: PLC0414
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -45,7 +48,6 @@ if TYPE_CHECKING:
     from structlearn.sparse.weight_scores import Batches
     from structlearn.structure import Example, Plan, Structure
 
-Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation", "custom"]
 DEFAULT_SHARE: Final = 0.1
 """Default strength of a penalty, as a fraction of the strength of the corresponding prior."""
 
@@ -108,6 +110,14 @@ class MissingArgumentError(ValueError):
     """A method needs an argument of `prepare` that was not given."""
 
 
+class OptionError(ValueError):
+    """An option of a method does not suit the task."""
+
+    def __init__(self, option: str, reason: str) -> None:
+        super().__init__(f"{option}: {reason}")
+        self.option, self.reason = option, reason
+
+
 class Method(MethodFacts):
     """Base class of training methods: the options, and the hooks that apply the method to a model.
 
@@ -134,20 +144,8 @@ class Method(MethodFacts):
         if not is_option and not hasattr(cls, "name"):
             cls.name = cls.__name__
 
-    def overridden_options(self) -> "Iterator[tuple[str, str]]":
-        """Yield (option, reason) for each option that another option overrides. New trainings reject these.
-
-        A pair of options that a release has accepted belongs in :meth:`unused_options`.
-        """
-        yield from ()
-
-    def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
-        """Yield (option, reason) for each option that was set but has no effect. These cause a warning.
-
-        Args:
-            trained: Returns whether the model is pretrained.
-        """
-        yield from ()
+    def check_task(self, setting: Setting) -> None:
+        """Raise ValueError if the method does not suit the task. Its hook calls this, as data may decide the task."""
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Return the model with the layers that the method needs; it may be modified in place."""
@@ -166,6 +164,18 @@ class Method(MethodFacts):
         return None
 
 
+class LayerRegularizer(Method):
+    """A regularizer with the option `layers`."""
+
+    layers: tuple[str, ...] | None
+
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Refuse a layer that is named twice."""
+        for name, times in Counter(self.layers).items():
+            if times > 1:
+                yield "layers", f"{name} is named twice, and would count twice; name it once"
+
+
 def overridden_share(method: Any) -> "Iterator[tuple[str, str]]":
     """Yield the option `share` if it was set together with `strength`, which overrides it (:meth:`Setting.share`)."""
     if method.strength is not None and method.share != DEFAULT_SHARE:
@@ -181,9 +191,9 @@ def overridden_share(method: Any) -> "Iterator[tuple[str, str]]":
 
 def unwrap_alrao(model: "nn.Module") -> "nn.Module":
     """Return the model without its Alrao wrapper, if any, so that its layers have their original names."""
-    from structlearn.alrao import Alrao
+    from structlearn.torch_utils.model_traits import model_traits
 
-    return model.model if isinstance(model, Alrao) else model
+    return model_traits(model).model
 
 
 def resolve_layer_names(layers: "Sequence[str] | None", model: "nn.Module") -> list[str] | None:

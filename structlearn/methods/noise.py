@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import Field, Strict
 
 from structlearn.arguments import method_defaults as defaults
-from structlearn.methods.method import Method, Setting, resolve_layer_names
+from structlearn.methods.method import LayerRegularizer, Method, OptionError, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, NonNegative, Positive, section
 from structlearn.methods.task_kinds import class_options, refuse_tasks
 
@@ -38,7 +38,7 @@ class input_noise(Method):
 
 
 @section
-class weight_noise(Method):
+class weight_noise(LayerRegularizer):
     """Gaussian noise on weights during training, drawn for each batch.
 
     In a custom task, the loss must call the whole model, not only its parts.
@@ -96,12 +96,8 @@ class label_noise(Method):
         """Attach the regularizer to the model."""
         from structlearn import regularizers
 
-        refuse_tasks(setting, "it changes the targets of a built-in loss", "custom")
-        regression = setting.task == "regression"
-        if (self.rate if regression else self.deviation) is not None:
-            key, wanted = ("rate", "deviation") if regression else ("deviation", "rate")
-            raise ValueError(f"this is a {setting.task}, which takes {wanted} and no {key}")
-        if regression:
+        self.check_task(setting)
+        if setting.task == "regression":
             if self.deviation is None:
                 return regularizers.LabelNoise(model, deviation=_DEFAULT_LABEL_NOISE)
             unit = 1.0 if setting.deviation is None else setting.deviation
@@ -110,6 +106,16 @@ class label_noise(Method):
         if setting.task == "multilabel":
             return regularizers.BinaryLabelNoise(model, rate)
         return regularizers.LabelNoise(model, rate, **class_options(model, setting))
+
+    def check_task(self, setting: Setting) -> None:
+        """Refuse a custom task, and the option that is for the other kind of targets."""
+        refuse_tasks(setting, "it changes the targets of a built-in loss", "custom")
+        wrong, wanted = ("rate", "deviation") if setting.task == "regression" else ("deviation", "rate")
+        value = getattr(self, wrong)
+        if value is not None:
+            raise OptionError(
+                wrong, f"got {value:g}, but this is a {setting.task}, which takes {wanted} and no {wrong}; leave it out"
+            )
 
 
 _DEFAULT_LABEL_NOISE = 0.1

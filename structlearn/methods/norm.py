@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.sizes import UnitKind
+from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Setting, is_torch_sgd
 from structlearn.methods.options import Flag, Fraction, NonNegative, section
 from structlearn.methods.unit_pruning import UnitPruning, units_field
@@ -50,11 +51,14 @@ class norm(UnitPruning):
         """Return whether the method takes proximal steps: by default, whenever the optimizer allows them."""
         return sgd and self.penalty != "l2" if self.proximal is None else self.proximal
 
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Also refuse `mix` for a penalty that is no mixture."""
+        yield from super().own_problems(context)
+        if self.mix is not None and self.penalty != "sparse_group_lasso":
+            yield "mix", f"it is for the penalty sparse_group_lasso, not for {self.penalty}; leave it out"
+
     def _pruner(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "StrengthPruner":
         from structlearn.pruning import Norm
-
-        if self.mix is not None and self.penalty != "sparse_group_lasso":
-            raise ValueError(f"mix is for the penalty sparse_group_lasso, not for {self.penalty}; leave it out")
 
         return Norm(
             structure, penalty=self.penalty, strength=setting.share(self.strength), factors=self.factors,

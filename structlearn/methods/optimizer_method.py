@@ -2,7 +2,9 @@
 
 from typing import TYPE_CHECKING, Any, Literal
 
+from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Method
+from structlearn.methods.options import initial_decay
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -68,3 +70,16 @@ class OptimizerMethod(Method):
 def find_optimizer_method(methods: "Iterable[object]") -> OptimizerMethod | None:
     """Return the method that creates the optimizer; None if there is none."""
     return next((method for method in methods if isinstance(method, OptimizerMethod)), None)
+
+
+def mark_auto_decay(optimizer: "Optimizer", weight_decay: object) -> None:
+    """If a new optimizer's `weight_decay` option is `auto`, set `auto_decay` in the groups that have taken it."""
+    if isinstance(weight_decay, str) and weight_decay == "auto":
+        for group in optimizer.param_groups:
+            group["auto_decay"] = group.get("weight_decay") == initial_decay(weight_decay)
+
+
+def nesterov_problems(sgd: Any, context: Context) -> OptionProblems:
+    """Refuse the option `nesterov` without a `momentum`."""
+    if sgd.nesterov and not sgd.momentum:
+        yield "nesterov", f"true needs {context.option(sgd, 'momentum')} above 0"

@@ -72,6 +72,15 @@ class KinkedPenalty(LayerPenalty):
     become exactly 0, and do not hover around it. Needs ``optimizer: {name: sgd}``, with one learning rate.
     """
 
+    @property
+    def penalized_layers(self) -> set[str] | None:
+        """The layers that `factors` names, if it does."""
+        return set(self.factors) if isinstance(self.factors, dict) else None
+
+    def shrinks(self, *, sgd: bool) -> bool:
+        """Return whether the penalty takes proximal steps."""
+        return self.proximal
+
 
 @section
 class l2_penalty(LayerPenalty):
@@ -127,3 +136,5 @@ class bn_lasso_penalty(KinkedPenalty):
     """The sum of absolute values of the scales of BatchNorms. Factors: bayesian sqrt(2); usual 1."""
 
     name: Literal["bn_lasso"] = "bn_lasso"
+
+    penalizes_scales = True

@@ -49,9 +49,13 @@ class reve(Method):
 
         from structlearn import regularizers
 
-        refuse_tasks(setting, "it is for classes", "regression", "custom")
-        refuse_tasks(setting, "it needs one class for each sample", "multilabel")
+        self.check_task(setting)
         return regularizers.Reve(
             model, strength=self.strength, variance=self.variance, samples=self.samples, refresh=self.refresh,
             on=self.on, mixture=self.modes == 2, after=Identity() if setting.task == "segmentation" else None,
         )  # fmt: skip
+
+    def check_task(self, setting: Setting) -> None:
+        """Refuse a task without one class for each sample."""
+        refuse_tasks(setting, "it is for classes", "regression", "custom")
+        refuse_tasks(setting, "it needs one class for each sample", "multilabel")

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import Setting
-from structlearn.methods.optimizer_method import OptimizerMethod
+from structlearn.methods.optimizer_method import OptimizerMethod, mark_auto_decay
 from structlearn.methods.options import Fraction, Natural, NonNegative, Positive, initial_decay, section
 
 if TYPE_CHECKING:
@@ -44,9 +44,10 @@ class ScheduleFreeMethod(OptimizerMethod):
 
     def optimizer(self, parameters: "Iterable[Any]") -> "ScheduleFreeAdamW":
         """Return the optimizer for parameters or parameter groups."""
-        return self.optimizer_class()(
-            parameters, weight_decay=initial_decay(self.weight_decay), **self._optimizer_options()
-        )
+        decay = initial_decay(self.weight_decay)
+        optimizer = self.optimizer_class()(parameters, weight_decay=decay, **self._optimizer_options())
+        mark_auto_decay(optimizer, self.weight_decay)
+        return optimizer
 
     def _optimizer_options(self) -> dict[str, Any]:
         raise NotImplementedError

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.sizes import UnitKind
+from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Setting
 from structlearn.methods.options import Fraction, NonNegative, OneOrTwo, Positive, section
 from structlearn.methods.unit_pruning import UnitPruning, units_field
@@ -46,12 +47,21 @@ class shrinknets(UnitPruning):
     init: Literal["positive", "uniform", "normal"] = defaults.SHRINKNETS_INIT
     """Distribution from which switches are drawn at the start: U(0, 1], U(-1, 1) or N(0, 1)."""
 
-    undecayed = "switches"
+    undecayed = "the switches"
+    decay_option = "weight_strength"
 
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `init` if no switches are drawn."""
+        yield from super().unused_options(trained)
         if self.init != defaults.SHRINKNETS_INIT and trained():
             yield "init", "it has no effect on a trained model, whose switches start at 1; leave it out"
+
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Also refuse the options of another `rule`."""
+        yield from super().own_problems(context)
+        for option, rule in (("threshold", "threshold"), ("gamma", "sign_variance")):
+            if getattr(self, option) is not None and self.rule != rule:
+                yield option, f"it is for the rule {rule}, not for {self.rule}; leave it out"
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":
         """Insert a switch after each unit."""
@@ -66,10 +76,6 @@ class shrinknets(UnitPruning):
 
     def _pruner(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "StrengthPruner":
         from structlearn.shrinknets import ShrinkNets
-
-        for option, value, rule in (("threshold", self.threshold, "threshold"), ("gamma", self.gamma, "sign_variance")):
-            if value is not None and self.rule != rule:
-                raise ValueError(f"{option} is for the rule {rule}, not for {self.rule}; leave it out")
 
         return ShrinkNets(
             structure, strength=self.strength, weight_strength=self.weight_strength, p=self.power, rule=self.rule,

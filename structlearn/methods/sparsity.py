@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 from pydantic import Field, Strict
 
 from structlearn.arguments import method_defaults as defaults
+from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Fraction, Layers, Natural, section
 
@@ -34,6 +35,7 @@ class Sparsity(Method):
     """Count the projections of queries, keys and values in `nn.MultiheadAttention` among the linear layers."""
 
     key = "sparsity"
+    masks_weights = True
 
     def sparsifier(self, structure: "Structure", setting: Setting, seed: int | None) -> "Sparsifier":
         """Return the sparsifier, which selects the weights to keep and masks the others."""
@@ -178,6 +180,13 @@ class ticket(Sparsity):
             raise ValueError(f"a rate of {rate:g} takes more than {MAX_ROUNDS} rounds to this share; give a higher one")
         whole = max(0, math.ceil(needed - 1e-9) - 1)
         return [*[rate] * whole, 1 - left / (1 - rate) ** whole]
+
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Refuse options from which no rounds follow."""
+        try:
+            self.rates()
+        except ValueError as error:
+            yield "", str(error)
 
     def sparsifier(self, structure: "Structure", setting: Setting, seed: int | None) -> "Sparsifier":
         """Return the sparsifier for iterative magnitude pruning."""

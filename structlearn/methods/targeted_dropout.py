@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING, Literal
 
 from structlearn.arguments import method_defaults as defaults
-from structlearn.methods.method import Method, Setting, resolve_layer_names
+from structlearn.methods.method import LayerRegularizer, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, section
 
 if TYPE_CHECKING:
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 @section
-class targeted_dropout(Method):
+class targeted_dropout(LayerRegularizer):
     """Set each unit's smallest weights to 0 with some probability, with a new mask for each batch (Gomez et al. 2019).
 
     The model learns to do without them, so that magnitude pruning costs less. In evaluation nothing is set to 0. In a

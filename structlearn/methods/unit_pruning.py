@@ -1,6 +1,5 @@
 """Base classes of the structured pruning methods, with their common options."""
 
-import warnings
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeGuard
 
@@ -9,12 +8,13 @@ from pydantic_core import PydanticCustomError
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.sizes import ALL_UNITS, UnitKind
+from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Positive, section
 from structlearn.methods.size_target import SizeTarget
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from torch.optim import Optimizer
 
@@ -51,6 +51,7 @@ class UnitRemoval(Method):
     """A method that removes units from the model during training."""
 
     key = "pruning"
+    removes_units = True
     units: tuple[UnitKind, ...] = ("channels",)
     """What the method may remove. A subclass declares it as an option, with :func:`units_field`."""
 
@@ -64,9 +65,13 @@ class UnitRemoval(Method):
         """Whether the validation score decides when pruning ends."""
         return self.size_target is None
 
-    def shrinks(self, *, sgd: bool) -> bool:
-        """Return whether the method takes proximal steps, given whether the optimizer is torch's SGD."""
-        return False
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Refuse options that name no size, or contradict each other."""
+        if self.size_target is not None:
+            try:
+                self.size_target.target_sizes()
+            except ValueError as error:
+                yield "" if isinstance(self, SizeTarget) else "target", str(error)
 
 
 @section
@@ -113,6 +118,32 @@ class UnitPruning(UnitRemoval):
         """The size to prune to, if any."""
         return self.target
 
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Refuse proximal steps that make no zeros, and options of a phase that will not come."""
+        yield from super().own_problems(context)
+        if self.shrinks(sgd=False) and getattr(self, "penalty", None) == "l2":
+            reason = f"but the proximal step of {context.setting(self, 'penalty', 'l2')} only scales them"
+            yield "proximal", f"true makes weights exactly 0, {reason}; set it false, or use group_lasso or l1"
+        if self.target is not None:
+            return
+        no_fine_tuning = context.setting(self, "fine_tuning", value=False)
+        if self.fine_tuning:
+            if self.min_lr is not None:
+                yield "min_lr", f"it is for {no_fine_tuning}; leave it out"
+            return
+        if self.until_epoch is not None:
+            yield "until_epoch", f"it is where fine-tuning begins, and {no_fine_tuning} has none; leave it out"
+        least, first = self.min_lr or MIN_LR, context.optimizer.lr if context.optimizer else None
+        if first is not None and first <= least:
+            yield "min_lr", f"the learning rate is {first:g} at first, and min_lr {least:g}; give a smaller min_lr"
+
+    def unused_options(self, trained: "Callable[[], bool]") -> OptionProblems:
+        """Yield `until_epoch` if pruning ends before its first cut."""
+        yield from super().unused_options(trained)
+        if self.until_epoch is not None and self.until_epoch < self.every_epochs:
+            reason = f"units are first removed after epoch {self.every_epochs} (every_epochs), so none will be"
+            yield "until_epoch", f"got {self.until_epoch}, but {reason}; give that or more"
+
     def overridden_options(self) -> "Iterator[tuple[str, str]]":
         """Yield the options that were set and that `target` overrides."""
         if self.target is None:
@@ -146,22 +177,9 @@ class UnitPruning(UnitRemoval):
     def _phase_options(self, optimizer: "Optimizer") -> dict[str, Any]:
         """Return the pruner's arguments that determine when its phases end."""
         if self.fine_tuning:
-            if self.min_lr is not None:
-                raise ValueError("min_lr is for fine_tuning=False; leave it out")
-            if self.until_epoch is not None and self.until_epoch < self.every_epochs:
-                warnings.warn(
-                    f"{self.name}: until_epoch is {self.until_epoch}, but units are first removed after epoch "
-                    f"{self.every_epochs} (every_epochs), so none will be; give that or more",
-                    stacklevel=2,
-                )
             return {"patience": self.patience}
-        if self.until_epoch is not None:
-            raise ValueError("until_epoch is where fine-tuning begins, and fine_tuning is False; leave it out")
-        least = MIN_LR if self.min_lr is None else self.min_lr
         first = max(float(group["lr"]) for group in optimizer.param_groups)
-        if first <= least:
-            raise ValueError(f"the learning rate is {first:g} at first, and min_lr {least:g}; give a smaller min_lr")
-        return {"patience": self.patience, "min_factor": least / first}
+        return {"patience": self.patience, "min_factor": (self.min_lr or MIN_LR) / first}
 
 
 def prunes_by_epochs(method: object) -> TypeGuard[UnitPruning]:

@@ -8,7 +8,13 @@ from pydantic_core import PydanticCustomError
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.prior_data import prior_data
-from structlearn.methods.method import DEFAULT_SHARE, Method, Setting, overridden_share, resolve_layer_names
+from structlearn.methods.method import (
+    DEFAULT_SHARE,
+    LayerRegularizer,
+    Setting,
+    overridden_share,
+    resolve_layer_names,
+)
 from structlearn.methods.options import Count, Layers, NonNegative, Positive, section
 from structlearn.methods.task_kinds import refuse_tasks
 
@@ -34,7 +40,7 @@ PriorOption = Annotated[Literal["gaussian", "laplace"] | dict[str, list[float]],
 
 
 @section
-class variational(Method):
+class variational(LayerRegularizer):
     """Variational inference: each weight is a Gaussian, whose mean and standard deviation are learned.
 
     Weights are drawn for each batch, and the divergence of their distribution from a prior is added to the loss.

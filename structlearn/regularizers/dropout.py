@@ -11,7 +11,7 @@ from structlearn.arguments.checks import check_share
 from structlearn.inspection.fx_graph import sequential_graph, trace_graph
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.regularizers.shadow import linear_layer_names
-from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.model_traits import model_traits, user_layer_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -91,9 +91,11 @@ def _check_layer_names(model: nn.Module, layers: Iterable[str]) -> list[str]:
         raise ValueError(f"dropout: layers names {found or 'no layer'}; name each once, or leave it out for all")
     for name in found:
         if not name or name not in known:
+            shown = user_layer_name(model, name)
+            linear = linear_layer_names(model if shown == name else model_traits(model).model)
             raise ValueError(
-                f"dropout before {name!r}: this model has no such layer; its linear ones are "
-                f"{', '.join(linear_layer_names(model)) or 'none'}"
+                f"dropout before {shown!r}: this model has no such layer; its linear ones are "
+                f"{', '.join(linear) or 'none'}"
             )
     return found
 

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from structlearn.alrao import Heads
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.sparse.prunable_layers import apply_layer_mask
+from structlearn.torch_utils.model_traits import user_layer_name
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
@@ -112,14 +113,15 @@ def chosen(
         return found
     found = [names] if isinstance(names, str) else list(names)
     for name in found:
+        shown = user_layer_name(model, name)
         if not isinstance(layers.get(name), every):
             got = f"is a {type(layers[name]).__name__}" if name in layers else "is not in this model"
             raise ValueError(  # noqa: TRY004  what was given is the name
-                f"{method} can act on {_format_types(every)}, but {name!r} {got}; name others of its layers"
+                f"{method} can act on {_format_types(every)}, but {shown!r} {got}; name others of its layers"
             )
         if not _has_weight_parameter(layers[name]):
             raise ValueError(
-                f"{method} changes weights that are parameters, but that of {name!r} is computed (a parametrization, "
+                f"{method} changes weights that are parameters, but that of {shown!r} is computed (a parametrization, "
                 f"weight_norm or a mask); name others of its layers, or take that away"
             )
     if len(set(found)) < len(found):

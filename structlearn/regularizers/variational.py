@@ -20,6 +20,7 @@ from structlearn.regularizers.shadow import chosen
 from structlearn.scala import Scaled
 from structlearn.sparse.prunable_layers import apply_layer_mask
 from structlearn.torch_utils.model_outputs import find_logits, output_field, with_logits
+from structlearn.torch_utils.model_traits import user_layer_name
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.transposed_linear import TransposedLinear
 
@@ -160,7 +161,8 @@ def _check_untied(model: nn.Module, names: list[str]) -> None:
         other = held.setdefault(id(model.get_submodule(name).weight), name)
         if other != name:
             raise ValueError(
-                f"{name} shares its weight with {other}, which has one posterior; name other layers, or untie them"
+                f"{user_layer_name(model, name)} shares its weight with {user_layer_name(model, other)}, which has one "
+                f"posterior; name other layers, or untie them"
             )
 
 

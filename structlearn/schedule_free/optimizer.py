@@ -52,6 +52,7 @@ class ScheduleFreeAdamW(Optimizer, OptimizerTraits):
     """
 
     is_elementwise = True
+    decays_like_adamw = True
 
     def __init__(
         self,

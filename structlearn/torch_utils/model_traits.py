@@ -79,3 +79,8 @@ def model_traits(model: nn.Module) -> ModelTraits:
     traits = ModelTraits()
     traits.model = model
     return traits
+
+
+def user_layer_name(model: nn.Module, name: str) -> str:
+    """Return the name that a layer has in the user's model, for a message."""
+    return name.removeprefix(model_traits(model).name_prefix)

@@ -16,6 +16,8 @@ class OptimizerTraits:
     param_groups: list[dict[str, Any]]
     is_elementwise = False
     """Whether a zero weight stays zero as long as its gradients are, and the state can be reset by zeroing it."""
+    decays_like_adamw = False
+    """Whether weight decay is decoupled, and the state has Adam's `exp_avg_sq` and `step`."""
     has_unit_rates = False
     """Whether each unit has a learning rate, on which `lr` is a factor."""
 
@@ -42,4 +44,5 @@ def optimizer_traits(optimizer: optim.Optimizer) -> OptimizerTraits:
     traits = OptimizerTraits()
     traits.param_groups = optimizer.param_groups
     traits.is_elementwise = type(optimizer) in _ELEMENTWISE_OPTIMIZERS  # a subclass may have another rule
+    traits.decays_like_adamw = isinstance(optimizer, optim.AdamW)
     return traits

@@ -8,7 +8,7 @@ from torch.optim import SGD, Optimizer
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.inspection.weight_decay import make_param_groups, no_decay_parameters
-from structlearn.methods.optimizer_method import find_optimizer_method
+from structlearn.methods.optimizer_method import find_optimizer_method, mark_auto_decay
 from structlearn.methods.options import initial_decay
 from structlearn.training.compatibility import is_scaled
 
@@ -48,9 +48,12 @@ def create_optimizer(
         lr = defaults.SCALED_SGD_LR if scaled else defaults.SGD_LR
         momentum = defaults.SCALED_SGD_MOMENTUM if scaled else defaults.SGD_MOMENTUM
         factory, options = SGD, {"lr": lr, "momentum": momentum, **options}
-    if "weight_decay" in options:
-        options = {**options, "weight_decay": initial_decay(options["weight_decay"])}
-    return factory(groups, **options)
+    weight_decay = options.get("weight_decay")
+    if weight_decay is not None:
+        options = {**options, "weight_decay": initial_decay(weight_decay)}
+    optimizer = factory(groups, **options)
+    mark_auto_decay(optimizer, weight_decay)
+    return optimizer
 
 
 def optimizer_decay(methods: Sequence[Method], given: Decay) -> Decay:

@@ -6,12 +6,12 @@ import math
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer, RMSprop
+from torch.optim import SGD, Adagrad, Adam, Optimizer, RMSprop
 
 from structlearn.arguments.method_defaults import AUTO_DECAY_START
 from structlearn.penalties import NetworkPenalty
-from structlearn.schedule_free import ScheduleFreeAdamW
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.training.strength_knobs import Knob
 
 if TYPE_CHECKING:
@@ -48,8 +48,8 @@ class _WeightDecayKnob(Knob):
     def __init__(self, groups: list[tuple[Optimizer, int]]) -> None:
         self._groups = groups
         for part, _ in groups:
-            if not isinstance(part, SGD | Adam | AdamW | Adagrad | RMSprop | ScheduleFreeAdamW):
-                raise ValueError(  # noqa: TRY004  it is an optimizer, which does not go with this option
+            if not (isinstance(part, SGD | Adam | Adagrad | RMSprop) or optimizer_traits(part).decays_like_adamw):
+                raise ValueError(
                     f'weight_decay="auto" is for SGD, Adam, AdamW, Adagrad, RMSprop, schedule_free and auto, got '
                     f"{type(part).__name__}; give a number, or take one of these"
                 )
@@ -61,12 +61,13 @@ class _WeightDecayKnob(Knob):
 
     def set(self, strength: float) -> None:
         for part, index in self._groups:
-            part.param_groups[index]["weight_decay"] = max(strength, AUTO_DECAY_START)
+            # The state of an earlier version, once loaded, lacks the flag.
+            part.param_groups[index].update(weight_decay=max(strength, AUTO_DECAY_START), auto_decay=True)
 
 
 def _weighted_squares(optimizer: Optimizer, group: Mapping[str, Any]) -> list[Tensor]:
     """Return each parameter's sum of squares; for decoupled decay, weighted by the denominator of Adam's step."""
-    if not (group.get("decoupled_weight_decay") or isinstance(optimizer, AdamW | ScheduleFreeAdamW)):
+    if not (group.get("decoupled_weight_decay") or optimizer_traits(optimizer).decays_like_adamw):
         return [each.abs().float().square().sum() for each in group["params"]]
     stepped = [(each, state) for each in group["params"] if (state := optimizer.state.get(each))]
     return [
@@ -77,12 +78,12 @@ def _weighted_squares(optimizer: Optimizer, group: Mapping[str, Any]) -> list[Te
 
 
 def find_weight_knobs(hooks: Sequence[StepHook], optimizer: Optimizer) -> list[Knob]:
-    """Return a knob for an automatic penalty, and one for the groups that were built with `AUTO_DECAY_START`."""
+    """Return a knob for an automatic penalty, and one for the groups with `auto_decay`."""
     knobs: list[Knob] = [_PenaltyKnob(each) for each in hooks if isinstance(each, NetworkPenalty) and each.is_automatic]
     groups = [
         (part, index)
         for part in optimizer_parts(optimizer)
         for index, group in enumerate(part.param_groups)
-        if group.get("weight_decay") == AUTO_DECAY_START
+        if group.get("auto_decay")
     ]
     return [*knobs, _WeightDecayKnob(groups)] if groups else knobs

@@ -94,7 +94,7 @@ CONFIGURATION: Final = [
     config(
         "two proximal steps of the same weights",
         "penalties: [{name: l1, proximal: true}, {name: group_lasso, proximal: true}]",
-        "penalties.1.proximal: true is one of two",
+        "penalties.1.proximal: group_lasso and penalties.0.name: l1 both take",
         "sparse_group_lasso",
     ),
     config(
@@ -184,7 +184,7 @@ COMBINATIONS: Final = [
     config(
         "single weights and units pruned at once",
         "sparsity: {name: snip}\npruning: {name: norm}",
-        "sparsity.name: snip and pruning.name: norm",
+        "each of pruning.name: norm, sparsity.name: snip",
         "take one of them",
     ),
     config(

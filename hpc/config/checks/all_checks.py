@@ -2,17 +2,13 @@
 
 from collections.abc import Iterator
 
-from structlearn.hpc.config.checks import ignored_options, pruning_checks, training_checks
+from structlearn.hpc.config.checks import method_checks, pruning_checks, training_checks
 from structlearn.hpc.config.checks.backend_checks import backend_problems
 from structlearn.hpc.config.checks.data_checks import dataset_problems, model_data_problems, unused_data_key_problems
 from structlearn.hpc.config.checks.distributed_checks import (
-    compression_problems,
     device_problems,
     fault_tolerance_problems,
-    gossip_problems,
-    parameter_server_problems,
-    persyn_problems,
-    sync_problems,
+    gossip_matrix_problems,
 )
 from structlearn.hpc.config.checks.metric_checks import metric_problems, monitor_problems
 from structlearn.hpc.config.checks.model_checks import architecture_problems, init_problems
@@ -22,7 +18,7 @@ from structlearn.hpc.config.checks.problems import collect_problems
 from structlearn.hpc.config.checks.pruning_checks import unit_pruning_problems
 from structlearn.hpc.config.checks.regularization_checks import penalty_problems, regularizer_problems
 from structlearn.hpc.config.checks.teacher_checks import teacher_problems
-from structlearn.hpc.config.checks.training_checks import combination_problems, evaluation_problems, swa_problems
+from structlearn.hpc.config.checks.training_checks import combination_problems, evaluation_problems
 from structlearn.hpc.config.exchange_choice.candidates import CANDIDATES, Candidate
 from structlearn.hpc.config.frozen_config import check_run_folder
 from structlearn.hpc.config.run_config import Config
@@ -58,9 +54,9 @@ def _option_problems(config: Config, local_ranks: int | None, world_size: int) -
     """Return the problems that need no look at any file. All checks that concern the exchange belong here."""
     return [
         *combination_problems(config),
-        *optimizer_problems(config),
+        *method_checks.method_problems(config, world_size),
+        *optimizer_problems(config, config.optimizer),
         *precision_problems(config),
-        *training_checks.task_problems(config),
         *unused_data_key_problems(config),
         *evaluation_problems(config),
         *metric_problems(config),
@@ -69,17 +65,12 @@ def _option_problems(config: Config, local_ranks: int | None, world_size: int) -
         *backend_problems(config, local_ranks),
         *architecture_problems(config),
         *init_problems(config),
-        *swa_problems(config),
-        *sync_problems(config),
-        *persyn_problems(config),
-        *gossip_problems(config, world_size),
-        *compression_problems(config),
+        *gossip_matrix_problems(config, world_size),
         *fault_tolerance_problems(config),
-        *parameter_server_problems(config, world_size),
         *unit_pruning_problems(config, world_size),
         *pruning_checks.size_problems(config),
         *pruning_checks.sparsity_problems(config),
-        *ignored_options.overridden_option_problems(config),
+        *method_checks.overridden_option_problems(config),
         *training_checks.record_problems(config, world_size),
         *penalty_problems(config),
         *regularizer_problems(config),
@@ -115,5 +106,5 @@ def _auto_exchange_problems(config: Config, local_ranks: int | None, world_size:
 def custom_module_problems(config: Config) -> Iterator[str]:
     """Check that the modules of custom functions can be found."""
     for key, section in config.custom_sections.items():
-        if problem := missing_module_problem(key, section):
+        if problem := missing_module_problem(f"{key}.name", section.name):
             yield problem

@@ -4,42 +4,40 @@ from collections.abc import Iterator
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Gossip
-from structlearn.hpc.config.sections.optimizer import PerUnit, Prodigy, Sgd, custom_optimizers, group_optimizer
-from structlearn.hpc.config.sections.pruning import uses_proximal_steps
-from structlearn.methods.penalties import KinkedPenalty
-from structlearn.methods.schedule_free import ScheduleFreeMethod
+from structlearn.hpc.config.sections.optimizer import (
+    OptimizerConfig,
+    ParamGroup,
+    Prodigy,
+    custom_optimizers,
+    group_optimizer,
+)
+from structlearn.methods.facts import Context, MethodFacts
 from structlearn.methods.sparsity import ticket
-from structlearn.methods.unit_pruning import UnitPruning
 
 
-def optimizer_problems(config: Config) -> Iterator[str]:
-    """Check that the groups fit the optimizer, and that the methods and the exchange allow them."""
+def optimizer_problems(config: Config, facts: MethodFacts) -> Iterator[str]:
+    """Check the keys that only a run has against the facts of its optimizer: the section's, or a custom method's."""
     optimizer = config.optimizer
-    if isinstance(optimizer, PerUnit):
-        for key in (key for key in ("groups", "layer_decay") if getattr(optimizer, key)):
-            yield (
-                f"optimizer.{key}: {optimizer.name} draws a learning rate for every unit, and has no groups; take "
-                f"another optimizer, or leave {key} out"
-            )
+    if facts.has_lr_per_unit and config.compute.scales_loss:
+        yield (
+            f"compute.precision: float16 skips each step that overflows, and with optimizer.name: "
+            f"{optimizer.name} some units are meant to diverge; take bfloat16, or another optimizer"
+        )
+    if config.record.smoothness_every is not None and (facts.has_lr_per_unit or facts.chooses_lr):
+        reason = "chooses its learning rate itself" if facts.chooses_lr else "has a rate for each unit"
+        yield (
+            f"record.smoothness_every: it tries multiples of optimizer.lr, and {optimizer.name} {reason}; take another "
+            f"optimizer, or leave it out"
+        )
+    if not facts.supports_groups:
+        for key in ("groups", "layer_decay"):
+            if getattr(optimizer, key):
+                yield f"optimizer.{key}: {optimizer.name} has no groups; take another optimizer, or leave {key} out"
         return
-    if isinstance(optimizer, ScheduleFreeMethod):
-        yield from _schedule_free_problems(config)
     if isinstance(optimizer, Prodigy):
         yield from _prodigy_problems(config)
     for number, group in enumerate(optimizer.groups):
-        if group.name is not None and isinstance(optimizer, ScheduleFreeMethod):
-            yield (
-                f"optimizer.groups.{number}.name: got {group.name}, but {optimizer.name} averages all weights, which "
-                f"needs one optimizer for them; leave the group's name out, or take optimizer.name: adamw"
-            )
-            continue
-        try:
-            section = group_optimizer(optimizer, group)
-        except ValueError as error:
-            yield f"optimizer.groups.{number}: {error}"
-            continue
-        if isinstance(section, Sgd) and section.nesterov and not section.momentum:
-            yield f"optimizer.groups.{number}: nesterov: true needs a momentum above 0; give one, or nesterov: false"
+        yield from _group_problems(f"optimizer.groups.{number}", group, optimizer, facts)
     yield from _proximal_problems(config)
     mixes = isinstance(config.exchange, Gossip) and config.exchange.momentum == "mix"
     if mixes and config.sparsity is not None and custom_optimizers(optimizer):
@@ -49,32 +47,37 @@ def optimizer_problems(config: Config) -> Iterator[str]:
         )
 
 
-def _schedule_free_problems(config: Config) -> Iterator[str]:
-    """Check that nothing replaces or discards the average of a Schedule-Free optimizer."""
-    name = config.optimizer.name
-    for key in (key for key in ("ema", "swa") if getattr(config, key) is not None):
+def _group_problems(key: str, group: ParamGroup, optimizer: OptimizerConfig, facts: MethodFacts) -> Iterator[str]:
+    step_options = sorted(group.optimizer_options().keys() - {"weight_decay"})
+    if group.name is not None and facts.has_own_optimizer:
         yield (
-            f"{key}: optimizer.name: {name} already evaluates and exports an average of the weights; leave {key} out, "
-            f"or take another optimizer"
+            f"{key}.name: got {group.name}, but {optimizer.name} needs one optimizer for all weights; leave the "
+            f"group's name out, or take optimizer.name: adamw"
         )
-    if getattr(config.exchange, "momentum", None) == "reset":
+    elif group.name is None and facts.chooses_lr and step_options:
         yield (
-            f"exchange.momentum: reset would discard the average of the weights, which optimizer.name: {name} keeps "
-            f"in its state; take keep or mix"
+            f"{key}: {step_options[0]}: {optimizer.name} chooses its steps for all parameters together, so a group "
+            f"takes only weight_decay and decay; leave it out, or take optimizer.name: schedule_free or adamw"
         )
+    else:
+        try:
+            for option, reason in group_optimizer(optimizer, group).own_problems(Context()):
+                yield f"{key}: {option}: {reason}"
+        except ValueError as error:
+            yield f"{key}: {error}"
 
 
 def _prodigy_problems(config: Config) -> Iterator[str]:
-    """Check that nothing needs to mix or reset Prodigy's state, or to give it several learning rates."""
+    """Check that nothing needs to mix or restart Prodigy's state, or to give it several learning rates."""
     if isinstance(config.sparsity, ticket):
         yield (
             "sparsity.name: ticket restarts the optimizer at each level, and prodigy cannot restart its estimate of "
             "the learning rate; take optimizer.name: auto, or another sparsity"
         )
-    if (momentum := getattr(config.exchange, "momentum", "keep")) != "keep":
+    if getattr(config.exchange, "momentum", None) == "mix":
         yield (
-            f"exchange.momentum: got {momentum}, but the state of optimizer.name: prodigy holds the initial weights, "
-            f"and is scaled by each rank's own learning rate; take keep"
+            "exchange.momentum: got mix, but the state of optimizer.name: prodigy holds the initial weights, "
+            "and is scaled by each rank's own learning rate; take keep"
         )
     if config.optimizer.layer_decay:
         yield (
@@ -85,15 +88,11 @@ def _prodigy_problems(config: Config) -> Iterator[str]:
 
 def _proximal_problems(config: Config) -> Iterator[str]:
     """Check that proximal steps have one length for all parameters. Other checks refuse them without SGD."""
-    optimizer, pruning = config.optimizer, config.pruning
+    optimizer = config.optimizer
     differ = any(each.name or each.optimizer_options().keys() & {"lr", "momentum"} for each in optimizer.groups)
-    if not isinstance(optimizer, Sgd) or not (differ or optimizer.layer_decay):
+    if not optimizer.is_sgd or not (differ or optimizer.layer_decay):
         return
-    keys = ["pruning"] if isinstance(pruning, UnitPruning) and uses_proximal_steps(pruning, optimizer) else []
-    keys += [
-        f"penalties.{n}" for n, each in enumerate(config.penalties) if isinstance(each, KinkedPenalty) and each.proximal
-    ]
-    for key in keys:
+    for key in config.proximal_keys:
         yield (
             f"{key}.proximal: proximal steps need one learning rate and momentum for all parameters, but "
             f"optimizer.{'groups' if differ else 'layer_decay'} gives several; set {key}.proximal: false"
@@ -108,14 +107,7 @@ def precision_problems(config: Config) -> Iterator[str]:
             "compute.cudnn_benchmark: true chooses algorithms by timing them, so results differ between runs, but "
             "compute.deterministic is true; set one of them false"
         )
-    if not compute.scales_loss:
-        return
-    if isinstance(config.optimizer, PerUnit):
-        yield (
-            f"compute.precision: float16 skips each step that overflows, and with optimizer.name: "
-            f"{config.optimizer.name} some units are meant to diverge; take bfloat16, or another optimizer"
-        )
-    if isinstance(config.record.noise_every, int):
+    if compute.scales_loss and isinstance(config.record.noise_every, int):
         yield (
             "record.noise_every: it measures gradients during the backward pass, which compute.precision: float16 "
             "scales; take bfloat16, or give auto"

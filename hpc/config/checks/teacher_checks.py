@@ -9,7 +9,7 @@ from structlearn import methods
 from structlearn.hpc.config.checks.problems import collect_problems
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.custom_code import IMPORT_PATH, CustomSection, missing_module_problem
+from structlearn.hpc.config.sections.custom_code import IMPORT_PATH, missing_module_problem
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -23,8 +23,8 @@ def _check_teacher(key: str, given: str) -> None:
     """Raise ConfigError unless the teacher is a finished run, or a function whose module can be found."""
     path, allowed = Path(given), "give the folder of a run that has ended, or module:function, which returns a model"
     if names_function(given):
-        if problem := missing_module_problem(key, CustomSection(name=given)):
-            raise ConfigError(problem.replace(f"{key}.name", key, 1))
+        if problem := missing_module_problem(key, given):
+            raise ConfigError(problem)
     elif not path.exists():
         raise ConfigError(f"{key}: there is no {given}; {allowed}")
     elif not path.is_dir():
@@ -44,8 +44,6 @@ def teacher_problems(config: Config) -> Iterator[str]:
         if not isinstance(each, methods.distill):
             continue
         key, given = f"regularizers.{number}.teacher", str(each.teacher)
-        if isinstance(config.pruning, methods.budget) and config.pruning.distill:
-            yield f"pruning.distill: true makes the uncut model the teacher, but {key} is {given}; leave one out"
         if Path(given).resolve() == Path(config.run_dir).resolve():
             yield f"{key}: {given} is this run's own run_dir; give another run_dir"
         else:

@@ -1,21 +1,15 @@
-"""Check the optimizer, the learning-rate schedule, weight averaging, evaluation and ``record`` against each other."""
+"""Check the learning-rate schedule, weight averaging, evaluation and ``record`` against each other."""
 
 from collections.abc import Iterator
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync, count_workers
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, PlateauSchedule, StepSchedule, WsdSchedule
-from structlearn.hpc.config.sections.optimizer import Alrao, AlraoAdam, Auto, PerUnit, Prodigy, Sgd
-from structlearn.methods.method import Method
-from structlearn.methods.unit_pruning import prunes_by_epochs
 
 
 def auto_strength_keys(config: Config) -> Iterator[str]:
     """Yield the key of each regularizer, penalty and weight decay whose strength is `auto`."""
-    for section in ("regularizers", "penalties"):
-        for number, each in enumerate(getattr(config, section)):
-            if isinstance(each, Method) and each.has_auto_strength:
-                yield f"{section}.{number}"
+    yield from (key for key, method in config.method_sections.items() if method.has_auto_strength)
     if config.optimizer.weight_decay == "auto":
         yield "optimizer.weight_decay"
 
@@ -30,18 +24,12 @@ def combination_problems(config: Config) -> Iterator[str]:
             yield f"early_stopping: it watches the validation loss, {needs}"
         for key in auto_strength_keys(config):
             yield f"{key}: auto sets the strength from the validation loss, {needs}"
-    if len(keys := [key for key in auto_strength_keys(config) if key.startswith("penalties")]) > 1:
-        yield f"{keys[1]}: its strength is auto, as is that of {keys[0]}; give one of them a number"
-    optimizer = config.optimizer
-    if isinstance(optimizer, Sgd | Alrao) and optimizer.nesterov and optimizer.momentum == 0:
-        yield "optimizer.nesterov: true needs optimizer.momentum above 0"
-    if isinstance(optimizer, Alrao | AlraoAdam):
-        yield from _alrao_problems(config, optimizer)
-        if config.loss is not None:
-            yield (
-                f"loss: optimizer.name: {optimizer.name} mixes the likelihoods of its output layers, so it has its own "
-                f"loss; take another optimizer, or leave loss out"
-            )
+        if config.pruning.needs_validation:
+            yield f"pruning.name: {config.pruning.name} watches the validation accuracy, {needs}"
+    if config.task is not None and config.loss is not None:
+        yield f"loss: {config.task.name} computes the loss itself; leave one of loss and task out"
+    if config.swa is not None and config.early_stopping is not None:
+        yield "early_stopping: it could end the run before the mean of swa begins; leave one of them out"
     yield from _length_problems(config)
 
 
@@ -73,41 +61,6 @@ def _length_problems(config: Config) -> Iterator[str]:
         )
 
 
-def _alrao_problems(config: Config, optimizer: Alrao | AlraoAdam) -> Iterator[str]:
-    """Check the interval of learning rates, and that the exchange allows rates that differ between ranks."""
-    if optimizer.lr_min > optimizer.lr_max:
-        yield (
-            f"optimizer.lr_min: got {optimizer.lr_min:g}, above optimizer.lr_max: {optimizer.lr_max:g}; rates are "
-            f"drawn from the interval between them"
-        )
-    if optimizer.rates == "per_rank" and isinstance(config.exchange, Sync):
-        yield (
-            "optimizer.rates: per_rank gives each rank rates of its own, but exchange.name: sync keeps one network on "
-            "all; use shared, or another exchange"
-        )
-
-
-def task_problems(config: Config) -> Iterator[str]:
-    """Check that nothing else needs to know how a custom task computes its loss."""
-    if config.task is None:
-        return
-    if config.loss is not None:
-        yield f"loss: {config.task.name} computes the loss itself; leave one of loss and task out"
-    if isinstance(config.optimizer, Alrao | AlraoAdam):
-        yield (
-            f"task: optimizer.name: {config.optimizer.name} mixes the likelihoods of its output layers, so it has its "
-            f"own loss; take another optimizer, or leave task out"
-        )
-
-
-def swa_problems(config: Config) -> Iterator[str]:
-    """Check that the ``swa`` average can be the run's final model."""
-    if config.swa is not None and config.ema is not None:
-        yield "swa and ema are each an average of the weights that the run ends with; take one of them"
-    if config.swa is not None and config.early_stopping is not None:
-        yield "early_stopping: it could end the run before the mean of swa begins; leave one of them out"
-
-
 def evaluation_problems(config: Config) -> Iterator[str]:
     """Check that the model is evaluated after every epoch if anything depends on that."""
     if config.evaluation.every_epochs == 1:
@@ -117,7 +70,7 @@ def evaluation_problems(config: Config) -> Iterator[str]:
         yield f"schedule.name: plateau watches the validation loss {needs}, or take another schedule"
     if config.early_stopping is not None:
         yield f"early_stopping: it watches the validation loss {needs}, or leave early_stopping out"
-    if prunes_by_epochs(config.pruning):
+    if config.pruning.needs_validation:
         yield f"pruning.name: {config.pruning.name} is judged by an evaluation {needs}"
 
 
@@ -134,19 +87,7 @@ def record_problems(config: Config, ranks: int) -> Iterator[str]:
             yield f"{got} one rank splits the outputs of its batch, which a task hides; use two ranks, or give auto"
         elif ranks == config.data.batch_size == 1:
             yield f"{got} one rank compares two halves of its batch; raise data.batch_size, or give auto"
-    if record.smoothness_every is None:
-        return
-    if isinstance(config.optimizer, PerUnit):
-        yield (
-            f"record.smoothness_every: it tries multiples of the learning rate, and {config.optimizer.name} has one "
-            f"for each unit; take another optimizer, or leave it out"
-        )
-    if isinstance(config.optimizer, Auto | Prodigy):
-        yield (
-            f"record.smoothness_every: it tries multiples of optimizer.lr, and {config.optimizer.name} chooses its "
-            f"learning rate itself; take another optimizer, or leave it out"
-        )
-    if count_workers(exchange, ranks) < ranks:
+    if record.smoothness_every is not None and count_workers(exchange, ranks) < ranks:
         yield (
             f"record.smoothness_every: the record is that of rank 0, which is the master of {exchange.name} and has no "
             f"batches; take another exchange, or leave it out"

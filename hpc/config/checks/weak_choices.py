@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from structlearn.hpc.config.checks.ignored_options import ignored_option_warnings
+from structlearn.hpc.config.checks.method_checks import ignored_option_warnings
 from structlearn.hpc.config.checks.model_checks import has_scaled_layers
 from structlearn.hpc.config.checks.training_checks import auto_strength_keys
 from structlearn.hpc.config.derived_defaults import SCALED_INIT_STD, SCALED_LAYER_LRS, init_std_has_effect
@@ -11,12 +11,10 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Downpour, count_workers
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, CustomSchedule, goes_by_step
 from structlearn.hpc.config.sections.model import AlexNet, Cnn, Mlp, effective_norm, uses_small_stem
-from structlearn.hpc.config.sections.optimizer import AlraoAdam, Auto, CustomOptimizer, Sgd
+from structlearn.hpc.config.sections.optimizer import CustomOptimizer, Sgd
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import UnitPruning, prunes_by_epochs
 
-ALRAO_ADAM_HIGH_LR: Final = 10.0
-"""The published upper end of Alrao-Adam's rates, at which it trains worse than Alrao (``experiments/defaults``)."""
 FEW_STEPS: Final = 1000
 """With fewer steps than this, SGD trains scaled layers with `init_std: 1` less far than plain ones
 (``experiments/defaults``)."""
@@ -38,11 +36,7 @@ def weak_choice_warnings(config: Config, ranks: int, steps: int) -> Iterator[str
     yield from _init_warnings(config)
     yield from ignored_option_warnings(config)
     yield from _schedule_warnings(config)
-    if isinstance(optimizer, AlraoAdam) and optimizer.lr_max >= ALRAO_ADAM_HIGH_LR:
-        yield (
-            f"optimizer.name: alrao-adam with lr_max: {optimizer.lr_max:g} is less reliable than alrao, and mostly "
-            f"less accurate; the default is {AlraoAdam().lr_max:g}"
-        )
+    yield from optimizer.weak_choices()
     yield from _scaled_layer_warnings(config, steps)
     yield from _auto_strength_warnings(config, steps)
     if isinstance(config.pruning, UnitPruning) and config.penalties:
@@ -127,10 +121,11 @@ def _schedule_warnings(config: Config) -> Iterator[str]:
     """Yield a warning if a schedule is not needed or has no effect, or if one by step seems to be meant by epoch."""
     given_keys = ["name"] * (config.schedule.name != "constant")
     given_keys += [key for key in WARMUP_KEYS if getattr(config.schedule, key)]
-    if isinstance(config.optimizer, Auto) and given_keys:
+    if config.optimizer.chooses_lr and config.optimizer.averages_weights and given_keys:
         yield (
-            f"schedule.{given_keys[0]}: optimizer.name: auto needs neither a schedule nor a warm-up; this one is "
-            f"applied as a factor on the rate that it chooses, so leave schedule out unless you want that"
+            f"schedule.{given_keys[0]}: optimizer.name: {config.optimizer.name} needs neither a schedule nor a "
+            f"warm-up; this one is applied as a factor on the rate that it chooses, so leave schedule out unless you "
+            f"want that"
         )
         return
     by_step = goes_by_step(config.schedule, budget_in_steps=config.steps is not None)

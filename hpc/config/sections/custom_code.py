@@ -42,12 +42,12 @@ def collect_options(cls: Any, given: Any) -> Any:
     return {"name": None, **ours, "options": {**(options or {}), **others}}
 
 
-def missing_module_problem(key: str, section: CustomSection) -> str | None:
+def missing_module_problem(key: str, import_path: str) -> str | None:
     """Return a message if the function's module is neither installed nor in the current folder; otherwise None."""
-    top = section.name.partition(":")[0].partition(".")[0]
+    top = import_path.partition(":")[0].partition(".")[0]
     if Path(f"{top}.py").exists() or Path(top).is_dir() or top in sys.modules or importlib.util.find_spec(top):
         return None
     return (
-        f"{key}.name: no module {top!r} is installed or lies in this folder; "
+        f"{key}: no module {top!r} is installed or lies in this folder; "
         f"install it, or start from the folder that holds {top}.py"
     )

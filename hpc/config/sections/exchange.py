@@ -1,11 +1,12 @@
 """The section ``exchange``: the distributed strategy by which ranks share gradients or weights."""
 
-from typing import Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
-from pydantic import Field, Strict, Tag
+from pydantic import Field, Strict
 
-from structlearn.hpc.config.sections.named_unions import name_discriminator
-from structlearn.methods.exchange import ExchangeOptions, gossip, local_sgd
+from structlearn.hpc.config.sections.named_unions import method_union
+from structlearn.methods.exchange import AsynchronousOptions, ExchangeOptions, gossip, local_sgd
+from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.options import Count, Positive, section
 
 HOST_BUCKET_MB: Final = 2.0
@@ -56,6 +57,8 @@ class Sync(ExchangeOptions):
     Vectors, and matrices that would not shrink to less than half, are sent whole.
     """
 
+    is_replicated = True
+
     @property
     def sent_format(self) -> str:
         """The name of the torch dtype in which gradients are sent."""
@@ -71,13 +74,38 @@ class Sync(ExchangeOptions):
         """The bytes of the largest message of NCCL."""
         return int((self.bucket_mb or NCCL_BUCKET_MB) * 2**20)
 
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Refuse a `rank` or `payload` that does not fit the compression."""
+        if self.compress != "powersgd" and self.rank != Sync.rank:
+            reason = f"exchange.compress is {self.compress}, which has no rank"
+            yield "rank", f"got {self.rank}, but {reason}; set exchange.compress: powersgd, or leave it out"
+        if self.compress == "bf16" and self.payload == "float16":
+            yield "compress", "got bf16, beside exchange.payload: float16; both give a number format: leave one out"
+
 
 PerSyn = local_sgd
 Gossip = gossip
 
 
+class ServerOptions(AsynchronousOptions):
+    """The options that every exchange with a parameter server declares."""
+
+    tau: int
+    master: Literal["beside", "own"]
+
+    @property
+    def has_dedicated_server(self) -> bool:
+        """Whether rank 0 is a parameter server that does not train."""
+        return self.is_asynchronous and self.master == "own"
+
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Require a rank for the server."""
+        if self.has_dedicated_server and context.ranks == 1:
+            yield "master", "own takes a rank that does not train, but there is one only; take two, or beside"
+
+
 @section
-class Easgd(ExchangeOptions):
+class Easgd(ServerOptions):
     """Pull the ranks and a center variable towards each other every ``tau`` steps (EASGD; Blot 2018, section 2.3.3.2).
 
     The center variable is the run's result.
@@ -112,14 +140,22 @@ class Easgd(ExchangeOptions):
         """Whether there is a parameter server."""
         return self.mode == "async"
 
-    @property
-    def has_dedicated_server(self) -> bool:
-        """Whether rank 0 is a parameter server that does not train."""
-        return self.is_asynchronous and self.master == "own"
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Without a server, refuse its options, and a center variable that overshoots."""
+        yield from super().own_problems(context)
+        if self.is_asynchronous:
+            return
+        for option, value, default in (("master", self.master, "beside"), ("progress", self.progress, "thread")):
+            if value != default:
+                yield option, f"{value} is for a master, but exchange.mode: sync has none; leave it out"
+        ranks = context.ranks or 1
+        if self.alpha is not None and self.alpha * ranks > 1:
+            reason = f"{ranks} ranks pull the center at once, and would pull it past them all"
+            yield "alpha", f"got {self.alpha}, but {reason}; use 1 / {ranks} or less, or null for 0.9 / {ranks}"
 
 
 @section
-class Downpour(ExchangeOptions):
+class Downpour(ServerOptions):
     """Send each rank's updates to a parameter server, and continue from its weights (Blot 2018, section 2.3.3.3).
 
     Ranks do so asynchronously. The server's weights are the run's result.
@@ -140,13 +176,6 @@ class Downpour(ExchangeOptions):
     """Steps between two estimates of the distance between the workers' models, for the record's /consensus; null:
     never.
     """
-
-    is_asynchronous = True
-
-    @property
-    def has_dedicated_server(self) -> bool:
-        """Whether rank 0 is a parameter server that does not train."""
-        return self.master == "own"
 
 
 @section
@@ -177,16 +206,10 @@ class AutoExchange(ExchangeOptions):
     name: Literal["auto"] = "auto"
 
 
-ExchangeConfig = Annotated[
-    Annotated[NoExchange, Tag("none")]
-    | Annotated[Sync, Tag("sync")]
-    | Annotated[PerSyn, Tag("persyn")]
-    | Annotated[Gossip, Tag("gossip")]
-    | Annotated[Easgd, Tag("easgd")]
-    | Annotated[Downpour, Tag("downpour")]
-    | Annotated[AutoExchange, Tag("auto")],
-    name_discriminator("sync"),
-]
+if TYPE_CHECKING:
+    ExchangeConfig = ExchangeOptions
+else:
+    ExchangeConfig = method_union("exchange", "sync", NoExchange, Sync, Easgd, Downpour, AutoExchange)
 
 
 def count_workers(exchange: ExchangeOptions, ranks: int) -> int:

@@ -1,7 +1,7 @@
 """Unions of sections from which the key ``name`` selects one, and helpers to inspect them."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import is_dataclass
+from dataclasses import fields, is_dataclass
 from functools import cache
 from types import MappingProxyType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, get_type_hints
@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, 
 from pydantic import Discriminator, Tag
 
 from structlearn import methods
+from structlearn.methods.facts import MethodFacts
 from structlearn.methods.method import Method
 
 CUSTOM_TAG: Final = "custom"
@@ -37,7 +38,7 @@ def name_discriminator(
     return Discriminator(choose)
 
 
-def method_union(key: str, default: str = "", *others: type[Method], custom: type[Method] | None = None) -> Any:
+def method_union(key: str, default: str = "", *others: type[MethodFacts], custom: type[Method] | None = None) -> Any:
     """Return the union of all methods that belong to a configuration key.
 
     Args:
@@ -90,4 +91,5 @@ def section_names(hint: Any) -> Iterator[str]:
 @cache
 def field_types(kind: Any) -> Mapping[str, Any]:
     """Return the annotated type of each key of a section. It is cached: a sweep asks for it in every run."""
-    return get_type_hints(kind, include_extras=True)
+    hints = get_type_hints(kind, include_extras=True)
+    return {field.name: hints[field.name] for field in fields(kind)}

@@ -1,7 +1,8 @@
 """The section ``optimizer``: the update rule and its options."""
 
+from collections.abc import Iterator
 from dataclasses import fields, replace
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, ClassVar, Final, Literal
 
 from pydantic import Field, JsonValue, Strict, Tag, model_validator
 
@@ -10,7 +11,8 @@ from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.spellings import value_aliases
 from structlearn.hpc.config.sections.custom_code import IMPORT_PATH, CustomSection, collect_options
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
-from structlearn.methods.facts import MethodFacts
+from structlearn.methods.facts import Context, MethodFacts, OptionProblems
+from structlearn.methods.optimizer_method import nesterov_problems
 from structlearn.methods.options import Count, Flag, Fraction, Natural, NonNegative, Positive, Text, section
 
 
@@ -81,6 +83,8 @@ class OptimizerSection(MethodFacts):
     `lr` is that of the top layer with parameters in no group. null: none. Not with Alrao or `prodigy`."""
 
     key = "optimizer"
+    is_sgd: ClassVar[bool] = False
+    """Whether it is torch's SGD, whose single step size proximal steps rely on."""
 
     @property
     def needs_validation(self) -> bool:
@@ -91,6 +95,10 @@ class OptimizerSection(MethodFacts):
     def drops_heads(self) -> bool:
         """Whether copies of the output layer are removed during the run."""
         return False
+
+    def weak_choices(self) -> Iterator[str]:
+        """Yield a warning for each value that is known to train worse than the default."""
+        yield from ()
 
 
 @section
@@ -104,6 +112,12 @@ class Sgd(OptimizerSection):
     """Momentum."""
     nesterov: Flag = False
     """Use Nesterov's form of momentum."""
+
+    is_sgd = True
+
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Refuse Nesterov's momentum without a momentum."""
+        return nesterov_problems(self, context)
 
 
 @section
@@ -178,6 +192,12 @@ class PerUnit(OptimizerSection):
         """Whether `drop_heads_after` is given."""
         return self.drop_heads_after is not None
 
+    def problems_beside(self, other: MethodFacts, context: Context) -> OptionProblems:
+        """Refuse rates that differ between replicas."""
+        if self.differs_by_rank and other.is_replicated:
+            reason = f"gives each rank rates of its own, but {context.label(other)} keeps one network on all"
+            yield "rates", f"per_rank {reason}; use shared, or another exchange"
+
 
 @section
 class Alrao(PerUnit, methods.alrao):
@@ -191,6 +211,14 @@ class Alrao(PerUnit, methods.alrao):
 @section
 class AlraoAdam(PerUnit, methods.alrao_adam):
     """Alrao-Adam: Adam with a random learning rate for every unit. Less reliable than Alrao-SGD (Wolinski 2020)."""
+
+    def weak_choices(self) -> Iterator[str]:
+        """Warn of the published upper end of the rates, at which it trains worse (``experiments/defaults``)."""
+        if self.lr_max >= defaults.ALRAO_LR_MAX:
+            yield (
+                f"optimizer.name: alrao-adam with lr_max: {self.lr_max:g} is less reliable than alrao, and mostly "
+                f"less accurate; the default is {AlraoAdam().lr_max:g}"
+            )
 
 
 @section
@@ -278,6 +306,9 @@ class CustomOptimizer(CustomSection, OptimizerSection):
 
     On a resume with another number of ranks, state in the shape of a parameter is averaged; other state is that of the
     last rank.
+
+    A subclass of `structlearn.methods.optimizer_method.OptimizerMethod` is called with the options alone. It is not
+    tried, but checked by the facts that it declares.
     """
 
     lr: NonNegative | None = None
@@ -329,11 +360,6 @@ def group_optimizer(config: OptimizerConfig, group: ParamGroup) -> OptimizerConf
             raise ValueError(f"name: got {name!r}; allowed: {names}, or package.module:Class")
         config = kind(**alias.implies) if alias else kind()
     allowed = [each.name for each in fields(config) if each.name not in {*_SECTION_KEYS, "decoupled"}]
-    if isinstance(config, Auto | Prodigy) and (shared := sorted(options.keys() - {"weight_decay"})):
-        raise ValueError(
-            f"{shared[0]}: {config.name} chooses its steps for all parameters together, so a group takes only "
-            f"weight_decay and decay; leave {shared[0]} out, or take optimizer.name: schedule_free or adamw"
-        )
     if unknown := sorted(options.keys() - set(allowed)):
         raise ValueError(f"unknown key {unknown[0]}; allowed: match, ndim, name, decay, {', '.join(allowed)}")
     return replace(config, groups=(), **options)

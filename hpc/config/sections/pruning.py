@@ -5,12 +5,10 @@ from typing import TYPE_CHECKING, Literal
 
 from structlearn.arguments.sizes import Size
 from structlearn.hpc.config.sections.named_unions import method_union
-from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd
 from structlearn.methods.budget import budget
 from structlearn.methods.method import Method
 from structlearn.methods.options import Flag, PathText, section
 from structlearn.methods.sparsity import AtStart, Sparsity, ticket
-from structlearn.methods.unit_pruning import UnitPruning
 
 
 @section
@@ -24,11 +22,6 @@ if TYPE_CHECKING:
     PruningConfig = Method
 else:
     PruningConfig = method_union("pruning", "none", NoPruning)
-
-
-def uses_proximal_steps(pruning: UnitPruning, optimizer: OptimizerConfig) -> bool:
-    """Return whether the method takes proximal steps; by default, if the optimizer allows them and they make zeros."""
-    return pruning.shrinks(sgd=isinstance(optimizer, Sgd))
 
 
 @section

@@ -4,10 +4,10 @@ from collections.abc import Collection, Iterator
 
 from torch import nn
 
-from structlearn.alrao import Alrao
 from structlearn.hpc.exchange.messages.exchanged_tensors import is_left_out, leave_out_of_exchange
 from structlearn.hpc.methods.optim.name_patterns import check_patterns_match, matches_any, names_by_parameter
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.torch_utils.model_traits import model_traits
 
 
 def freeze_parameters(model: nn.Module, patterns: Collection[str]) -> None:
@@ -35,13 +35,12 @@ def freeze_parameters(model: nn.Module, patterns: Collection[str]) -> None:
 
 def check_head_is_trained(model: nn.Module, patterns: Collection[str]) -> None:
     """Raise ConfigError if Alrao has replaced a frozen output layer by its own, which it trains."""
-    if isinstance(model, Alrao):
-        names = [f"{model.head}.{name}" for name, _ in model.heads.named_parameters()]
-        if matches_any(names, patterns):
-            raise ConfigError(
-                f"model.freeze: it includes the output layer, {model.head}, of which Alrao trains several copies; "
-                f"leave that layer out, or take another optimizer"
-            )
+    traits = model_traits(model)
+    if matches_any(list(traits.head_parameters()), patterns):
+        raise ConfigError(
+            f"model.freeze: it includes the output layer, {traits.head}, of which Alrao trains several copies; "
+            f"leave that layer out, or take another optimizer"
+        )
 
 
 def describe_frozen(model: nn.Module) -> Iterator[str]:

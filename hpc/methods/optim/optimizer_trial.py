@@ -86,7 +86,7 @@ def _refusing(problem: str, remedy: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        reason = str(error).partition("\n")[0].partition("; ")[0] or type(error).__name__
+        reason = str(error) or type(error).__name__
         raise ConfigError(f"{problem} ({reason}); {remedy}") from error
 
 

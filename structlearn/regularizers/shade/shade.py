@@ -18,6 +18,7 @@ from structlearn.regularizers.regularizer import Regularizer, remove_hooks
 from structlearn.regularizers.shade.rectifiers import RectifierFunctionMode, find_rectifier_calls
 from structlearn.regularizers.shade.variance import Moments, latent_variance
 from structlearn.torch_utils.buffer_pool import BufferPool
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.reductions import upcast
 
 if TYPE_CHECKING:
@@ -199,7 +200,7 @@ class Shade(Regularizer):
         head = next((name for name, each in model.named_modules() if output and each is output.layer), None)
         layers = found.layers | ({} if head is None else {head: [head]})
         if factors is not None:
-            _check_factors(factors, layers, head)
+            _check_factors(factors, layers, head, model_traits(self.model).name_prefix)
         watch = self._register_hooks(found)
         if output is not None:
             self._attach_to_logits(output, watch)
@@ -278,9 +279,14 @@ class Shade(Regularizer):
         return watch
 
 
-def _check_factors(factors: Mapping[str, float], layers: dict[str, list[str | None]], head: str | None) -> None:
+def _check_factors(
+    factors: Mapping[str, float], layers: dict[str, list[str | None]], head: str | None, prefix: str
+) -> None:
     """Raise ValueError unless `factors` names layers that SHADE covers, among them `head`, the layer of the logits."""
     known = list(dict.fromkeys(layer for calls in layers.values() for layer in calls if layer is not None))
+    if all(layer.startswith(prefix) for layer in factors):  # a wrapper's prefix, which the user has not written
+        known = [layer.removeprefix(prefix) for layer in known]
+        factors = {layer.removeprefix(prefix): factor for layer, factor in factors.items()}
     if not factors:
         raise ValueError(f"factors names no layer, so SHADE would do nothing; name some of: {', '.join(known)}")
     for layer, factor in factors.items():

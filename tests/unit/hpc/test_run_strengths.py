@@ -136,7 +136,7 @@ def test_neither_the_unit_of_targets_nor_test_samples_change_the_rate(run, tmp_p
         ({"data": {"name": "digits", "validation": 0}}, "regularizers.2: auto sets .* data.validation is 0"),
         ({"penalties": [{"name": "group_lasso", "strength": "auto"}]}, "penalties.0.strength: got auto; auto is for"),
         ({"optimizer": {"name": "alrao", "weight_decay": "auto"}}, "optimizer.weight_decay: got auto; auto is for"),
-        ({"penalties": [{"name": name, "strength": "auto"} for name in ("l1", "l2")]}, "penalties.1: its strength is"),
+        ({"penalties": [{"name": name, "strength": "auto"} for name in ("l1", "l2")]}, "penalties.1.strength: two pen"),
         (
             {"regularizers": [{"name": "shade", "strength": "automatic"}]},
             "regularizers.0.strength: .* number or auto",

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.checks.distributed_checks import sync_problems
+from structlearn.hpc.config.checks.method_checks import method_problems
 from structlearn.hpc.config.checks.training_checks import record_problems
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange import PauseSchedule, build_exchange, powersgd
@@ -260,5 +260,5 @@ def test_bf16_is_the_payload_bfloat16():
 )
 def test_options_that_would_be_ignored_are_refused(sections, key):
     config = validate_config(sections)
-    (problem,) = [*sync_problems(config), *record_problems(config, 2)]
+    (problem,) = [*method_problems(config, 2), *record_problems(config, 2)]
     assert problem.startswith(f"{key}: got")

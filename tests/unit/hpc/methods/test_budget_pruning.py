@@ -293,7 +293,7 @@ def test_a_narrow_strided_convolution_is_neither_channels_last_nor_compiled(runs
         ({"pruning": {"units": ["layers"]}}, "pruning.units: got .* one or more of: channels, heads, width, blocks"),
         ({"pruning": {"units": ["blocks"]}}, "pruning.units: got .* weighed by the channels or heads in it"),
         ({"pruning": {"name": "norm", "units": ["heads", "blocks"]}}, "cannot remove blocks; .* or use budget"),
-        ({"sparsity": {"name": "snip"}}, "each decide which units go"),
+        ({"sparsity": {"name": "snip"}}, "each of .* decides which units go"),
     ],
 )
 def test_mistakes_are_refused_without_a_model(runs, sections, message, tmp_path):

@@ -12,7 +12,6 @@ from torch import nn
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config, resolve_run_config
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.config.sections.pruning import uses_proximal_steps
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.methods import final_model
 from structlearn.hpc.rank import run_rank as run
@@ -472,4 +471,4 @@ def test_a_network_that_cannot_be_cut_is_found_before_it_is_trained(tmp_path):
 )
 def test_proximal_steps_are_taken_where_they_are_right_unless_something_is_said(pruned, optimizer, wanted):
     config = validate_config({"pruning": pruned, "optimizer": {"name": optimizer}})
-    assert uses_proximal_steps(config.pruning, config.optimizer) is wanted
+    assert ("pruning" in config.proximal_keys) is wanted

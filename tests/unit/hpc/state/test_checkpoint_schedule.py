@@ -13,7 +13,7 @@ import torch
 
 from structlearn.hpc import engine
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.checks.ignored_options import ignored_option_warnings
+from structlearn.hpc.config.checks.method_checks import ignored_option_warnings
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.checkpoint import Checkpoint

@@ -175,7 +175,10 @@ def test_a_loss_that_would_have_to_be_trained_is_refused():
 @pytest.mark.parametrize(
     ("sections", "message"),
     [
-        ({"loss": {"name": "my_losses:focal"}, "optimizer": {"name": "alrao"}}, "loss: optimizer.name: alrao mixes"),
+        (
+            {"loss": {"name": "my_losses:focal"}, "optimizer": {"name": "alrao"}},
+            "optimizer.name: alrao has its own loss; leave loss out",
+        ),
         ({"loss": {"name": "nowhere:focal"}}, "loss.name: no module 'nowhere'"),
     ],
 )

@@ -249,3 +249,9 @@ def test_an_unknown_kind_of_decay_and_two_automatic_penalties_are_refused():
         with_decay(torch.optim.Adadelta)
     with pytest.raises(ValueError, match="two penalties have"):
         prepared(m.l1_penalty(strength="auto"), m.l2_penalty(strength="auto"))
+
+
+def test_no_number_makes_weight_decay_automatic():
+    run = structlearn.prepare(nn.Linear(2, 2))
+    run.optimizer(weight_decay=1e-20)
+    assert not run.strengths

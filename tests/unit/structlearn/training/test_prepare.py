@@ -184,8 +184,8 @@ def test_without_fine_tuning_units_go_while_the_rate_falls():
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"fine_tuning": False, "until_epoch": 2}, "until_epoch is where fine-tuning begins"),
-        ({"min_lr": 1e-3}, "min_lr is for fine_tuning=False; leave it out"),
+        ({"fine_tuning": False, "until_epoch": 2}, "until_epoch: it is where fine-tuning begins"),
+        ({"min_lr": 1e-3}, "min_lr: it is for fine_tuning=False; leave it out"),
         ({"fine_tuning": False, "min_lr": 0.2}, "the learning rate is 0.1 at first, and min_lr 0.2; give a smaller"),
     ],
 )
@@ -326,7 +326,7 @@ def test_two_losses_of_one_answer_are_told():
         ([m.l1_penalty()], {"samples": None}, r"l1: .*samples=len\(training_set\)"),
         ([m.norm(), m.scalp()], {}, "each of norm, scalp decides which units go, .*; take one of them"),
         ([m.dropout(), m.dropout(rate=0.1)], {}, "dropout is there twice; give it once"),
-        ([m.alrao()], {"criterion": cross_entropy}, "it has its own loss; give task instead"),
+        ([m.alrao()], {"criterion": cross_entropy}, "has its own loss; leave criterion out and give task instead"),
         ([m.reve()], {"task": "regression"}, "reve does not suit this model: it is for classes"),
         ([], {"task": "clasification"}, "did you mean 'classification'"),
         ([m.dropconnect(layers=["9"]), m.alrao()], {}, "'9' is not in this model"),
@@ -373,8 +373,8 @@ def test_a_regression_of_two_shapes_is_told():
 @pytest.mark.parametrize(
     ("method", "said"),
     [
-        (m.norm(mix=0.3), "mix is for the penalty sparse_group_lasso"),
-        (m.shrinknets(threshold=0.3), "threshold is for the rule threshold, not for sign_variance"),
+        (m.norm(mix=0.3), "mix: it is for the penalty sparse_group_lasso"),
+        (m.shrinknets(threshold=0.3), "threshold: it is for the rule threshold, not for sign_variance"),
     ],
 )
 def test_options_that_would_have_no_effect_are_told(method, said):
@@ -386,8 +386,8 @@ def test_options_that_would_have_no_effect_are_told(method, said):
     ("methods", "make", "said"),
     [
         ([], torch.optim.LBFGS, "LBFGS computes the loss several times a step"),
-        ([m.l1_penalty(proximal=True)], torch.optim.Adam, "take torch.optim.SGD, or proximal=False"),
-        ([m.l1_penalty(proximal=True), m.alrao()], None, "take torch.optim.SGD, or proximal=False"),
+        ([m.l1_penalty(proximal=True)], torch.optim.Adam, "proximal: .*use torch.optim.SGD, or set it false"),
+        ([m.l1_penalty(proximal=True), m.alrao()], None, "proximal: .*use torch.optim.SGD, or set it false"),
         ([m.alrao()], torch.optim.SGD, r"call optimizer\(\) without arguments"),
     ],
 )

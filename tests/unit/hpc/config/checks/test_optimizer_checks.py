@@ -54,8 +54,8 @@ def test_a_configuration_without_an_optimizer_has_sgd():
 @pytest.mark.parametrize(
     ("names", "values", "key", "words"),
     [
-        (["auto", "schedule_free"], {"ema": {}}, "ema", "leave ema out"),
-        (["auto", "schedule_free"], {"swa": {}}, "swa", "leave swa out"),
+        (["auto", "schedule_free"], {"ema": {}}, "ema", "ema exports an average of the weights; take one"),
+        (["auto", "schedule_free"], {"swa": {}}, "swa", "swa exports an average of the weights; take one"),
         (NAMES, local_sgd("reset"), "exchange.momentum", "take keep"),
         (["auto", "schedule_free"], group(name="sgd", lr=0.1), "optimizer.groups.0.name", "one optimizer"),
         (["auto", "prodigy"], group(lr=0.1), "optimizer.groups.0: lr", "only weight_decay and decay"),

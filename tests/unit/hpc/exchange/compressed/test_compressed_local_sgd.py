@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
-from structlearn.hpc.config.checks.distributed_checks import compression_problems
+from structlearn.hpc.config.checks.method_checks import method_problems
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
 from structlearn.hpc.exchange.compressed import compressed_mean
@@ -282,5 +282,5 @@ def test_diloco_is_torchs_nesterov_sgd_on_the_mean_change(size, compress):
     ],
 )
 def test_keys_that_compression_would_ignore_or_break_are_refused(values, message):
-    (problem,) = compression_problems(validate_config(values))
+    (problem,) = method_problems(validate_config(values), 2)
     assert message in problem

@@ -13,6 +13,8 @@ from prodigyopt import Prodigy
 from torch import nn, optim
 from torch.nn import functional
 
+import structlearn
+from structlearn import methods
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config
@@ -25,6 +27,9 @@ from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.methods.ema import MovingAverage
+from structlearn.methods.optimizer_method import OptimizerMethod
+from structlearn.methods.options import Positive, section
 
 STEPS = 4
 MLP = {"name": "mlp", "widths": [12, 8], "norm": "batch"}
@@ -55,6 +60,21 @@ class Forgetful(optim.SGD):
 class Unstorable(optim.SGD):
     def step(self, closure=None):
         self.state["seen"] = {1, 2}
+
+
+@section
+class AveragedAdamax(OptimizerMethod):
+    lr: Positive = 0.1
+
+    averages_weights = True
+    can_reset = False
+    decay = "weights"
+
+    def optimizer(self, parameters):
+        return optim.Adamax(parameters, lr=self.lr, weight_decay=0.01)
+
+    def act(self, model, setting):
+        return MovingAverage(model, 0.5)
 
 
 class Listed(optim.SGD):
@@ -212,6 +232,11 @@ def named(name, **sections):
 
 
 REFUSALS = [
+    (named("mine:AveragedAdamax", ema={}), "^ema: each of optimizer.name: AveragedAdamax, ema exports an average"),
+    (named("mine:AveragedAdamax", exchange={"name": "persyn", "tau": 2, "momentum": "reset"}), "^exchange.momentum"),
+    (groups({"match": "head", "name": "sgd"}, name="mine:AveragedAdamax"), "needs one optimizer"),
+    (groups({"match": "head", "momentum": 0.5}, name="mine:AveragedAdamax"), "groups.0.momentum: .* no such option"),
+    (groups(name="mine:AveragedAdamax", rate=1), "optimizer: AveragedAdamax has no option rate"),
     (named("torch.optim:LBFGS"), "LBFGS needs a closure"),
     (named("torch.optim:Nadam"), "optimizer.name: torch.optim:Nadam cannot be loaded"),
     (named("nowhere:Optimizer"), "optimizer.name: no module 'nowhere'"),
@@ -226,7 +251,7 @@ REFUSALS = [
     (named("mine:Listed", sparsity={"name": "random"}), "cannot follow the removal .*remove_units: false"),
     (named("torch.optim:NAdam", exchange={"name": "persyn", "tau": 2, "momentum": "reset"}), "momentum: keep"),
     (named("torch.optim:Rprop", exchange={"name": "gossip", "rho": 0.5, "momentum": "mix"}), "momentum: keep"),
-    (named("torch.optim:AdamW", pruning={"name": "shrinknets"}), "set weight_decay=0"),
+    (named("torch.optim:AdamW", pruning={"name": "shrinknets"}), "set optimizer.weight_decay: 0"),
     (named("torch.optim:SGD", penalties=[{"name": "l1", "proximal": True}]), "use sgd"),
     (named("prodigy", sparsity={"name": "ticket", "remove_units": False}), "sparsity.name: ticket restarts"),
     (named("schedulefree:AdamWScheduleFree"), "take optimizer.name: schedule_free or auto"),
@@ -368,3 +393,15 @@ def test_only_repeated_overflows_of_the_forward_pass_are_a_divergence(tmp_path, 
         lambda _, __, outputs: outputs * math.inf if engine.state.local_steps + 1 in bad else outputs
     )
     assert finish(engine).state.progress.ended_by == ended_by
+
+
+def test_a_method_from_outside_the_package_builds_the_same_optimizer_in_both_entries(tmp_path):
+    training = finish(start(tmp_path, optimizer={"name": "mine:AveragedAdamax", "lr": 0.01})).components.training
+    model = load_finished_run(tmp_path).model
+    run = structlearn.prepare(model, AveragedAdamax(lr=0.01))
+    for optimizer in (training.active_optimizer, run.optimizer()):
+        assert type(optimizer) is optim.Adamax
+        assert [(group["lr"], group["weight_decay"]) for group in optimizer.param_groups] == [(0.01, 0.01), (0.01, 0)]
+    assert [hook.steps for hook in training.acting] == [3 * STEPS]
+    with pytest.raises(ValueError, match="each of AveragedAdamax, ema exports an average"):
+        structlearn.prepare(model, AveragedAdamax(), methods.ema())

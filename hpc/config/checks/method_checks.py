@@ -1,0 +1,89 @@
+"""Apply the rules of ``structlearn.methods.rules`` to a configuration, and word their problems by dotted keys."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from structlearn import methods
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.run_folder import CONFIG_FILE
+from structlearn.methods.facts import Context, MethodFacts, OptimizerSummary
+from structlearn.methods.rules import find_problems
+
+
+@dataclass(frozen=True)
+class _RunContext(Context):
+    keys: Mapping[int, str] = field(default_factory=dict)
+    """The dotted key of each section, by its id: two sections may be equal."""
+
+    sgd = "sgd"
+    task_option = "data.task"
+
+    def label(self, method: MethodFacts) -> str:
+        return f"{self.option(method, 'name')}: {method.name}" if method.key else method.name
+
+    def option(self, method: MethodFacts, option: str) -> str:
+        key = self.keys.get(id(method), method.key)
+        return f"{key}.{option}" if option else key
+
+    def setting(self, method: MethodFacts, option: str, value: object) -> str:
+        return f"{self.option(method, option)}: {str(value).lower()}"
+
+    def locate(self, method: MethodFacts, option: str) -> str:
+        return self.option(method, option)
+
+
+def method_problems(
+    config: Config, ranks: int | None, method: MethodFacts | None = None, optimizer: OptimizerSummary | None = None
+) -> Iterator[str]:
+    """Yield a message for each reason why the methods of a run cannot train together.
+
+    Args:
+        config: the run.
+        ranks: the number of ranks, if it is known.
+        method: on a rank, the method that a custom ``optimizer.name`` has turned out to be.
+        optimizer: on a rank, the optimizer that was built.
+    """
+    sections, given = config.method_sections, config.optimizer
+    if method is not None:
+        sections["optimizer"] = method
+    if config.ema is not None:
+        sections["ema"] = methods.ema()
+    if config.swa is not None:
+        sections["swa"] = methods.swa(steps=1)  # only its facts are read
+    if optimizer is None:
+        lr = getattr(given, "lr", 1.0)  # without this key, the rate is a factor
+        optimizer = OptimizerSummary(given.name, given.is_sgd, lr, given.weight_decay)
+    task: Any = "custom" if config.task else getattr(config.data, "task", "classification")
+    context = _RunContext(
+        task=None if task == "auto" else task,
+        custom_loss=" and ".join(key for key in ("loss", "task") if getattr(config, key) is not None),
+        ranks=ranks,
+        optimizer=optimizer,
+        keys={id(section): key for key, section in sections.items()},
+    )
+    return map(context.describe, find_problems(list(sections.values()), context))
+
+
+def overridden_option_problems(config: Config) -> Iterator[str]:
+    """Yield a problem for each option that another one overrides, unless the run exists and must stay resumable."""
+    found = [
+        f"{key}.{option}: {reason}"
+        for key, method in config.method_sections.items()
+        for option, reason in method.overridden_options()
+    ]
+    if found and not (Path(config.run_dir) / CONFIG_FILE).exists():
+        yield from found
+
+
+def ignored_option_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning for each option that has no effect."""
+    trained = getattr(config.model, "weights", None) is not None
+    for key, method in config.method_sections.items():
+        for option, reason in (*method.overridden_options(), *method.unused_options(lambda: trained)):
+            yield f"{key}.{option}: {reason}"
+    checkpoint = config.checkpoint
+    if not checkpoint.is_timed and checkpoint.min_interval_s not in {0, type(checkpoint)().min_interval_s}:
+        key = "every_epochs" if checkpoint.every_epochs else "every_steps"
+        yield f"checkpoint.min_interval_s: has no effect, because checkpoint.{key} is set; set that to null"
