@@ -136,12 +136,12 @@ class Method(MethodFacts):
     last: ClassVar[bool] = False
     """Whether to apply the method after the others, because it wraps the whole model or uses their results."""
 
-    def __init_subclass__(cls) -> None:
-        """Default `name` to the class name, unless `name` is a field."""
+    def __init_subclass__(cls, *, is_base: bool = False) -> None:
+        """Default `name` to the class name, unless `name` is a field, or the class is only a base for methods."""
         super().__init_subclass__()
         bases = [base for base in cls.__mro__ if base is not MethodFacts]
         is_option = any("name" in vars(base).get("__annotations__", {}) for base in bases)
-        if not is_option and not hasattr(cls, "name"):
+        if not (is_base or is_option or hasattr(cls, "name")):
             cls.name = cls.__name__
 
     def check_task(self, setting: Setting) -> None:
@@ -164,7 +164,7 @@ class Method(MethodFacts):
         return None
 
 
-class LayerRegularizer(Method):
+class LayerRegularizer(Method, is_base=True):
     """A regularizer with the option `layers`."""
 
     layers: tuple[str, ...] | None

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
 
-class OptimizerMethod(Method):
+class OptimizerMethod(Method, is_base=True):
     """A method that creates the optimizer. A new one is a single file, inside this package or outside it.
 
     Its fields are its options. It implements :meth:`optimizer`, and declares those of the
