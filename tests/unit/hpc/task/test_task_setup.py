@@ -182,7 +182,7 @@ def faulty(mistake):
         (faulty("state"), "only one of state_dict and load_state_dict"),
         (faulty("metrics"), "metrics returned .*return a dict"),
         (faulty("") | {"loss": {"name": "torch.nn:MSELoss"}}, "leave one of loss and task out"),
-        (faulty("") | {"optimizer": {"name": "alrao"}}, "so it has its own loss"),
+        (faulty("") | {"optimizer": {"name": "alrao"}}, "alrao has its own loss; leave task out"),
         (faulty("") | {"regularizers": [{"name": "label_smoothing"}]}, "regularizers"),
         ({"data": DIGITS, "task": {"name": "tasks:Vae"}}, "without a method `loss`"),
         ({"data": TEXTS, "model": {"name": "tasks:Vae"}}, r"does not take the batch \{input_ids: .*forward\(images\)"),
