@@ -26,7 +26,7 @@ from structlearn.tasks.batch_tree import Batch
 from structlearn.tasks.losses import Criterion, select_loss
 from structlearn.tasks.model_call import ForwardFn
 from structlearn.tasks.target_kinds import TOP_K, RegressionKind, TargetShapeError
-from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.model_traits import ModelTraits, model_traits
 from structlearn.torch_utils.reductions import upcast
 
 
@@ -100,10 +100,13 @@ class SupervisedTask(Task):
             )
         return outputs, targets
 
+    def _training_mixture(self) -> ModelTraits | None:
+        return model_traits(self.mixture) if self.mixture is not None and self.mixture.training else None
+
     def _count_classes(self, outputs: Tensor) -> int:
-        axis = self.target_kind.class_axis
-        if axis > 0 and self.mixture is not None and self.mixture.training:
-            axis += model_traits(self.mixture).batch_axis  # the axes of its heads come first
+        axis, mixture = self.target_kind.class_axis, self._training_mixture()
+        if axis > 0 and mixture is not None:
+            axis += mixture.batch_axis  # the axes of its heads come first
         return outputs.shape[axis]
 
     # --- training --------------------------------------------------------------------------------------
@@ -139,7 +142,7 @@ class SupervisedTask(Task):
                 f"{targets.shape[kind.class_axis]} classes; give the network an output for each class, and no more"
             )
         try:
-            return select_loss(self.mixture, self.criterion, kind)(outputs, targets)
+            return select_loss(self._training_mixture(), self.criterion, kind)(outputs, targets)
         except TargetShapeError as error:
             raise RunError(str(error)) from None
 

@@ -5,20 +5,21 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from structlearn.tasks.target_kinds import TargetKind
-from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.model_traits import ModelTraits
 
 Criterion = Callable[[Any, Any], Tensor]
 
 
-def select_loss(model: nn.Module | None, criterion: Criterion | None, kind: TargetKind) -> Criterion:
-    """Return the function of logits and targets: in training that of Alrao's mixture, else a custom or built-in one."""
-    if model is not None and model.training:
-        mixture_loss = model_traits(model).own_loss
-        if mixture_loss is not None:
-            return mixture_loss
+def select_loss(traits: ModelTraits | None, criterion: Criterion | None, kind: TargetKind) -> Criterion:
+    """Return the function of logits and targets: that of Alrao's mixture, else a custom one, else the built-in one.
+
+    `traits` are those of a model in training. In evaluation a mixture returns plain logits, so pass None.
+    """
+    if traits is not None and traits.own_loss is not None:
+        return traits.own_loss
     return kind.loss if criterion is None else criterion
 
 

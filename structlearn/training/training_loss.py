@@ -46,6 +46,7 @@ class TrainingLoss:
         self.is_custom = criterion is not None and not isinstance(criterion, InferredTaskLoss)
         self._has_other_objective = self.is_custom and not is_standard_loss(self.criterion)
         self._takes_any_output = self.is_custom and not getattr(criterion, "__module__", "").startswith("torch.nn.")
+        self._aligns_tensors = not self.is_custom and task not in {"classification", "sequence"}
         self._is_reproducible: bool | None = None
         """Whether the model's own loss is the task's loss of its logits; None: they have not been compared."""
         self._last_outputs: weakref.ref[Tensor] | None = None
@@ -121,7 +122,7 @@ class TrainingLoss:
             elif targets.is_floating_point():
                 criterion.criterion(targets, targets)  # rejects a regression; each head has this shape
         targets = regularizers.targets(targets)
-        loss = select_loss(model, criterion, self._kind)(outputs, targets)
+        loss = select_loss(traits, criterion, self._kind)(outputs, targets)
         return loss, targets if isinstance(outputs, Tensor) else self._call.shift_targets(targets)
 
     def _own_loss(self, outputs: Any, targets: Any) -> Tensor | None:
@@ -157,7 +158,7 @@ class TrainingLoss:
         if targets is None:
             raise ValueError("this loss needs the targets of the batch; pass them: run.loss(outputs, labels)")
         if isinstance(outputs, Tensor):  # the caller has taken the logits, and has shifted them if that is needed
-            if self.is_custom or outputs.shape[batch_axis:] == targets.shape:
+            if not self._aligns_tensors or outputs.shape[batch_axis:] == targets.shape:
                 return criterion, outputs, targets
             return criterion, *self._kind.align(outputs, targets)
         logits = find_logits(outputs)
