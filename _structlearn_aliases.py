@@ -140,7 +140,8 @@ def _add_old_names(module: ModuleType) -> None:
 
     def get_moved(name: str) -> object:
         if name == "__all__" and renamed:  # for `import *`, which would miss the names in other modules
-            return [each for each in {**attributes, **renamed} if not each.startswith("_")]
+            moved = [old.rpartition(".")[2] for old in MOVED_MODULES if old.rpartition(".")[0] == path]
+            return [known for known in dict.fromkeys([*attributes, *renamed, *moved]) if not known.startswith("_")]
         if name in renamed:
             home, new = renamed[name].split(":")
             return getattr(import_module(home), new)

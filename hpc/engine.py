@@ -1,4 +1,4 @@
-"""The training loop, shared by all methods and distributed strategies.
+"""The training loop of a run: data, pauses, evaluation, files and reporting. The training core changes the model.
 
 The loop never asks which method it runs. Every value that decides its control flow is the same on all ranks.
 """
@@ -14,12 +14,9 @@ from structlearn.hpc.callbacks.callback_list import ENDED_BY_CALLBACK
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.data.loading.batch_loader import Batch
-from structlearn.hpc.divergence import DivergenceRecovery
 from structlearn.hpc.exchange import Pause
-from structlearn.hpc.methods.adjust_strengths import adjust_strengths
-from structlearn.hpc.methods.pretrained.uncut_teacher import copy_teacher_if_due
+from structlearn.hpc.methods.sparsity_levels import begin_level_if_due
 from structlearn.hpc.methods.torch_state import state_checksum
-from structlearn.hpc.methods.weight_averaging import batch_norm_inputs, use_evaluation_weights
 from structlearn.hpc.reporting.phase_timer import PhaseTimer
 from structlearn.hpc.reporting.progress_display import ProgressDisplay
 from structlearn.hpc.reporting.reporter import Reporter
@@ -47,7 +44,7 @@ class Engine:
         set_train_mode(components.model, self._keep_eval)
         self._narrow_convolutions = NarrowConvolutionGuard(components.model)
         self._compiled: ForwardFn = self._compile_model()
-        self._divergence = DivergenceRecovery(components, self.state, self.reporter.show_message)
+        components.connect_training(self.reporter.log)
 
     def _compile_model(self) -> ForwardFn:
         if not self.components.config.compute.compile:
@@ -58,7 +55,7 @@ class Engine:
     @property
     def _forward(self) -> ForwardFn:
         """The function that runs the model. Compilation waits until the cuts towards a size are over."""
-        is_eager = self.components.pruning.cuts_often or self._narrow_convolutions.is_needed
+        is_eager = self.components.training.cuts.is_above_size or self._narrow_convolutions.is_needed
         return self.components.model if is_eager else self._compiled
 
     def _guard_narrow_convolutions(self) -> None:
@@ -77,7 +74,6 @@ class Engine:
         """Continue with new components that hold the same model, built for fewer ranks."""
         self.components = self.reporter.components = components
         self._compiled = self._compile_model()  # the model may have been pruned, now or when the loss was noticed
-        self._divergence = DivergenceRecovery(components, self.state, self.reporter.show_message)
         self._timer.enter("")
         self.state.progress.seconds = self.reporter.seconds()
 
@@ -114,12 +110,14 @@ class Engine:
             if at_rung or stops or self._train_epoch() is Pause.STOP:
                 self._save_checkpoint()
                 self.components.exchange.close()
-                for text in components.pruning.pause_messages() if at_rung else ():
+                if not at_rung:
+                    return self._write_final_record("stopped", "signal")
+                for text in self.reporter.pruning.pause_messages():
                     self.reporter.show_message(text)
-                return self._write_final_record("stopped", ENDED_BY_RUNG if at_rung else "signal")
+                return self._write_final_record("stopped", ENDED_BY_RUNG)
             self._end_epoch()
             if state.length.steps_per_epoch == 1:  # every step ends an epoch, which takes precedence over a stop
-                stops = any(self.components.comm.all_gather(self.components.wants_to_stop, "agree on whether to stop"))
+                stops = self._any_wants_to_stop()
         if not state.done_at_other_world_size:
             self._save_checkpoint()  # needed if the run has ended because `epochs` was lowered
         self.components.exchange.close()
@@ -136,7 +134,7 @@ class Engine:
                 self.reporter.show_level()
             self._guard_narrow_convolutions()
             callbacks.before_epoch(progress.epoch + 1, self.state.local_steps)
-            exchange.pause_schedule.next_cut = self.components.pruning.next_cut
+            exchange.pause_schedule.next_cut = self.components.training.next_pause
             exchange.resume(progress.epoch, self.state.local_steps)
             if exchange.is_worker:
                 batches = batches or self.components.loader.training_batches(self.state.loader_step)
@@ -148,8 +146,9 @@ class Engine:
             self.reporter.write_heartbeat("bringing messages to rest")
             exchange.quiesce()
             progress.step = exchange.global_step(self.state.local_steps)
-            pause = self._divergence.at_pause(pause)
-            self._cut_if_due(last=pause is Pause.EPOCH and progress.epoch + 1 >= self.state.level_end)
+            # Recover first, so that no cut is decided for a diverged model.
+            pause = self._recover_if_diverged(pause)
+            self._cut_if_due(ends_level=pause is Pause.EPOCH and progress.epoch + 1 >= self.state.level_end)
             if pause is not Pause.EPOCH and callbacks.agree_on_stop(self.components.comm):
                 return Pause.EPOCH  # a short one, with which the run ends
             if pause is Pause.SAVE:
@@ -158,31 +157,43 @@ class Engine:
                 return pause
             self.reporter.write_heartbeat("training")
 
-    def _cut_if_due(self, *, last: bool) -> None:
-        """Make the cut that is due after this step; after a level's ``last`` step, all that remain. Collective."""
-        components, step = self.components, self.state.progress.step
-        pruning = components.pruning
-        while pruning.next_cut is not None and (last or step >= pruning.next_cut):
-            self.reporter.write_heartbeat("pruning")
-            copy_teacher_if_due(
-                components.config, components.training, components.loader, components.exchange, components.task
-            )
-            version = pruning.version
-            for text in pruning.cut_after_step(step, components.exchange, components.optimizer):
-                self.reporter.show_message(text)
-            if pruning.version > version:
-                self._compiled = self._compile_model()
-                self.state.recurrent_state.reset()
+    def _recover_if_diverged(self, pause: Pause) -> Pause:
+        """Recover if any rank has diverged. Return the pause; a stop that was only for this becomes SAVE."""
+        training, comm, losses = self.components.training, self.components.comm, self.state.losses
+        control, ends_epoch = training.rate_control, pause is Pause.EPOCH
+        if control.recover_if_diverged(inspects=ends_epoch, has_finite_losses=losses.all_finite):
+            self.state.undo_steps(control.undone_steps)
+        has_recovered = ends_epoch and control.recoveries > 0
+        if has_recovered and all(comm.all_gather(losses.is_empty(), "ask whether any loss was finite")):
+            losses.add(torch.tensor(math.nan))  # no rate causes a whole epoch of these, so the run ends as diverged
+        if pause is Pause.STOP and control.chooses_rate and training.replicas.has_other_weights:
+            return Pause.STOP if self._any_wants_to_stop() else Pause.SAVE
+        return pause
+
+    def _any_wants_to_stop(self) -> bool:
+        return any(self.components.comm.all_gather(self.components.wants_to_stop, "agree on whether to stop"))
+
+    def _cut_if_due(self, *, ends_level: bool) -> None:
+        training = self.components.training
+        if training.next_pause is None:
+            return
+        self.reporter.write_heartbeat("pruning")
+        if training.prune_after_step(self.state.progress.step, ends_level=ends_level):
+            self._after_cut()
+
+    def _after_cut(self) -> None:
+        self._compiled = self._compile_model()
+        self.state.recurrent_state.reset()  # it has pruned cells; an asynchronous rank may be in mid-text
 
     def prepare_to_train(self) -> bool:
         """Let the methods act before training continues. Return whether a level begins. Collective."""
-        components, progress = self.components, self.state.progress
-        if begins := components.pruning.prepare_to_train(
-            progress.epoch, progress.step, components.exchange, components.optimizer
-        ):
-            self.state.start_level(components)
+        components, state, progress = self.components, self.state, self.state.progress
+        begins = begin_level_if_due(components.config, components.training, state.length, progress.epoch, progress.step)
+        if begins:
+            self.reporter.pruning.record_level(state.record)  # first: the state reads its level from the record
+            state.start_level(components)
             self._compiled = self._compile_model()
-        self.state.schedule_swa(components)
+        state.schedule_swa(components)
         return begins
 
     def _train_until_pause(self, batches: Iterator[Batch]) -> Pause:
@@ -201,17 +212,12 @@ class Engine:
             timer.enter("exchange")
             exchange.after_backward()
             timer.enter("optimizer")
-            scaler.unscale()
-            components.callbacks.after_backward(loss)
-            self._divergence.before_step(loss)
-            loss = scaler.step(loss)
-            state.losses.add(loss)
-            self._divergence.after_step()
+            self._optimizer_step(loss)
             timer.enter("exchange")
             state.local_steps += 1
             components.callbacks.after_step(state.local_steps)
             exchange.after_step(state.local_steps)
-            requested = components.wants_to_stop or self._divergence.wants_pause
+            requested = components.wants_to_stop or components.training.rate_control.wants_pause
             pause = exchange.check_pause(state.local_steps, requested=requested)
             timer.enter("")
             progress.step = exchange.global_step(state.local_steps)
@@ -243,6 +249,19 @@ class Engine:
             self.state.scaler.scale(scaled_loss).backward()
         return step.loss()
 
+    def _optimizer_step(self, loss: torch.Tensor) -> None:
+        """Take the step, in whose hooks the methods act, and note its loss."""
+        training, state = self.components.training, self.state
+        state.scaler.unscale()
+        self.components.callbacks.after_backward(loss)
+        training.observe_loss(loss)
+        recoveries = training.rate_control.recoveries
+        state.losses.add(state.scaler.step(loss))
+        if state.scaler.exhausted:
+            training.rate_control.observe_overflow()
+        if training.rate_control.recoveries > recoveries:
+            state.undo_steps(training.rate_control.undone_steps)
+
     def _serve_until_pause(self) -> Pause:
         """Act as the parameter server until all ranks pause, and return the reason."""
         exchange, state = self.components.exchange, self.state
@@ -257,39 +276,38 @@ class Engine:
     def _end_epoch(self) -> None:
         """Prune, evaluate, decide whether to continue, record the epoch, and write a checkpoint if one is due."""
         components, state, config = self.components, self.state, self.components.config
-        progress = state.progress
+        training, progress = components.training, state.progress
         if config.compute.fault_tolerance == "shrink":
             components.callbacks.record(state.record)  # so that it is restored with the rest
             state.rollback = (*state.checkpoint_state(components), list(components.exchange.consensus_errors))
         self.reporter.write_heartbeat("evaluating")
         self._timer.enter("evaluate")
         train_loss = self.reporter.record_losses()
-        lr = components.lr
+        lr = components.lr  # before the pruner's phase changes it
         components.model.eval()
-        if components.pruning.cut(progress.epoch + 1, components.exchange, components.optimizer):
-            self._compiled = self._compile_model()
-            state.recurrent_state.reset()  # it has pruned cells; an asynchronous rank may be in mid-text
-        inputs = batch_norm_inputs(config, components.loader, components.exchange, components.task)
-        with (
-            use_evaluation_weights(components.training, components.exchange, inputs),
-            components.callbacks.consensus(components.comm),
-        ):
+        # Prune first, so that the score is that of the saved model.
+        if training.prune_after_epoch(progress.epoch + 1):
+            self._after_cut()
+        with training.evaluation_weights(), components.callbacks.consensus(components.comm):
             valid, test, stopped = self._score_epoch(train_loss)
-            best = components.pruning.after_epoch(valid, state.best_score(components))
+            is_better = valid.beats(state.best_score(components))
+            best = training.cuts.after_evaluation(progress.epoch, valid.merit, is_better=is_better)
             state.schedule.after_epoch(valid.watched_loss)
             progress.ended_by = self._reason_to_end(train_loss, valid, stopped=stopped)
+            # Last, but inside: it copies the evaluated weights, and must know whether the run ends.
             state.select_model(components, valid, best=best)
         if progress.ended_by and not components.exchange.replicated and components.comm.size > 1:
             self._evaluate_each_rank()
-        if progress.ended_by:
-            self._divergence.at_end()
+        if progress.ended_by not in {"", "diverged"}:
+            training.rate_control.report_rate()
         set_train_mode(components.model, self._keep_eval)
         self._timer.enter("")
         self._record_epoch(train_loss, valid, test, lr)
-        adjust_strengths(config, components.training, components.comm, train_loss, valid.loss)
-        components.pruning.record(state.record)
+        # These come after the row, which has the strengths and the heads that the epoch was trained with.
+        self._adjust_strengths(train_loss, valid.loss)
+        self.reporter.pruning.record(state.record)
         if decision := components.callbacks.decision():
-            components.pruning.apply_decision(decision, components.exchange, components.optimizer)
+            training.follow(decision)
             self._compiled = self._compile_model()
         self.reporter.record_exchange()
         self.reporter.record_measured()
@@ -333,10 +351,18 @@ class Engine:
             train_loss=train_loss,
             lr=lr,
             **components.training.strengths,
-            **state.size_counter.size(components.pruning.version),
+            **state.size_counter.size(components.training.version),
             **valid.by_name("valid_"),
             **test.by_name("test_"),
         )
+
+    def _adjust_strengths(self, train_loss: float, valid_loss: float) -> None:
+        training, config = self.components.training, self.components.config
+        unit = 1.0
+        # A regression records its losses in the targets' units, but regularizers meet the loss of standardized ones.
+        if training.setting.deviation is not None and config.loss is None and config.task is None:
+            unit = float(training.setting.deviation.square().mean())
+        training.adjust_strengths(valid_loss / unit, train_loss / unit)
 
     def _evaluate(self, part: Any, *, alone: bool = False) -> Score:
         components = self.components
@@ -351,8 +377,7 @@ class Engine:
     def _evaluate_each_rank(self) -> None:
         """Evaluate each rank's own final model, in addition to the consensus model."""
         components = self.components
-        inputs = batch_norm_inputs(components.config, components.loader, components.exchange, components.task)
-        with use_evaluation_weights(components.training, components.exchange, inputs, local=True):
+        with components.training.evaluation_weights(local=True):
             scores = [self._evaluate(part, alone=True) for part in ("valid", "test") if components.exchange.is_worker]
         numbers = [number for score in scores for number in score[:2]] or [math.nan] * 4  # a server has no model
         everyone = components.comm.all_gather(numbers, "evaluate each rank")
@@ -362,15 +387,15 @@ class Engine:
 
     def _reason_to_end(self, train_loss: float, valid: Score, *, stopped: bool) -> str:
         """Return why the run ends after this epoch, or "" if it continues. All ranks see the same numbers."""
-        state = self.state
+        state, training = self.state, self.components.training
         if not math.isfinite(train_loss):
             return "diverged"
         if stopped:
             return ENDED_BY_CALLBACK
-        if self.components.pruning.done:
+        if training.pruner is not None and training.pruner.phase == "done":
             return "pruned"
         # Penalty and cuts disturb the loss, and no size may be skipped.
-        watching = self.components.pruning.phase != "pruning" and state.is_last_level
+        watching = training.cuts.phase != "pruning" and state.is_last_level
         if state.patience is not None and watching and state.patience.exhausted(valid.watched_loss):
             return "early_stopping"
         if state.progress.epoch < state.length.total_epochs:

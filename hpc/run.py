@@ -66,7 +66,6 @@ from structlearn.hpc.runtime.console import message_stream, print_line
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.state.components import Components, StopFlag
-from structlearn.methods.sparsity import ticket
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 EXIT_DONE: Final = 0
@@ -143,15 +142,7 @@ def _start_engine(
     engine.state.progress.seconds += 0.0 if engine.state.progress.ended_by else components.measuring_s
     if comm.rank == 0:
         _show_opening_lines(display, _opening_line(config, comm, components, engine, loaded), engine)
-        if changed:
-            position = engine.state.progress
-            first = f"step {position.step + 1}" if config.steps else f"epoch {position.epoch + 1}"
-            since = "the run ends here" if position.ended_by else f"from {first} on"
-            display.message(f"{since}: {describe_changes(changed)}")
-        steps = components.length.steps
-        warnings = (*weak_choice_warnings(config, comm.size, steps), *components.pruning.start_messages(config.epochs))
-        for text in () if engine.state.progress.ended_by else warnings:
-            display.message(text)
+        _show_changes_and_warnings(display, changed, engine)
     return engine, display
 
 
@@ -165,6 +156,18 @@ def _show_opening_lines(display: ProgressDisplay, first: str, engine: Engine) ->
     if choice := engine.state.record.exchange_choice:
         verb = "takes" if components.measuring_s else "keeps"
         display.message(f"exchange auto {verb} {choice['label']}: {choice['reason']}")
+
+
+def _show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigChange], engine: Engine) -> None:
+    components, config, position = engine.components, engine.components.given_config, engine.state.progress
+    if changed:
+        first = f"step {position.step + 1}" if config.steps else f"epoch {position.epoch + 1}"
+        since = "the run ends here" if position.ended_by else f"from {first} on"
+        display.message(f"{since}: {describe_changes(changed)}")
+    if not position.ended_by:
+        warnings = weak_choice_warnings(config, components.comm.size, components.length.steps)
+        for text in (*warnings, *engine.reporter.pruning.start_messages(config.epochs)):
+            display.message(text)
 
 
 def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDisplay:
@@ -295,7 +298,7 @@ def _rebuild_for_survivors(components: Components, comm: Communicator) -> Compon
         components.data, lambda _: None,
     )  # fmt: skip
     survivors = replace(components, **rebuilt)
-    survivors.exchange.structure_version = components.pruning.version
+    survivors.exchange.structure_version = components.training.version
     return survivors
 
 
@@ -311,11 +314,8 @@ def _build_rank_components(
 ) -> dict[str, Any]:
     """Build the components that depend on the set of ranks. Collective. ``given`` may have ``exchange.name: auto``."""
     run_dir, identity = Path(config.run_dir), compute_run_id(given)
-    rewind = config.sparsity.rewind if isinstance(config.sparsity, ticket) else 0
     length, workers = RunLength.of(config, loader.steps_per_epoch), count_workers(config.exchange, comm.size)
-    pause_schedule = PauseSchedule(
-        length.steps_per_epoch, config.checkpoint.every_steps, workers, rewind, length.epoch_start
-    )
+    pause_schedule = PauseSchedule(length.steps_per_epoch, config.checkpoint.every_steps, workers, length.epoch_start)
     deadline_s = config.compute.deadline_s
 
     @cache

@@ -59,7 +59,7 @@ def choose_exchange(config: Config, built: RunModel, loader: BatchLoader, comm: 
         return {}
     began, candidates = perf_counter(), _candidates(config, comm)
     work, link = measure(config, built, loader, comm, candidates)
-    choice = describe_choice(work, link, comm.size, candidates, built.pruning.final_fraction)
+    choice = describe_choice(work, link, comm.size, candidates, built.training.cuts.final_fraction or 1.0)
     choice["measured"]["seconds"] = round(perf_counter() - began, 3)
     choice = dict(comm.all_gather(choice, "hear which exchange is chosen")[0])
     if comm.rank == 0:
@@ -82,7 +82,7 @@ def measure(
     """Measure the step, the link and, unless the most exact exchange is cheap, the codecs. Collective."""
     work = measure_workload(config, built.model, built.task, loader.first_batch(), comm)
     link, first = measure_link(comm, built.task.device), candidates[0]
-    alone = recommend_exchange(work, link, comm.size, [first], built.pruning.final_fraction)
+    alone = recommend_exchange(work, link, comm.size, [first], built.training.cuts.final_fraction or 1.0)
     if first.compress == "none" and alone.first_fit is not None:
         return work, link
     link = replace(link, detours=measure_detours(comm))

@@ -1,34 +1,51 @@
-"""Adapter from a run's communicator to the ``Collectives`` interface that the methods use."""
+"""Adapter from a run's communicator to the ``Replicas`` interface that the training core uses."""
 
-from typing import Any
+import copy
+from typing import Any, Self
 
 import torch
 from torch import Tensor
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.interfaces.process_group import Collectives
+from structlearn.hpc.runtime.errors import RunError
+from structlearn.interfaces.replicas import Replicas
 
 
-class RankProcesses(Collectives):
-    """Collectives over a communicator, staged through host memory.
+class RankProcesses(Replicas):
+    """The ranks of a communicator, without an exchange. Tensors are staged through host memory.
 
     Args:
         comm: the communicator.
         what: names the operations in timeout errors.
     """
 
-    def __init__(self, comm: Communicator, what: str) -> None:
-        super().__init__(torch.device("cpu"))
+    error = RunError
+    uses_default_group = False
+    replicated = False
+
+    def __init__(self, comm: Communicator, what: str = "agree between steps") -> None:
+        super().__init__()
         self._comm, self._label = comm, what
 
     @property
-    def is_first(self) -> bool:
-        """Whether this is rank 0."""
-        return self._comm.rank == 0
+    def size(self) -> int:
+        """The number of ranks."""
+        return self._comm.size
 
-    def agree(self, value: Any) -> Any:
-        """Return rank 0's plain value."""
-        return self._comm.all_gather(value if self._comm.rank == 0 else None, self._label)[0]
+    @property
+    def rank(self) -> int:
+        """The number of this rank."""
+        return self._comm.rank
+
+    def to(self, purpose: str) -> Self:
+        """Return these ranks, with another name for their operations."""
+        named = copy.copy(self)
+        named._label = purpose  # noqa: SLF001 - one of this class
+        return named
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return the plain value of each rank."""
+        return self._comm.all_gather(value, self._label)
 
     def first(self, values: Tensor) -> Tensor:
         """Return rank 0's tensor, on the device of this one."""

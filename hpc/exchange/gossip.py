@@ -19,7 +19,6 @@ from structlearn.hpc.exchange.gossip_peers import GossipDraws, build_peer_select
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
     averages_by_parameter,
-    init_leads,
     init_optimizer_state,
     message_dtype,
     running_averages,
@@ -42,7 +41,7 @@ from structlearn.hpc.exchange.messages.progress_thread import TransportOptions
 from structlearn.hpc.exchange.messages.slices import slice_views, split_slices, tensor_aligned_ends
 from structlearn.hpc.exchange.study.replay import EventKind
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.schedule_free import ScheduleFreeAdamW
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 
 NUM_INBOXES = 2
 """Number of received messages that can wait to be mixed, per outbox. Further senders skip their pushes."""
@@ -101,11 +100,11 @@ class GossipStrategy(AsynchronousExchange):
         self._workspace = Workspace()
         self._deferred: list[Message] = []
         """Messages from a newer structure version than this rank's."""
-        self._optimizer, self._config, self._leads_only = optimizer, config, config.momentum != "mix"
+        self._optimizer, self._config, self._required_only = optimizer, config, config.momentum != "mix"
         double = config.payload == "float32" and message_dtype(model, []) == torch.float64
         self._payload: Payload = "float64" if double else config.payload
-        # A weight, and its lead or two running averages. The optimizer has no state yet that could be counted.
-        copies = 1 + isinstance(optimizer, ScheduleFreeAdamW) if self._leads_only else 3
+        # A weight, and its exchanged state or two running averages. The optimizer has no state yet to count.
+        copies = 1 + len(optimizer_traits(optimizer).exchanged_state) if self._required_only else 3
         self._max_numel = MAX_MESSAGE_BYTES // (copies * _BYTES_PER_VALUE[self._payload])
         values = weights_and_buffers(model)
         given = tensor_aligned_ends(values, config.slices) if shrinks else config.slices
@@ -210,7 +209,7 @@ class GossipStrategy(AsynchronousExchange):
         received = flat_layouts[header.slice].unflatten(message.received_flat(layouts[header.slice]))
         for structure in range(header.structure, self.structure_version):
             received = self._old_structures[structure][1](received)
-        tensors = tensors_by_key(self.model, self._optimizer, leads_only=self._leads_only)
+        tensors = tensors_by_key(self.model, self._optimizer, required_only=self._required_only)
         with self._untrained_tensors().keeping_constants([tensors[key] for key in received], list(received.values())):
             for key, value in received.items():
                 tensors[key].lerp_(value.to(tensors[key].dtype), fraction)
@@ -228,15 +227,15 @@ class GossipStrategy(AsynchronousExchange):
 
     def _slice_views(self) -> list[list[torch.Tensor]]:
         """Return views of the values that are sent, in slices."""
-        averages = averages_by_parameter(self._optimizer, leads_only=self._leads_only)
+        averages = averages_by_parameter(self._optimizer, required_only=self._required_only)
         return slice_views(weights_and_buffers(self.model), self._slice_ends, averages)
 
     def _untrained_tensors(self) -> UntrainedTensors:
         return UntrainedTensors(self.model, running_averages(self._optimizer))
 
     def _open_transport(self, options: TransportOptions) -> GossipTransport:
-        init_leads(self._optimizer)
-        if not self._leads_only:
+        optimizer_traits(self._optimizer).init_state()
+        if not self._required_only:
             init_optimizer_state(self._optimizer)
         self._bindings.restore()
         self._flat_layouts = self._slice_layouts()
@@ -258,7 +257,7 @@ class GossipStrategy(AsynchronousExchange):
         """Return the layout of each slice of the current model; empty if the model is never pruned."""
         if isinstance(self._slice_ends, int):
             return []
-        tensors = tensors_by_key(self.model, self._optimizer, leads_only=self._leads_only)
+        tensors = tensors_by_key(self.model, self._optimizer, required_only=self._required_only)
         return [
             FlatLayout({key: tensors[key] for key in keys}) for keys in keys_by_slice(list(tensors), self._slice_ends)
         ]

@@ -12,7 +12,6 @@ from structlearn.hpc.comm.flat_buffer import copy_all
 from structlearn.hpc.config.sections.exchange import PerSyn as PerSynConfig
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
-    init_leads,
     running_averages,
     same_on_all_ranks,
     weights_and_buffers,
@@ -25,6 +24,7 @@ from structlearn.hpc.exchange.outer_optimizer import OuterOptimizer
 from structlearn.hpc.exchange.synchronous_base import SynchronousExchange
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 
 if TYPE_CHECKING:
     from structlearn.hpc.comm.coalesce import CoalescedTensors
@@ -133,8 +133,8 @@ class LocalSgdStrategy(SynchronousExchange):
         same = self._find_constants(values)
         constants = [each.clone() for each in same]
         if self._buffer is None:
-            init_leads(self._optimizer)
-        values += running_averages(self._optimizer, leads_only=self._momentum != "mix")
+            optimizer_traits(self._optimizer).init_state()
+        values += running_averages(self._optimizer, required_only=self._momentum != "mix")
         if self._momentum == "reset":
             zero_optimizer_state(self._optimizer)
         if self._buffer is None:  # lazily: the optimizer has no state before its first step

@@ -39,8 +39,8 @@ from structlearn.methods.optimizer_method import OptimizerMethod, find_optimizer
 from structlearn.methods.options import initial_decay
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.sparse_gradients import densify_gradients
-from structlearn.training import Training
 from structlearn.training.compatibility import check_optimizer, summarize_optimizer
+from structlearn.training.core import TrainingCore
 
 
 def load_optimizer_method(config: Config) -> OptimizerMethod | None:
@@ -69,7 +69,7 @@ def load_optimizer_method(config: Config) -> OptimizerMethod | None:
 
 
 def build_checked_optimizer(
-    config: Config, training: Training, user: UserParameters, rank: int, notify: Callable[[str], None]
+    config: Config, training: TrainingCore, user: UserParameters, rank: int, notify: Callable[[str], None]
 ) -> Optimizer:
     """Build a run's optimizer, check that it can do all that the run needs, and report what is frozen and grouped.
 

@@ -1,13 +1,19 @@
-"""Build the ``Training`` of a run: its model with the configured methods, as ``structlearn.prepare`` does."""
+"""Build the training core of a run: its model with the configured methods, as ``structlearn.prepare`` does."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import fields, replace
+from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
 
 from structlearn import methods
+from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.config.sections.data import TextFiles
 from structlearn.hpc.config.sections.model import CustomModel, ModelConfig, TokenModel
 from structlearn.hpc.config.sections.pruning import MaskFile
@@ -20,12 +26,15 @@ from structlearn.hpc.methods.module_modes import enter_training_mode
 from structlearn.hpc.methods.optim.freezing import check_head_is_trained, freeze_parameters
 from structlearn.hpc.methods.sparsity_levels import MaskFromFile
 from structlearn.hpc.methods.weight_averaging import RunSwa
+from structlearn.hpc.run_folder import is_resumable
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.method import Method, Setting, Task
+from structlearn.methods.size_target import SizeTarget
 from structlearn.models.lstm import Recurrent
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 from structlearn.tasks.model_call import ModelCall
-from structlearn.training import IncompatibleMethodError, Training
+from structlearn.training import IncompatibleMethodError
+from structlearn.training.core import TrainingCore
 
 
 def configured_methods(config: Config) -> dict[str, Method]:
@@ -107,7 +116,7 @@ def build_training(
     load: Callable[[nn.Module], None] = lambda _: None,
     deviation: torch.Tensor | None = None,
     steps: int | None = None,
-) -> Training:
+) -> TrainingCore:
     """Build a run's model and apply its methods, on the host. Used for training and for export.
 
     Args:
@@ -144,6 +153,42 @@ def build_training(
         steps=steps,
         batch_size=config.data.batch_size,
     )
-    training = Training(model, list(methods.values()), setting, seed=config.seed)
+    training = TrainingCore(model, list(methods.values()), setting, seed=config.seed)
     check_head_is_trained(training.model, frozen)
     return training
+
+
+def begin_training(
+    config: Config,
+    training: TrainingCore,
+    optimizer: Optimizer,
+    samples: Callable[[], Any] | None,
+    length: RunLength,
+    notify: Callable[[str], None],
+) -> None:
+    """Hook the methods into the optimizer, which creates the pruner. Collective.
+
+    `samples` returns typical inputs, the same on all ranks; None: the training's example serves.
+
+    Raises:
+        ConfigError: a size cannot be reached.
+    """
+    section, target = size_target_of(config.pruning)
+    if target is not None and target.until_step is not None and is_resumable(Path(config.run_dir)):
+        training.setting = replace(training.setting, steps=None)  # the saved schedule holds
+    try:
+        training.begin(optimizer, samples, warn=notify)
+    except IncompatibleMethodError as error:
+        if target is None or error.method is not config.pruning:
+            raise
+        raise ConfigError(_with_key(section, error)) from error
+    training.cuts.leave_counting_to_caller()
+    training.cuts.follow_run(length.total_epochs, None if config.steps else length.steps_per_epoch)
+
+
+def _with_key(section: str, error: IncompatibleMethodError) -> str:
+    """Return the error's message after the key of the option that it begins with, if any."""
+    option, _, rest = error.reason.partition(" ")
+    if (option := option.rstrip(":")) in {each.name for each in fields(SizeTarget)}:
+        return f"{section}.{option}: {'it ' * rest.startswith('is ')}{rest}"
+    return f"pruning.name: {error}"

@@ -31,7 +31,7 @@ from structlearn.tasks.batch_tree import Batch
 from structlearn.tasks.model_call import ModelCall
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.train_eval_modes import eval_modules, evaluating
-from structlearn.training import Training
+from structlearn.training.core import TrainingCore
 from structlearn.training.plain import export_verified
 
 
@@ -196,7 +196,7 @@ def build_final_model(config: Config, shared: Mapping[str, Any]) -> nn.Module:
     return _restore_training(config, shared, lambda _: None).model
 
 
-def _restore_training(config: Config, shared: Mapping[str, Any], on_build: Callable[[nn.Module], None]) -> Training:
+def _restore_training(config: Config, shared: Mapping[str, Any], on_build: Callable[[nn.Module], None]) -> TrainingCore:
     """Return the final model with its methods. `on_build` is called with the new model, before methods change it."""
     data, batch, inputs = shared["data"], _example_batch(shared), list[Any]()
 

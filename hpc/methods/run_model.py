@@ -1,7 +1,6 @@
-"""Assemble what a run trains: the model with its methods, the optimizer, the task and the pruning."""
+"""Assemble what a run trains: the model with its methods, the optimizer and the task."""
 
-import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
@@ -10,13 +9,13 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
 from structlearn.hpc.methods.build_optimizer import build_checked_optimizer
-from structlearn.hpc.methods.build_pruning import begin_training, build_pruning
-from structlearn.hpc.methods.build_training import as_config_errors, build_training, configured_methods
+from structlearn.hpc.methods.build_training import as_config_errors, begin_training, build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model
 from structlearn.hpc.methods.model_check import check_model, example_output
 from structlearn.hpc.methods.module_modes import describe_modes
@@ -24,8 +23,6 @@ from structlearn.hpc.methods.optim.parameter_groups import UserParameters
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
-from structlearn.hpc.methods.restructuring import Restructuring
-from structlearn.hpc.methods.sparsity_levels import SparsityLevels
 from structlearn.hpc.methods.weight_init import init_weights
 from structlearn.hpc.task.batch_notes import batch_notes
 from structlearn.hpc.task.metrics.metric_set import MetricSet
@@ -44,24 +41,22 @@ from structlearn.hpc.task.task_setup import (
     build_task,
     check_model_takes,
     needs_trial_batch,
-    saliency_criterion,
 )
-from structlearn.structure.unit_merging import MERGING_SAMPLES
+from structlearn.regularizers.self_distillation import declare_trained_outputs
 from structlearn.tasks.model_call import ModelCall
 from structlearn.torch_utils.seeding import seed_for
-from structlearn.training import Training
-from structlearn.training.uncut_teacher import declare_trained_outputs
+from structlearn.training.core import TrainingCore
 
 
 class RunModel(NamedTuple):
     """The parts of a run that belong to its model. ``Components`` describes them."""
 
-    training: Training
+    training: TrainingCore
     model: nn.Module
     optimizer: Optimizer
     task: Task
     metrics: MetricSet
-    pruning: Restructuring
+    scoring_batches: FixedBatches
     data: dict[str, Any]
     probe: Tensor | None
 
@@ -111,10 +106,6 @@ def build_run_model(
     def typical_inputs() -> Any:
         return plain[0].call.inputs((loader.example_inputs(), None))
 
-    def first_inputs() -> Iterator[Any]:
-        count = math.ceil(MERGING_SAMPLES / config.data.batch_size)
-        return map(plain[0].call.inputs, loader.for_rank(0, 1).unaugmented_batches(count))
-
     with as_config_errors(methods):
         load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)
         deviation = None if dataset.scaler is None else dataset.scaler.std
@@ -127,7 +118,8 @@ def build_run_model(
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
-        begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, comm, notify)
+        training.connect(RankProcesses(comm))  # the exchange comes later, since it may be chosen by timing a step
+        begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, length, notify)
     (probe, call, output, failed, _), about = plain[0], dataset.metadata() | widths
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
     task = build_task(config, data, model, call, training.regularizers, notify)
@@ -144,12 +136,9 @@ def build_run_model(
         about["constant"] = constant_scores(task, config, dataset, about["constant"])
     elif config.task is not None:
         about["constant"] = {}  # the loss is not that of the data's targets
-    pruning = build_pruning(config, training, length, typical_inputs, first_inputs)
-    if config.sparsity is not None:
-        indices = saliency_batch_indices(dataset, config.data.batch_size, config.seed)
-        pruning = SparsityLevels(config, training, FixedBatches(loader, indices, call.inputs), saliency_criterion(task))
+    indices = [] if config.sparsity is None else saliency_batch_indices(dataset, config.data.batch_size, config.seed)
     metrics = prepare_metrics(config, task, model, dataset, loader, comm)
-    return RunModel(training, model, optimizer, task, metrics, pruning, about, probe)
+    return RunModel(training, model, optimizer, task, metrics, FixedBatches(loader, indices, call.inputs), about, probe)
 
 
 def _move_to_device(config: Config, model: nn.Module, device: torch.device) -> nn.Module:

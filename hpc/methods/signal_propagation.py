@@ -14,7 +14,7 @@ from structlearn.hpc.methods import build_training
 from structlearn.hpc.methods.model_check import check_model
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.data_inheritance import inherit_data_settings
-from structlearn.hpc.methods.sparsity_levels import choose_masks
+from structlearn.hpc.methods.sparsity_levels import as_sparsity_errors
 from structlearn.hpc.methods.weight_init import init_weights
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.custom_loss import build_custom_loss
@@ -63,7 +63,9 @@ def measure_propagation(config: Config, notify: Callable[[str], None]) -> Report
             Collectives(inputs.device),
         )
         samples = FixedBatches(loader, saliency_batch_indices(dataset, config.data.batch_size, config.seed))
-        training.follow(sparsifier.apply(choose_masks(sparsifier, samples, loss, ranks), inputs, ranks))
+        with as_sparsity_errors():
+            choice = sparsifier.choose(samples, loss, ranks)
+        training.follow(sparsifier.apply(choice, inputs, ranks))
     try:
         with seeded_global_rngs(seed_for(config.seed, "forward")):
             return report(training.model, inputs)

@@ -53,6 +53,10 @@ class Participant(Protocol):
         """Return a new exchange among these ranks, which hold the same weights. Collective."""
         ...
 
+    def disconnect(self, comm: Communicator) -> None:
+        """Continue among these ranks without an exchange."""
+        ...
+
     def close_backend(self) -> None:
         """Release what the exchanges among the current ranks have shared, after the last of them. Collective."""
         ...
@@ -73,11 +77,11 @@ class Participant(Protocol):
         """Return whether this rank needs a pause soon."""
         ...
 
-    def at_pause(self, exchange: Exchange, step: int, calls: set[str]) -> None:
+    def at_pause(self, step: int, calls: set[str]) -> None:
         """Do what is due. ``calls`` are those that the ranks are in; "" is training. Collective."""
         ...
 
-    def merge(self, exchange: Exchange) -> None:
+    def merge(self) -> None:
         """Give all ranks of an exchange the same weights. Collective."""
         ...
 
@@ -150,6 +154,7 @@ class RankGroup:
         self.steps = self.exchange.global_step(self.steps)
         self.exchange.close()
         self._exchange = None
+        self._participant.disconnect(self.comm)
 
     def resume(self) -> None:
         """Start training, or resume after a pause. Collective."""
@@ -286,9 +291,9 @@ class RankGroup:
         everyone = self._hear_calls()
         calls = {rank: everyone[rank] for rank in self.members}
         self._announced = UPDATE not in calls.values()  # a meeting needs another pause
-        self._participant.at_pause(exchange, exchange.global_step(self.steps), set(calls.values()))
+        self._participant.at_pause(exchange.global_step(self.steps), set(calls.values()))
         if UPDATE in calls.values():
-            self._participant.merge(exchange)
+            self._participant.merge()
             self.close()
             self._participant.update(self.comm)
             self.open()
@@ -308,7 +313,7 @@ class RankGroup:
         return self._world.all_gather(self._call, "hear which ranks still train")
 
     def _continue_with(self, members: list[int]) -> None:
-        self._participant.merge(self.exchange)
+        self._participant.merge()
         self.close()
         self._participant.close_backend()
         self.members = members

@@ -1,32 +1,35 @@
-"""One rank's model in a user's loop: its exchange, its consensus with the others, and recovery from divergence."""
+"""One rank's model in a user's loop: its exchange, its pauses, and the user's changes that all ranks must follow."""
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.processes_adapter import RankProcesses
-from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange import Exchange, PauseSchedule, build_exchange
+from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_state
-from structlearn.hpc.methods.weight_averaging import find_weight_average, use_evaluation_weights
-from structlearn.methods.exchange import gossip
-from structlearn.methods.unit_pruning import UnitRemoval
-from structlearn.schedule_free import AutoRate, ScheduleFreeAverage
-from structlearn.schedule_free.auto_rate import MAX_RECOVERIES
+from structlearn.hpc.own_loop.broadcasts import broadcast_tensors
+from structlearn.hpc.own_loop.exit_guard import ExitGuard
+from structlearn.hpc.own_loop.rank_group import FINISH, RankGroup
+from structlearn.methods.exchange import gossip, local_sgd
+from structlearn.methods.sparsity import Sparsity
+from structlearn.torch_utils.averaging_rules import averaged_tensors
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
 from structlearn.torch_utils.restore_state import override_attribute
-from structlearn.training import Training
-from structlearn.training.averaged_evaluation import AveragedEvaluation
 from structlearn.training.bypass_guard import reserve_for_optimizer
+from structlearn.training.core import TrainingCore
+from structlearn.training.task_losses import Criterion
+from structlearn.training.user_loop.loop import UserLoop
 
 
 def allocate_sent_state(config: Config, model: nn.Module, optimizer: Optimizer, world_size: int) -> None:
@@ -42,46 +45,72 @@ def allocate_sent_state(config: Config, model: nn.Module, optimizer: Optimizer, 
         )
 
 
-class Replica:
-    """The :class:`~structlearn.hpc.own_loop.rank_group.Participant` of a training that has its optimizer.
+class Replica(UserLoop):
+    """A user's loop as the :class:`~structlearn.hpc.own_loop.rank_group.Participant` of a group.
 
     Args:
-        training: this rank's training.
+        core: this rank's model with its methods.
+        criterion: the task's loss.
         config: the exchange, the seed and the deadline.
         world: all ranks.
-        next_pause: returns the step after which ``prune`` is due.
-        prune: does what pruning needs after a step of the run.
-        update: makes the changes for which any rank has asked.
+        guard: is told of errors.
+
+    Attributes:
+        group: the ranks, once there is an optimizer.
     """
 
     def __init__(
-        self,
-        training: Training,
-        config: Config,
-        world: Communicator,
-        next_pause: Callable[[], int | None],
-        prune: Callable[[Exchange, int], None],
-        update: Callable[[Communicator], None],
+        self, core: TrainingCore, criterion: Criterion, config: Config, world: Communicator, guard: ExitGuard
     ) -> None:
-        self.update = update
-        self._training, self._world, self.next_pause, self._prune = training, world, next_pause, prune
-        pruning = next((each for each in training.methods if isinstance(each, UnitRemoval)), config.pruning)
-        self.config = replace(config, pruning=pruning)
+        super().__init__(core, criterion)
+        self._world, self._guard = world, guard
+        sparsity = next((method for method in core.methods if isinstance(method, Sparsity)), None)
+        self.config = replace(config, pruning=core.unit_removal or config.pruning, sparsity=sparsity)
+        self.group: RankGroup | None = None
+        self.is_finished = self._makes_cuts = False
+        method = config.exchange
+        assert isinstance(method, local_sgd | gossip)
+        self._has_anchor = method.compress != "none" or (isinstance(method, local_sgd) and method.has_outer_step)
+        self._has_loaded_weights = False
+        self._unfrozen: list[str] = []
+        """Names of the parameters that this rank waits to train."""
+        self._loaded: list[Tensor] = []
+        """Copies of the loaded weights, while this rank waits to give them to the others."""
         self._selected: tuple[Communicator, Communicator] | None = None
         self._modes: dict[nn.Module, bool] = {}
         """Whether each BatchNorm was in training mode in the last step."""
+        self.disconnect(world)
 
-    @property
-    def _auto(self) -> AutoRate | None:
-        return next((each for each in self._training.acting if isinstance(each, AutoRate)), None)
+    def watch_optimizer(self, optimizer: Optimizer) -> None:
+        """Register the hooks, once all ranks have the weights of rank 0. Collective."""
+        super().watch_optimizer(optimizer)
+        self._makes_cuts = True
+        with self._guard.communicating():
+            self.core.adopt_initial_weights()  # in the first step, the ranks could not choose masks together
+        self.core.cuts.leave_counting_to_caller()
 
-    @property
-    def _evaluation(self) -> AveragedEvaluation | None:
-        return next((each for each in self._training.acting if isinstance(each, AveragedEvaluation)), None)
+    def check_is_training(self, call: str) -> None:
+        """Raise RuntimeError unless the model holds this rank's own weights."""
+        if self.is_finished:
+            raise RuntimeError(f"{call} came after run.finish(); to continue, prepare the model again and load a state")
+        if self.core.holds_result:
+            raise RuntimeError(f"{call} needs this rank's own weights; call it outside `with run.consensus():`")
+
+    @contextmanager
+    def meeting(self, call: str) -> Iterator[None]:
+        """Run a block on all ranks that have not finished, with no message in flight."""
+        with ExitStack() as stack:
+            if self.group is not None and not self.core.holds_result:  # otherwise they have met already
+                stack.enter_context(self.training_weights(detaches=False))  # a rank that waits exchanges them
+                self.share_loaded_weights()
+                stack.enter_context(self.group.meeting(call))
+            yield
+
+    # --- as a participant ------------------------------------------------------------------------------
 
     def build_exchange(self, comm: Communicator, schedule: PauseSchedule) -> Exchange:
         """Return the exchange that a run with these options has. Collective."""
-        config, model, optimizer = self.config, self._training.model, self._training.active_optimizer
+        config, model, optimizer = self.config, self.core.model, self.core.active_optimizer
         assert optimizer is not None
         if isinstance(config.exchange, gossip) and config.exchange.matrix is not None and comm is not self._world:
             config = replace(config, exchange=replace(config.exchange, peers="uniform", matrix=None))
@@ -89,10 +118,12 @@ class Replica:
             self._selected = comm, select_backend(config, comm, next(model.parameters()).device)
         self._modes = {norm: self._modes.get(norm, True) for norm in tracking_batch_norms(model).values()}
         exchange = build_exchange(config, self._selected[1], model, optimizer, schedule)
-        if (auto := self._auto) is not None:  # as in a run, each rank chooses its rate from its own gradients
-            auto.replicas = RankProcesses(SingleProcess(), "")
-            auto.recovers_alone = self._world.size == 1 and not exchange.has_other_weights
+        self.core.connect(ExchangeReplicas(exchange))
         return exchange
+
+    def disconnect(self, comm: Communicator) -> None:
+        """Continue among these ranks without an exchange."""
+        self.core.connect(RankProcesses(comm))
 
     def close_backend(self) -> None:
         """Release NCCL's groups, if the exchanges have used any. Collective."""
@@ -112,64 +143,102 @@ class Replica:
                 stack.enter_context(override_attribute(norm, "training", is_training))
             yield
 
+    def next_pause(self) -> int | None:
+        """Return the step of the next cut or rewind point, or the last step of a size."""
+        if not self._makes_cuts:
+            return None
+        if self.sizes is not None and self.sizes.next_step is not None:
+            return self.sizes.next_step
+        return self.core.next_pause
+
     def wants_pause(self) -> bool:
         """Return whether this rank has diverged, and waits for all ranks to recover."""
-        return (auto := self._auto) is not None and auto.has_diverged and not auto.recovers_alone
+        return self.core.rate_control.wants_pause
 
-    def at_pause(self, exchange: Exchange, step: int, calls: set[str]) -> None:
+    def at_pause(self, step: int, calls: set[str]) -> None:
         """Recover if any rank has diverged, then prune if that is due. Collective."""
-        if (evaluation := self._evaluation) is not None:
-            evaluation.start_again()  # the weights may have been mixed since the last step
-        if (auto := self._auto) is not None and not auto.recovers_alone:
-            _recover_together(auto, exchange, looks_at_weights=not calls.isdisjoint({"consensus", "finish"}))
-        self._prune(exchange, step)
+        if self.evaluation is not None:
+            self.evaluation.start_again()  # the weights may have been mixed since the last step
+        if self._world.size > 1 or self.core.replicas.has_other_weights:
+            self.core.rate_control.recover_if_diverged(inspects=not calls.isdisjoint({"consensus", FINISH}))
+        if self._makes_cuts:
+            self._prune_if_due(step)
+
+    def merge(self) -> None:
+        """Give all ranks the same weights. Collective."""
+        self.core.merge_replicas()
+
+    # --- changes by the user ---------------------------------------------------------------------------
+
+    def _catch_up(self) -> None:
+        self.check_is_training("optimizer.step()")
+        super()._catch_up()
+        self.share_loaded_weights()
+
+    def _inspect_weights(self, optimizer: Optimizer) -> None:
+        super()._inspect_weights(optimizer)
+        self._has_loaded_weights = True
+
+    def _after_load(self, is_new: bool) -> None:
+        super()._after_load(is_new)
+        self._has_loaded_weights |= is_new
+
+    def share_loaded_weights(self) -> None:
+        """Restart an exchange that sends changes, which it would measure from the weights before the load."""
+        if self._has_loaded_weights and self._has_anchor:
+            self._ask_for_update()
+
+    def _update_parameters(self, unfrozen: Sequence[str]) -> None:
+        assert self.group is not None
+        assert self.late is not None
+        added = set(self.late.added_by_user())
+        for name, parameter in self.model.named_parameters():
+            if parameter.requires_grad and (name in unfrozen or parameter in added):
+                self._unfrozen.append(name)
+                parameter.requires_grad_(False)  # until the pause, all ranks must agree on what is a constant
+        self._ask_for_update()
+
+    def _ask_for_update(self) -> None:
+        assert self.group is not None
+        if self._has_loaded_weights and self._has_anchor:
+            self._loaded = [tensor.detach().clone() for tensor in averaged_tensors(self.model).values()]
+        self._has_loaded_weights = False
+        self.group.update()
 
     @torch.no_grad()
-    def merge(self, exchange: Exchange) -> None:
-        """Give all ranks the consensus of their weights and, under Schedule-Free, of their averages. Collective."""
-        average = find_weight_average(self._training)
-        if not isinstance(average, ScheduleFreeAverage):
-            exchange.restart_from_workers()
-            return
-        average.optimizer.init_state()
-        parameters, leads = dict(self._training.model.named_parameters()), average.leads()
-        with use_evaluation_weights(self._training, exchange):
-            merged = {name: parameters[name].clone() for name in leads}
-        exchange.restart_from_workers()
-        for name, lead in leads.items():
-            lead.copy_(parameters[name] - merged[name])
+    def update(self, comm: Communicator) -> None:
+        """Train the parameters that any rank has unfrozen, from the weights that one has loaded. Collective."""
+        parameters = dict(self.model.named_parameters())
+        changes = comm.all_gather([self._unfrozen, bool(self._loaded)], "hear what has changed")
+        names = {name for unfrozen, _ in changes for name in unfrozen}
+        for name in names:
+            parameters[name].requires_grad_()
+        super()._update_parameters([name for name in parameters if name in names])
+        if loaders := [rank for rank, (_, has_loaded) in enumerate(changes) if has_loaded]:
+            tensors = list(averaged_tensors(self.model).values())
+            for tensor, value in zip(tensors, self._loaded, strict=False):
+                if tensor.shape == value.shape:  # a cut may have come between
+                    tensor.copy_(value)
+            broadcast_tensors(tensors, comm, "hear the loaded weights", root=loaders[0])
+        self._unfrozen, self._loaded = [], []
+
+    def exchange_state(self) -> dict[str, Any]:
+        """Return this rank's step count. One rank may save alone, so the exchange's own state is left out."""
+        return {"exchange": {"step": 0 if self.group is None else self.group.steps}}
 
     @contextmanager
-    def consensus(self, exchange: Exchange) -> Iterator[None]:
-        """Temporarily load the weights that a run would evaluate, the same on all ranks. Collective."""
-        model, evaluation = self._training.model, self._evaluation
-        detached = nullcontext() if evaluation is None else evaluation.detached()
-        with detached, use_evaluation_weights(self._training, exchange):
-            if evaluation is not None:
-                evaluation.answer(model)  # on this rank's latest inputs
-                _average_statistics(model, exchange.comm)
+    def loading_optimizer(self, steps: int | None = None) -> Iterator[None]:
+        """Load a part of the optimizer's state dict between two exchanges. Collective."""
+        group = self.group
+        if group is None or self.is_finished:
+            with self.training_weights():
+                yield
+            return
+        self.check_is_training("optimizer.load_state_dict()")
+        with self.meeting("optimizer.load_state_dict"), self.training_weights(), self._guard.communicating():
+            group.close()
             yield
-
-
-def _recover_together(auto: AutoRate, exchange: Exchange, *, looks_at_weights: bool) -> None:
-    """If any rank has diverged, return all to the mean of their last good states. Collective.
-
-    A checkpoint does not look at the weights, so that the training takes the same steps without it.
-    """
-    if looks_at_weights:
-        auto.read_measurement()
-    vote = [auto.health.diverged or (looks_at_weights and not auto.has_sound_weights()), auto.health.recoveries]
-    votes = exchange.comm.all_gather(vote, "ask whether training has diverged")
-    diverged, auto.health.recoveries = map(max, zip(*votes, strict=True))
-    if diverged and auto.health.recoveries < MAX_RECOVERIES:
-        auto.recover()
-        exchange.restart_from_workers()
-
-
-def _average_statistics(model: nn.Module, comm: Communicator) -> None:
-    """Average the running statistics of all BatchNorms over the ranks. Collective."""
-    norms = tracking_batch_norms(model).values()
-    if comm.size > 1 and (values := [each for norm in norms for each in (norm.running_mean, norm.running_var)]):
-        total = RankProcesses(comm, "average the BatchNorm statistics").total(torch.cat(values).cpu().double())
-        for value, mean in zip(values, (total / comm.size).split(list(map(len, values))), strict=True):
-            value.copy_(mean)
+            if steps is not None:
+                group.steps = max(group.comm.all_gather(steps, "compare the states"))
+            group.open()
+        self._has_loaded_weights = steps is not None

@@ -97,7 +97,7 @@ class FaultTolerantRun:
                 state.completed_epochs,
                 exchange.global_step(state.local_steps),
                 exchange,
-                engine.components.pruning,
+                engine.components.training,
             )
             return self._rebuild(engine.components, comm), agreement
         except Exception as error:

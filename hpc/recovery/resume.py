@@ -15,15 +15,14 @@ from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.methods.code_change_probe import probes_differ
-from structlearn.hpc.methods.torch_state import load_optimizer_state, set_rng_states
-from structlearn.hpc.methods.weight_averaging import find_weight_average, join_average_state
-from structlearn.hpc.recovery.merge_ranks import load_consensus, load_merged_average, load_schedule_free_mean
+from structlearn.hpc.methods.torch_state import set_rng_states
+from structlearn.hpc.recovery.merge_ranks import load_consensus
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement
 from structlearn.hpc.run_folder import INHERITED_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunProgress, RunState, build_schedule
-from structlearn.schedule_free import ScheduleFreeAverage
+from structlearn.hpc.state.training_state import load_training_state
 
 
 def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigChange]:
@@ -59,7 +58,9 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     if before.evaluation.every_steps and changed and state.length.levels == 1:
         epoch_steps = epoch_steps // before.evaluation.every_steps * state.steps_per_epoch
         state.length.realign(progress.epoch, progress.step)
-    components.pruning.restore(shared["pruning"], components.exchange, components.optimizer)
+    # The teacher and the saved exchange were built for the uncut model; all that follows needs the saved shapes.
+    components.training.cut_to(shared["pruning"])
+    components.training.cuts.load_state_dict(shared["pruning"])
     components.task.load_state_dict((loaded.rank_state or shared).get("task", {}))  # with other ranks: that of rank 0
     if changed and progress.ended_by:
         _reopen_finished_run(state, components)
@@ -87,8 +88,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
 def _restore_regularizers(components: Components, shared: dict[str, Any]) -> None:
     """Give the regularizers their state. Raises ConfigError if a teacher has changed."""
     try:
-        components.training.regularizers.load_state_dict(shared.get("regularizers", {}))
-        components.training.auto_strength.load_state_dict(shared.get("auto_strength", {}))
+        components.training.load_regularizers(shared)
     except ValueError as error:
         raise ConfigError(f"regularizers: {components.config.run_dir} cannot be resumed: {error}") from error
 
@@ -112,10 +112,11 @@ def _restore_schedule_and_callbacks(
 
 def _restore_pruning(state: RunState, components: Components, loaded: LoadedCheckpoint) -> None:
     """Give the pruning what this rank had gathered. Other ranks get that of the last, which is never a server."""
-    if components.pruning.rank_state():
+    cuts = components.training.cuts
+    if cuts.final_fraction is not None:
         per_rank = loaded.rank_state or loaded.read_rank_state(loaded.world_size - 1)
-        components.pruning.load_rank_state(per_rank["pruning"])
-    components.pruning.follow_length(state.length, state.progress.step)
+        cuts.load_state_dict({"pruner": {**loaded.shared["pruning"]["pruner"], "local": per_rank["pruning"]}})
+    cuts.fit_length(state.steps_per_epoch, state.length.steps, state.progress.step)
 
 
 def _check_samples(components: Components, loaded: LoadedCheckpoint) -> None:
@@ -169,40 +170,30 @@ def _reopen_finished_run(state: RunState, components: Components) -> None:
     """Allow a finished run to continue."""
     state.progress.ended_by = ""
     state.record["ranks"].clear()
-    components.pruning.reopen()
+    components.training.cuts.reopen()
 
 
 def _end_shortened_run(state: RunState, components: Components) -> None:
     """End a run whose ``epochs`` were lowered to those already trained, with the best model so far."""
     made = state.progress.epoch
-    if components.pruning.next_cut is not None:
+    if components.training.cuts.is_above_size:
         raise ConfigError(f"epochs: {made} are done, but the model is still above its budget; give {made + 1} or more")
     if not state.record.selected_epoch:
         raise ConfigError(
             f"epochs: {made} are done, but the run has continued since, and none of their networks was kept "
             f"(see the key answer); give {made + 1} or more"
         )
-    state.progress.ended_by, state.last_saved = "epochs", (-1, -1)
+    state.progress.ended_by, state.last_saved = "epochs", None
 
 
 def _load_rank_state(state: RunState, components: Components, loaded: LoadedCheckpoint, epoch_steps: int) -> None:
     """Restore the state that this rank had when it wrote the checkpoint, with ``epoch_steps`` of all ranks an epoch."""
     per_rank = loaded.rank_state
     assert per_rank is not None
-    network = (loaded.shared if components.exchange.replicated else per_rank)["network"]
-    components.model.load_state_dict({**network["parameters"], **per_rank["buffers"]})
-    load_optimizer_state(components.optimizer, network["optimizer"])
+    load_training_state(components.training, loaded.shared, per_rank)
     state.scaler.load_state_dict(per_rank.get("scaler", {}))
     components.exchange.load_state_dict(per_rank["exchange"])
     state.local_steps = per_rank["taken"]
-    average = find_weight_average(components.training)
-    for each, kept in zip(
-        components.training.acting, per_rank.get("acting", []), strict=False
-    ):  # absent where none has state
-        if each is not average:
-            each.load_state_dict(kept)
-    if average is not None:
-        average.load_state_dict(join_average_state(loaded.shared, per_rank))
     set_rng_states(per_rank["random"], components.device)
     if epoch_steps != state.steps_per_epoch * components.exchange.num_workers:  # batches of another size
         steps = sum(components.comm.all_gather(state.local_steps, "count steps"))
@@ -233,17 +224,9 @@ def _load_merged_state(
         saved_exchange: the strategy that wrote the checkpoint, which defines its consensus.
         epoch_steps: total steps of the checkpoint's ranks in one epoch.
     """
-    average = find_weight_average(components.training)
-    if isinstance(average, ScheduleFreeAverage):
-        steps = load_schedule_free_mean(loaded, average, saved_exchange)
-    else:
-        if average is not None:
-            load_merged_average(loaded, average, components.model, saved_exchange)
-        steps = load_consensus(loaded, components.model, components.optimizer, saved_exchange)
+    steps = load_consensus(loaded, components.model, components.optimizer, saved_exchange, components.training.average)
     if state.scaler.enabled:  # the last rank is never a dedicated server
         state.scaler.load_state_dict(loaded.read_rank_state(loaded.world_size - 1).get("scaler", {}))
-    if average is not None and not average.steps:  # the run was stopped before its first step
-        average.start_again()
     saved_states = (loaded.read_rank_state(rank)["exchange"] for rank in range(loaded.world_size))
     components.exchange.inherit_states(saved_states, loaded.world_size)
     redistribute_steps(state, components, steps, epoch_steps)
@@ -267,15 +250,17 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
         agreement: what the surviving ranks have agreed on.
         began: when the loss was noticed (time.monotonic).
     """
-    state, before = engine.state, engine.components
+    state, before, training = engine.state, engine.components, components.training
+    components.connect_training()
     consensus_errors = dict(agreement.consensus_errors)
     if state.rollback is not None and state.rollback[0]["place"]["epoch"] == agreement.epoch:
         shared, per_rank, unrecorded = state.rollback
         state.load_shared_state(shared)
-        components.pruning.load_state_dict(shared["pruning"])
+        if training.pruner is not None:
+            training.cuts.load_state_dict(shared["pruning"])
         state.losses.load_state_dict(per_rank["losses"])
         components.callbacks.load_state_dict(per_rank.get("callbacks", {}))
-        components.training.auto_strength.load_state_dict(shared.get("auto_strength", {}))
+        training.auto_strength.load_state_dict(shared.get("auto_strength", {}))
         consensus_errors = dict(unrecorded) | consensus_errors
     state.rollback = None  # if another rank is lost in this epoch, later steps are kept
     assert state.progress.epoch == agreement.epoch
@@ -286,11 +271,11 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
     state.schedule.load_state_dict(schedule)
     components.exchange.load_state_dict(agreement.exchange)
     if agreement.cut:
-        components.pruning.apply_decision(agreement.cut, components.exchange, components.optimizer)
-    components.pruning.catch_up(agreement.cuts_made)
+        training.follow(agreement.cut)
+    training.cuts.catch_up(agreement.cuts_made)
     components.exchange.consensus_errors += sorted(consensus_errors.items())
     redistribute_steps(state, components, agreement.steps, epoch_steps)
-    components.pruning.follow_length(state.length, state.progress.step)
+    training.cuts.fit_length(state.steps_per_epoch, state.length.steps, state.progress.step)
     components.loader.load_state_dict(position, state.steps_since_rewind(state.progress.step))
     _record_resize(state, components, before.comm.size)
     now = time.monotonic()
@@ -302,7 +287,7 @@ def continue_with_survivors(engine: Engine, components: Components, agreement: S
             mass=agreement.mass / len(agreement.lost),
             seconds=now - began,
         )
-    state.last_saved = (-1, -1)
+    state.last_saved = None
     engine.replace_components(components)
 
 

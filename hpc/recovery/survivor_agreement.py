@@ -5,8 +5,9 @@ from typing import Any
 
 from structlearn.hpc.comm.ulfm import UlfmCommunicator
 from structlearn.hpc.exchange import Exchange
-from structlearn.hpc.methods.restructuring import Restructuring
 from structlearn.pruning.cut_decision import Decision
+from structlearn.training.core import TrainingCore
+from structlearn.training.cuts.base import CutPosition
 
 
 @dataclass(frozen=True)
@@ -27,12 +28,12 @@ class SurvivorAgreement:
     """Consensus errors not yet recorded, as (step, error)."""
     cut: Decision = field(default_factory=Decision)
     """The cut that other ranks have made and this rank has not, if any."""
-    cuts_made: tuple[int, int, float] = (0, 0, 0.0)
+    cuts_made: CutPosition = field(default_factory=CutPosition)
     """How far the cuts between steps have come on the rank that is furthest."""
 
 
 def agree_among_survivors(
-    before: UlfmCommunicator, comm: UlfmCommunicator, epoch: int, step: int, exchange: Exchange, pruning: Restructuring
+    before: UlfmCommunicator, comm: UlfmCommunicator, epoch: int, step: int, exchange: Exchange, training: TrainingCore
 ) -> SurvivorAgreement:
     """Agree on where to continue. Collective over the surviving ranks.
 
@@ -44,7 +45,7 @@ def agree_among_survivors(
         epoch: epochs that are complete on this rank.
         step: the run's current step, as far as this rank knows.
         exchange: this rank's quiesced exchange, built for all ranks.
-        pruning: the pruning of this rank's model. All ranks receive a cut before any rank applies it, and synchronize
+        training: this rank's model and methods. All ranks receive a cut before any rank applies it, and synchronize
             after it. If a rank is lost in between, the ranks that have not applied the cut receive it here, as plain
             data. Rejected: undoing the cut on all ranks, which would need the removed weights.
     """
@@ -53,16 +54,16 @@ def agree_among_survivors(
         step,
         exchange.state_dict(),
         exchange.consensus_errors,
-        pruning.version,
-        list(pruning.cuts_made),
+        training.version,
+        list(training.cuts.position),
     ]
     everyone = comm.all_gather(local, "agree on how to continue without a lost rank")
     epochs, steps, states, errors, versions, cuts_made = zip(*everyone, strict=True)
     newest, cut = max(versions), Decision()
     if min(versions) < newest:  # a decision may be as large as the model, so only one rank sends it
         sender = versions.index(newest)
-        sent = comm.all_gather(pruning.last_decision.as_dict() if comm.rank == sender else None, "hear the last cut")
-        cut = Decision.from_dict(sent[sender]) if pruning.version < newest else cut
+        sent = comm.all_gather(training.last_decision.as_dict() if comm.rank == sender else None, "hear the last cut")
+        cut = Decision.from_dict(sent[sender]) if training.version < newest else cut
     state, mass = exchange.state_after_rank_loss(states, comm.rank, before.size)
     return SurvivorAgreement(
         lost=tuple(sorted(set(before.original_ranks) - set(comm.original_ranks))),
@@ -72,5 +73,5 @@ def agree_among_survivors(
         mass=mass,
         consensus_errors=[(int(at), float(error)) for at, error in errors[0]],
         cut=cut,
-        cuts_made=max(map(tuple, cuts_made)),
+        cuts_made=CutPosition(*max(cuts_made)),
     )

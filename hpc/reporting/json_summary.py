@@ -70,7 +70,7 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         if final_state == "done"
         else ""
     )
-    size = selected or state.size_counter.size(components.pruning.version)
+    size = selected or state.size_counter.size(components.training.version)
     summary = {
         "run_dir": components.config.run_dir,
         "state": final_state,

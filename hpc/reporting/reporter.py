@@ -1,11 +1,13 @@
 """Report a run's progress while it trains: to the display, the heartbeat and the record."""
 
+import logging
 import math
 import time
 from typing import Final
 
 from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_metrics
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, format_duration
+from structlearn.hpc.reporting.pruning_report import build_pruning_report
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.task.score import Score
@@ -23,6 +25,7 @@ class Reporter:
 
     def __init__(self, components: Components, state: RunState) -> None:
         self.components, self.state = components, state
+        self.pruning = build_pruning_report(components.config, components.training)
         self.display: ProgressDisplay | None = None
         self._started = self._resumed_at = time.monotonic()
         self._resumed_step = 0
@@ -32,6 +35,7 @@ class Reporter:
     def start(self, display: ProgressDisplay) -> None:
         """Start counting and showing the time and steps of this attempt."""
         self.display = display
+        self.pruning.start()
         self._resumed_at, self._resumed_step = time.monotonic(), self.state.progress.step
         self._started = self._resumed_at - self.state.progress.seconds
 
@@ -82,7 +86,7 @@ class Reporter:
                 scores.append(f"{name} {score.loss:.4f}{accuracy}{metrics}")
         row = self.state.record["epochs"].last()  # it has the strengths that the epoch was trained with
         scores += [f"{name} {row[name]:.2g}" for name in self.components.training.strengths]
-        if line := self.components.pruning.epoch_summary():
+        if line := self.pruning.epoch_summary():
             scores.append(line)
         if self.display is not None:
             position = f"epoch {progress.epoch}/{self.state.length.total_epochs}"
@@ -90,7 +94,7 @@ class Reporter:
                 position = f"step {progress.step}/{self.state.length.total_steps}"
             line = "  ".join([position, *scores, format_duration(progress.seconds)])
             self.display.epoch(line, progress.epoch, progress.step)
-            for text in (*self._early_end_messages(), *self.components.pruning.epoch_messages(progress.ended_by)):
+            for text in (*self._early_end_messages(), *self.pruning.epoch_messages(progress.ended_by)):
                 self.display.message(text)
         self.write_heartbeat("training")
 
@@ -103,10 +107,15 @@ class Reporter:
         if self.display is not None:
             self.display.message(text)
 
+    def log(self, level: int, text: str) -> None:
+        """Show a message of the training core, unless its level of `logging` is only for debugging."""
+        if level >= logging.INFO:
+            self.show_message(text)
+
     def show_level(self) -> None:
         """Show what a level of a sparse run has kept, when it begins."""
         if self.display is not None:
-            for text in self.components.pruning.start_messages(self.components.config.epochs):
+            for text in self.pruning.start_messages(self.components.config.epochs):
                 self.display.message(text)
 
     def _early_end_messages(self) -> list[str]:
@@ -125,7 +134,7 @@ class Reporter:
             case "callback":
                 return [f"a callback has asked to stop: {ends}"]
             case "pruned":
-                return [f"{self.components.pruning.phase.replace('_', '-')} has stopped improving: {ends}"]
+                return [f"{self.components.training.cuts.phase.replace('_', '-')} has stopped improving: {ends}"]
         return []
 
     # --- record ----------------------------------------------------------------------------------------

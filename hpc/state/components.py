@@ -1,5 +1,6 @@
 """The components of a run: the objects that the training loop, recovery and reporting work with."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -13,14 +14,16 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.config.sections.exchange import AutoExchange
 from structlearn.hpc.data import BatchLoader
+from structlearn.hpc.data.calibration_batch import FixedBatches
 from structlearn.hpc.exchange import Exchange
+from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.heartbeat import Heartbeat
 from structlearn.hpc.files.record_writer import RecordWriter
-from structlearn.hpc.methods.restructuring import Restructuring
+from structlearn.hpc.methods.run_inputs import RunInputs
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.task import Task
-from structlearn.training import Training
+from structlearn.training.core import TrainingCore
 
 
 class StopFlag(Protocol):
@@ -37,14 +40,15 @@ class Components:
     """The run, with the chosen exchange in place of ``auto``."""
     comm: Communicator
     device: torch.device
-    training: Training
+    training: TrainingCore
     """The model with its methods, which hook into the optimizer's steps."""
     model: nn.Module
     optimizer: Optimizer
     exchange: Exchange
     task: Task
     callbacks: CallbackList
-    pruning: Restructuring
+    scoring_batches: FixedBatches
+    """The samples on which a sparse run scores its weights; none in other runs."""
     loader: BatchLoader
     length: RunLength
     fingerprint: str
@@ -78,6 +82,11 @@ class Components:
         """The configuration as it was given, which is the run's identity."""
         return self.config if self.exchange_choice is None else self.config.with_exchange(AutoExchange())
 
+    def connect_training(self, report: Callable[[int, str], object] | None = None) -> None:
+        """Give the training core these ranks and their data, and a function that shows its messages."""
+        self.training.connect(ExchangeReplicas(self.exchange), report)
+        self.training.inputs = RunInputs(self.config, self.loader, self.exchange, self.task, self.scoring_batches)
+
     def at_rung(self, epoch: int) -> bool:
         """Return whether the run must pause after ``epoch`` finished epochs."""
         return 0 < self.rung <= epoch
@@ -95,7 +104,8 @@ class Components:
     @property
     def lr(self) -> float:
         """The current learning rate, including the factors of the schedule and of pruning."""
-        return self.training.learning_rate * self.pruning.factor
+        pruner = self.training.pruner
+        return self.training.learning_rate * (1.0 if pruner is None else pruner.factor)
 
     @property
     def samples_per_step(self) -> int:

@@ -55,9 +55,10 @@ from structlearn.hpc.methods.final_model import selected_plan_of
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping, initial_groups
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.size_counter import SizeCounter
-from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states, split_state_dict
-from structlearn.hpc.methods.weight_averaging import RunSwaAverage, find_weight_average, split_average_state
+from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states
+from structlearn.hpc.methods.weight_averaging import RunSwaAverage
 from structlearn.hpc.state.components import Components
+from structlearn.hpc.state.training_state import split_training_state
 from structlearn.hpc.task.loss_buffer import LossBuffer
 from structlearn.hpc.task.recurrent_state import RecurrentState
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
@@ -108,8 +109,8 @@ class RunState:
     """Steps taken by this rank: the same on all ranks, except with asynchronous strategies."""
     completed_epochs: int = 0
     """Epochs that are complete, including record and any checkpoint; ``progress.epoch`` is incremented earlier."""
-    last_saved: tuple[int, int] = (-1, -1)
-    """Step and epoch of the newest checkpoint."""
+    last_saved: tuple[int, int] | None = None
+    """Step and epoch of the newest checkpoint; None if the next one must be written at any position."""
     done_at_other_world_size: bool = False
     """Whether the restored run was already finished, with another number of ranks. Its record then gets no new rows."""
     selected_weights: dict[str, torch.Tensor] | None = None
@@ -136,7 +137,10 @@ class RunState:
         losses = LossBuffer(min(length.steps_per_epoch, length.steps), components.device)
         keeps_answer = components.comm.rank == 0 or config.compute.fault_tolerance == "shrink"
         scaler = GradientScaler(components.optimizer, components.device, enabled=config.compute.scales_loss)
-        counter = SizeCounter(components.model, components.training.setting.inputs, components.pruning.counted_copy)
+        training = components.training
+        # As in a budget, Alrao's other heads, switches and the like do not count towards one.
+        counted_copy = None if training.cuts.final_fraction is None else training.pruned_copy
+        counter = SizeCounter(components.model, training.setting.inputs, counted_copy)
         recurrent = RecurrentState(components.model)
         record = Record()
         record.exchange_choice = components.exchange_choice or {}
@@ -193,7 +197,8 @@ class RunState:
 
     def schedule_swa(self, components: Components) -> None:
         """Tell the SWA average at which step it starts. Call it before training continues."""
-        if isinstance(mean := find_weight_average(components.training), RunSwaAverage):
+        mean = components.training.average
+        if isinstance(mean, RunSwaAverage):
             first = self._swa_start_step(components)
             mean.schedule_start(first - self.progress.step, due=self.progress.epoch >= self.length.epoch_of(first))
 
@@ -205,13 +210,19 @@ class RunState:
 
     def start_level(self, components: Components) -> None:
         """Start a level: reset the schedule and the model selection, and for a sparse run the random numbers."""
-        components.pruning.record_level(self.record)
         self.schedule = build_schedule(components, self.initial_groups)
         components.callbacks.edits.load_state_dict({})
         self.record.selected_epoch, self.selected_weights = 0, None
         if self._rewinds:
             self.recurrent_state.reset()
             torch.manual_seed(seed_for(components.config.seed, "forward", components.comm.rank))
+
+    def undo_steps(self, count: int) -> None:
+        """After a recovery, record the undone steps with the loss from before them, and drop the state they left."""
+        earlier = self.record["epochs"].columns["train_loss"]
+        self.losses.undo(count, earlier[-1] if len(earlier) else None)
+        self.recurrent_state.reset()
+        self.scaler.reset()
 
     def select_model(self, components: Components, valid: Score = UNKNOWN_SCORE, *, best: bool) -> None:
         """Keep a copy of the evaluated model if it is now the selected one, as the best or as the last model.
@@ -238,9 +249,9 @@ class RunState:
             self.selected_weights = None  # first, so that there are never two copies
             self.selected_weights, self.selected_plan = (
                 copy_to_host(components.model.state_dict()),
-                components.pruning.plan,
+                components.training.plan,
             )
-        if has_size := len(sizes) > 0 and components.pruning.phase == "fine_tuning":
+        if has_size := len(sizes) > 0 and components.training.cuts.phase == "fine_tuning":
             sizes.columns["answer_epoch"][-1] = self.record.selected_epoch or self.progress.epoch * ends
         if ends_size and not self.is_last_level and self.keeps_selected:  # also if the run ends: it may be resumed
             model = {"answer": self.selected_weights, "answer_plan": self.selected_plan.as_dict()}
@@ -248,9 +259,8 @@ class RunState:
 
     def checkpoint_state(self, components: Components) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (the state shared by all ranks, the state of this rank), including that of the components."""
-        parameters, buffers = split_state_dict(components.model)
-        network = {"parameters": parameters, "optimizer": components.optimizer.state_dict()}
-        shared: dict[str, Any] = {
+        shared, per_rank = split_training_state(components.training, replicated=components.exchange.replicated)
+        shared |= {
             "place": dict(vars(self.progress)),
             "record": self.record.state_dict(),
             "schedule": self.schedule.state_dict(),
@@ -262,21 +272,15 @@ class RunState:
             "epoch_steps": self.steps_per_epoch * components.exchange.num_workers,
             "answer": self.selected_weights,
             "answer_plan": self.selected_plan.as_dict(),
-            "pruning": components.pruning.state_dict(),
         }
         if position := components.loader.state_dict(self.steps_since_rewind(self.progress.step)):
             shared["stream"] = position
-        per_rank = {
-            "buffers": buffers,
+        per_rank |= {
             "exchange": components.exchange.state_dict(),
             "losses": self.losses.state_dict(),
             "taken": self.local_steps,
             "random": get_rng_states(components.device),
         }
-        if regularizers := components.training.regularizers.state_dict():
-            shared["regularizers"] = regularizers
-        if strengths := components.training.auto_strength.state_dict():
-            shared["auto_strength"] = strengths
         if self.earlier_sizes:
             shared["sizes"] = list(self.earlier_sizes)
         if components.example_batch is not None:
@@ -288,17 +292,9 @@ class RunState:
         optional = {
             "scaler": self.scaler.state_dict(),
             "callbacks": components.callbacks.state_dict(),
-            "pruning": components.pruning.rank_state(),
             "carried": self.recurrent_state.state_dict(),
         }
         per_rank |= {key: value for key, value in optional.items() if value}
-        average = find_weight_average(components.training)
-        if any(acting := [{} if each is average else each.state_dict() for each in components.training.acting]):
-            per_rank["acting"] = acting
-        of_all, of_rank = split_average_state(components.training, replicated=components.exchange.replicated)
-        shared |= of_all
-        per_rank |= of_rank
-        (shared if components.exchange.replicated else per_rank)["network"] = network
         return shared, per_rank
 
     def load_shared_state(self, shared: dict[str, Any]) -> None:

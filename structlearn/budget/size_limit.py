@@ -13,7 +13,7 @@ from structlearn.budget.cost_model import widths_of
 from structlearn.budget.latency import Latency
 from structlearn.budget.measures import Flops, Measure, Parameters
 from structlearn.budget.shapes import Shapes, ShapeSearch
-from structlearn.interfaces.process_group import Collectives
+from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.structure import Plan
 from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
     from structlearn.budget.cost_model import Widths
     from structlearn.budget.measures import PrunedCopy
+    from structlearn.interfaces.process_group import Collectives
     from structlearn.structure import Structure
     from structlearn.torch_utils.example_inputs import Example
 
@@ -56,13 +57,13 @@ class SizeLimit:
         batch_size: The batch size at which latency is measured; None: that of the example.
         pruned_copy: Makes the models that are measured, if the exported model differs from the one that is trained.
         uniform: Whether all layers keep one shape (:class:`~structlearn.budget.shapes.Shapes`).
+        ranks: The ranks that create it together; by default those of torch.distributed.
 
     Attributes:
         limits: The sizes in the measure's unit.
 
     Raises:
-        ValueError: the sizes do not fall, or the model cannot be made that small. In a torch.distributed group, rank
-            0's latency decides for all.
+        ValueError: the sizes do not fall, or the model cannot be made that small.
     """
 
     def __init__(
@@ -75,7 +76,10 @@ class SizeLimit:
         batch_size: int | None = None,
         pruned_copy: PrunedCopy | None = None,
         uniform: bool = False,
+        ranks: Collectives | None = None,
     ) -> None:
+        # Counts are the same on all ranks; of a latency, rank 0's holds.
+        ranks = (ranks or Replicas(structure.model)) if sizes[-1].measure == "latency" else SingleReplica()
         self.structure, self.sizes, self._multiple = structure, list(sizes), multiple
         last, pruned_copy = sizes[-1], pruned_copy or partial(_pruned_copy, structure)
         self.measure: Measure
@@ -87,11 +91,11 @@ class SizeLimit:
         else:
             self.measure = Parameters(structure, pruned_copy)
         self.shapes = Shapes(structure, uniform=uniform)
-        self.measure.full = self._agreed(self.measure.full)
+        self.measure.full = ranks.agree(self.measure.full)
         self.limits = [each.value * (self.measure.full if each.relative else 1) for each in sizes]
         if any(later >= earlier for earlier, later in pairwise(self.limits)):
             raise ValueError(f"the sizes are {'; '.join(map(self.describe, self.limits))}; give them in falling order")
-        smallest = self._protect_what_fits()
+        smallest = self._protect_what_fits(ranks)
         if smallest > self.limits[-1]:
             units = "one unit" if (multiple or 1) == 1 else f"{multiple} units"
             units = "the fewest units that uniform allows" if uniform else units
@@ -101,33 +105,26 @@ class SizeLimit:
                 f"{_unreached_note(structure)}{_batch_size_note(self.measure)}"
             )
 
-    def _agreed(self, size: float) -> float:
-        """Return rank 0's value of a latency. Counts are the same on all ranks."""
-        if self.sizes[-1].measure != "latency":
-            return size
-        (agreed,) = Collectives(next(self.structure.model.parameters()).device).agree([size])
-        return float(agreed)
-
-    def _smallest_size(self) -> float:
+    def _smallest_size(self, ranks: Collectives) -> float:
         fewest = self.shapes.smallest(widths_of(self.structure), self._multiple)
         plan = Plan({name: tuple(range(width)) for name, width in zip(self.structure.widths, fewest, strict=True)})
-        return self._agreed(self.measure.size_after(plan))
+        return float(ranks.agree(self.measure.size_after(plan)))
 
-    def _protect_what_fits(self) -> float:
+    def _protect_what_fits(self, ranks: Collectives) -> float:
         """Protect only the sets with which the last size can be reached, and return the smallest size that is left.
 
         Unreached layers may be dead, so a budget that they stand in the way of is no error.
         """
         structure, wanted = self.structure, by_priority(self.structure.protections)
         structure.protected = frozenset(wanted)
-        smallest = self._smallest_size()
+        smallest = self._smallest_size(ranks)
         if not wanted or smallest <= POSSIBLE_SHARE * self.limits[-1]:
             return smallest
         structure.protected = frozenset()
-        smallest = self._smallest_size()
+        smallest = self._smallest_size(ranks)
         for name, evidence in wanted.items():
             structure.protected |= {name}
-            size = self._smallest_size()
+            size = self._smallest_size(ranks)
             if size <= self.limits[-1] * (POSSIBLE_SHARE if evidence == Evidence.POSSIBLE else 1):
                 smallest = size
             else:

@@ -179,6 +179,10 @@ class StepPruner(BasePruner):
         self.progress = Progress(proposal["reached"], proposal["step"])
         return Decision.from_dict(proposal["decision"])
 
+    def skip_to(self, reached: int, last_cut: int, strength: float) -> None:
+        """Advance the schedule past a proposal that this rank has missed."""
+        self.progress = Progress(reached, last_cut)
+
     def final_plan(self) -> Plan:
         """Return the one cut that takes the model to the size that it is approaching, by this rank's statistics."""
         return self.limit.plan(self.importance(self.statistics()), self.limit.limits[self.progress.reached])

@@ -213,6 +213,11 @@ class TargetPruner(StepPruner):
             self._taylor.gathered *= MEMORY
         return super().accept(proposal)
 
+    def skip_to(self, reached: int, last_cut: int, strength: float) -> None:
+        """Advance the schedule past a proposal that this rank has missed, and take its strength."""
+        super().skip_to(reached, last_cut, strength)
+        self.method.strength = strength
+
     def _after_cut(self, cut: Cut) -> None:
         if self._taylor is not None:
             self._taylor.follow(cut.plan)

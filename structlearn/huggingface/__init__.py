@@ -5,9 +5,8 @@ from __future__ import annotations
 import inspect
 import json
 import warnings
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import fields
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,15 +21,13 @@ from structlearn.budget import StepPruner
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.huggingface.huggingface_job import OLD_TRANSFORMERS, JobCallback
 from structlearn.interfaces.process_group import Collectives
-from structlearn.methods.ema import MovingAverage
 from structlearn.methods.optimizer_method import find_optimizer_method
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.regularizers import Shade, Variational
 from structlearn.regularizers.shadow import Shadowed
-from structlearn.schedule_free import AutoRate, ScheduleFreeAverage
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.model_traits import model_traits
-from structlearn.torch_utils.restore_state import override_attribute, preserve_modes, preserve_values
+from structlearn.torch_utils.restore_state import override_attribute, preserve_modes
 from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
 from structlearn.training import Training
 from structlearn.training.model_conventions import model_inputs
@@ -39,6 +36,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from torch.optim import Optimizer
+
+    from structlearn.interfaces.weight_average import WeightAverage
 
 __all__ = ["JobCallback", "Trainer"]
 
@@ -202,29 +201,28 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def _clipping_after_measurement(self) -> Iterator[None]:
         """Apply `max_grad_norm` inside the optimizer's step, because `auto` needs the gradient before clipping."""
         limit = self.args.max_grad_norm
-        if not isinstance(self._average, AutoRate) or not limit or limit < 0:
+        if not self.run.rate_control.chooses_rate or not limit or limit < 0:
             yield
             return
 
         def clip(*_: Any) -> None:
             clip_gradient_norm(self.run.model.parameters(), limit)
 
-        with self._average.optimizer.register_step_pre_hook(clip), override_attribute(self.args, "max_grad_norm", 0.0):
+        optimizer = self.run.active_optimizer
+        assert optimizer is not None
+        with optimizer.register_step_pre_hook(clip), override_attribute(self.args, "max_grad_norm", 0.0):
             yield
 
     def log(self, logs: dict[str, float], *arguments: Any, **options: Any) -> None:
         """Log as Trainer does; the learning rate of `auto` is the one that it has chosen."""
-        if isinstance(self._average, AutoRate) and "learning_rate" in logs:
+        if self.run.rate_control.chooses_rate and "learning_rate" in logs:
             logs["learning_rate"] = self.run.learning_rate
         super().log(logs, *arguments, **options)
 
     def evaluation_loop(self, *arguments: Any, **options: Any) -> Any:
         """Evaluate or predict, with the averaged weights of `ema` or `swa`; the model itself loads those of `auto`."""
-        model = self.run.model
-        with ExitStack() as stack:
-            for average in (each for each in self.run.acting if isinstance(each, MovingAverage)):
-                stack.enter_context(preserve_values(chain(model.parameters(), model.buffers())))
-                average.answer(model)
+        needs_average = self.run.average is not None and not self.run.average.in_optimizer
+        with self.run.evaluation_weights(local=True) if needs_average else nullcontext():
             return super().evaluation_loop(*arguments, **options)
 
     def prediction_step(self, model: nn.Module, *arguments: Any, **options: Any) -> Any:
@@ -253,8 +251,10 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             super().save_model(output_dir, _internal_call)
 
     @property
-    def _average(self) -> ScheduleFreeAverage | None:
-        return next((each for each in self.run.acting if isinstance(each, ScheduleFreeAverage)), None)
+    def _average(self) -> WeightAverage | None:
+        """The average that the optimizer holds, which the model loads by itself."""
+        average = self.run.average
+        return average if average is not None and average.in_optimizer else None
 
     def _save_methods(self, checkpoint: Path) -> None:
         """Write all that Trainer does not save itself."""

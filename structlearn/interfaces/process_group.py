@@ -3,62 +3,25 @@
 from __future__ import annotations
 
 import json
-from contextlib import contextmanager
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any
 
 import torch
 from torch import Tensor, distributed, nn
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-_IS_FIRST: Final[ContextVar[bool | None]] = ContextVar("is_first", default=None)
-"""Not None within :func:`ignore_default_group`."""
-
-
-@contextmanager
-def ignore_default_group(*, is_first: bool) -> Iterator[None]:
-    """Act as if there were no group within the block, because the ranks hold different models and are not in step.
-
-    Args:
-        is_first: Whether this rank is the one that logs.
-    """
-    token = _IS_FIRST.set(is_first)
-    try:
-        yield
-    finally:
-        _IS_FIRST.reset(token)
-
 
 def is_distributed() -> bool:
     """Return whether this process belongs to an initialized group of more than one rank."""
-    has_group = distributed.is_available() and distributed.is_initialized()
-    return has_group and distributed.get_world_size() > 1 and _IS_FIRST.get() is None
+    return distributed.is_available() and distributed.is_initialized() and distributed.get_world_size() > 1
 
 
 def is_first_rank() -> bool:
     """Return whether this process is rank 0, or has no group."""
-    return distributed.get_rank() == 0 if is_distributed() else _IS_FIRST.get() is not False
+    return not is_distributed() or distributed.get_rank() == 0
 
 
 def broadcast_value(value: Any, device: torch.device) -> Any:
-    """Broadcast a JSON-serializable value from rank 0, and return it; without a group, return the value itself.
-
-    The value is sent as JSON, so nothing is unpickled.
-
-    Args:
-        value: The value.
-        device: Device for the message; NCCL needs this process's own GPU.
-    """
-    if not is_distributed():
-        return value
-    text = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8).to(device)
-    size = torch.tensor(len(text), device=device)
-    distributed.broadcast(size, 0)
-    message = text if distributed.get_rank() == 0 else text.new_empty(int(size))
-    distributed.broadcast(message, 0)
-    return json.loads(bytes(message.cpu().numpy()))
+    """Broadcast a JSON-serializable value from rank 0 through a device, and return it."""
+    return Collectives(device).agree(value)
 
 
 class Collectives:
@@ -69,23 +32,54 @@ class Collectives:
     """
 
     def __init__(self, device: torch.device) -> None:
-        only_cuda = device.type == "cpu" and is_distributed() and distributed.get_backend() == "nccl"
-        self._device = torch.device("cuda", torch.cuda.current_device()) if only_cuda else device
+        self._device = device
+
+    def _preferred_device(self) -> torch.device:
+        return self._device
+
+    def _message(self, values: Tensor) -> Tensor:
+        device = self._preferred_device()
+        if device.type == "cpu" and distributed.get_backend() == "nccl":
+            device = torch.device("cuda", torch.cuda.current_device())
+        return values.to(device, copy=True).contiguous()
+
+    @property
+    def size(self) -> int:
+        """The number of ranks."""
+        return distributed.get_world_size() if is_distributed() else 1
+
+    @property
+    def rank(self) -> int:
+        """The number of this process."""
+        return distributed.get_rank() if self.size > 1 else 0
 
     @property
     def is_first(self) -> bool:
         """Whether this process is rank 0."""
-        return not is_distributed() or is_first_rank()
+        return self.rank == 0
+
+    def gather(self, value: Any) -> list[Any]:
+        """All-gather a value. It is sent as JSON, so nothing is unpickled."""
+        if self.size == 1:
+            return [value]
+        text = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
+        own_length = torch.zeros(self.size, dtype=torch.int64, device="cpu")
+        own_length[self.rank] = len(text)
+        lengths = self.total(own_length).tolist()
+        # Each rank fills its own part, so the sum has all parts.
+        texts = text.new_zeros(sum(lengths))
+        texts.split(lengths)[self.rank].copy_(text)
+        return [json.loads(bytes(part.numpy())) for part in self.total(texts).split(lengths)]
 
     def agree(self, value: Any) -> Any:
         """Broadcast a JSON-serializable value from rank 0, and return it."""
-        return broadcast_value(value, self._device)
+        return self.gather(value if self.is_first else None)[0]
 
     def first(self, values: Tensor) -> Tensor:
         """Broadcast a tensor from rank 0, and return it on the device of `values`."""
-        if not is_distributed():
+        if self.size == 1:
             return values
-        message = values.to(self._device, copy=True).contiguous()
+        message = self._message(values)
         distributed.broadcast(message.view(-1).view(torch.uint8), 0)
         return message.to(values.device)
 
@@ -96,8 +90,8 @@ class Collectives:
 
     def total(self, values: Tensor) -> Tensor:
         """All-reduce a tensor, and return the sum on the device of `values`."""
-        if not is_distributed():
+        if self.size == 1:
             return values
-        message = values.to(self._device, copy=True).contiguous()
+        message = self._message(values)
         distributed.all_reduce(message)
         return message.to(values.device)

@@ -21,6 +21,8 @@ class StepHook:
 
     share: Tensor | float = 1.0
     """The factor by which gradient clipping shortened the current step. Proximal steps are shortened by it, too."""
+    loads_average = False
+    """Whether :meth:`answer` loads averaged weights or their statistics, which must not be done twice."""
 
     def bind(self, optimizer: Optimizer) -> None:
         """Receive the optimizer, before its first step."""

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING, Any, Literal
 
-from structlearn.interfaces.step_hook import StepHook
+from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Fraction, section
 
@@ -44,7 +44,7 @@ class ema(EmaOptions, Method):
         return MovingAverage(model, self.decay)
 
 
-class MovingAverage(StepHook):
+class MovingAverage(WeightAverage):
     """A moving average of a model's parameters and buffers (see :mod:`structlearn.torch_utils.averaging_rules`).
 
     Unlike torch's AveragedModel, it holds no second model, and keeps working after the model is pruned.
@@ -52,8 +52,6 @@ class MovingAverage(StepHook):
     Attributes:
         values: The averages by name, in float32 or wider. Those of constant buffers may be NaN: :meth:`answer` skips
             them, so that a step need not distinguish them from running statistics.
-        frozen: Names of the BatchNorms that were in evaluation mode in the last step; their statistics are never
-            recomputed.
         is_outdated: Whether the user has loaded other weights since the last step. These are then the result.
     """
 
@@ -61,7 +59,7 @@ class MovingAverage(StepHook):
         from structlearn.torch_utils.averaging_rules import averaged_tensors
         from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 
-        self._model, self._decay, self.steps = model, decay, 0
+        self.model, self._decay, self.steps = model, decay, 0
         self.values = {name: _float32_copy(value) for name, value in averaged_tensors(model).items()}
         self.frozen: list[str] = []
         self.is_outdated = False
@@ -74,7 +72,7 @@ class MovingAverage(StepHook):
 
         if not self._slots:  # a state_dict in every step takes three times as long as this list (ResNet-50)
             split = [name.rpartition(".") for name in self.values]
-            self._slots = [(self._model.get_submodule(layer), name) for layer, _, name in split]
+            self._slots = [(self.model.get_submodule(layer), name) for layer, _, name in split]
         self.steps, self.is_outdated = self.steps + 1, False
         self.frozen = [name for name, norm in self._norms.items() if not norm.training]
         with torch.no_grad():
@@ -99,7 +97,7 @@ class MovingAverage(StepHook):
         """Reset the average to the model's current values, and count it as `steps` steps old."""
         from structlearn.torch_utils.averaging_rules import averaged_tensors
 
-        self.values = {name: _float32_copy(value) for name, value in averaged_tensors(self._model).items()}
+        self.values = {name: _float32_copy(value) for name, value in averaged_tensors(self.model).items()}
         self.steps, self._slots, self.is_outdated = steps, [], False
 
     def inspect_weights(self) -> None:
@@ -112,7 +110,7 @@ class MovingAverage(StepHook):
             self.is_outdated = True
             return
         for name in self.values.keys() & set(names):
-            self.values[name].copy_(self._model.get_parameter(name).detach())
+            self.values[name].copy_(self.model.get_parameter(name).detach())
 
     def start_again(self) -> None:
         """Reset the average to the model's current values."""
@@ -150,8 +148,8 @@ class MovingAverage(StepHook):
         """Convert an earlier version's state, which used state_dict keys (wrappers change these), to tensor names."""
         from structlearn.torch_utils.averaging_rules import averaged_tensors
 
-        names = {id(tensor): name for name, tensor in averaged_tensors(self._model).items()}
-        current = self._model.state_dict(keep_vars=True)
+        names = {id(tensor): name for name, tensor in averaged_tensors(self.model).items()}
+        current = self.model.state_dict(keep_vars=True)
         return {names.get(id(current.get(key)), key): value for key, value in values.items()}
 
 

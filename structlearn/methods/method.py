@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
 
+    from structlearn.interfaces.process_group import Collectives
     from structlearn.interfaces.step_hook import StepHook
     from structlearn.pruning.pruner import BasePruner
     from structlearn.regularizers import Regularizer
@@ -78,6 +79,8 @@ class Setting:
     """For a pruner: returns inputs on the model's device, the same on all ranks."""
     is_task_assumed: bool = False
     """Whether only a custom criterion knows what the outputs mean, so that `task` is no more than the default."""
+    ranks: "Collectives | None" = None
+    """For a pruner or a step hook: the ranks that create it together; None: those of torch.distributed."""
 
     @property
     def example(self) -> "Example":

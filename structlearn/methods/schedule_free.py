@@ -96,7 +96,7 @@ class auto(ScheduleFreeMethod):
         """Return the hook that chooses the rate, recovers from divergence, and provides the average."""
         from structlearn.schedule_free import AutoRate
 
-        return AutoRate(model, pretrained=setting.trained)
+        return AutoRate(model, pretrained=setting.trained, ranks=setting.ranks)
 
 
 @section

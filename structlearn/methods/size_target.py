@@ -119,5 +119,6 @@ class SizeTarget:
             batch_size=batch_size,
             pruned_copy=setting.pruned_copy,
             uniform=uniform,
+            ranks=setting.ranks,
         )
         return limit, schedule

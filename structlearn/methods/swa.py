@@ -37,7 +37,8 @@ class swa(SwaOptions, Method):
 
     name: Literal["swa"] = "swa"
     steps: Count
-    """Total number of optimizer steps; for a lottery ticket, those of one level."""
+    """Total number of optimizer steps; for a lottery ticket, those of one level. With several `sizes`, those of one
+    size give each a mean of its own, as in a run."""
 
     key = ""
     averages_weights = True
@@ -53,7 +54,7 @@ class swa(SwaOptions, Method):
             raise MissingArgumentError(
                 "it measures the statistics of BatchNorms again, on training samples; give prepare(..., batches=loader)"
             )
-        return UniformAverage(model, steps_before_averaging(self.start, self.steps), setting.batches)
+        return UniformAverage(model, steps_before_averaging(self.start, self.steps), setting.batches, self.steps)
 
 
 def steps_before_averaging(start: float, steps: int) -> int:
@@ -68,10 +69,14 @@ class UniformAverage(MovingAverage):
         model: The model.
         wait: Number of steps before averaging starts.
         batches: Batches on which :meth:`answer` recomputes BatchNorm statistics; None: average the statistics, too.
+        length: Number of steps after which the mean is complete, if that is known.
     """
 
-    def __init__(self, model: "nn.Module", wait: int, batches: "Batches | None" = None) -> None:
+    def __init__(
+        self, model: "nn.Module", wait: int, batches: "Batches | None" = None, length: int | None = None
+    ) -> None:
         super().__init__(model, 0.0)
+        self._length = length
         self._initial_wait, self.wait, self._batches = wait, wait, batches
 
     def _newest_weight(self) -> float:
@@ -90,6 +95,11 @@ class UniformAverage(MovingAverage):
         """Discard the mean, and wait for the initial number of steps again."""
         super().start_again()
         self.wait = self._initial_wait
+
+    def begin_level(self, step: int) -> None:
+        """Give the next size a mean of its own, if this one is complete."""
+        if self._length is not None and step >= self._length:
+            self.start_again()
 
     def answer(self, model: "nn.Module") -> None:
         """Load the mean into a copy of the model and recompute its statistics. Do nothing before averaging starts."""

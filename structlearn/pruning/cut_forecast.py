@@ -30,10 +30,14 @@ class CutForecast:
         until: The last epoch of pruning, if it is known.
         steps: The number of steps of the whole training, if it is known; see :meth:`count_step`.
         prefix: What precedes the names of options in the warning.
+        every: Epochs between two observations.
     """
 
-    def __init__(self, pruner: StrengthPruner, until: int | None, steps: int | None = None, prefix: str = "") -> None:
-        self._pruner, self._until, self.steps, self._prefix = pruner, until, steps, prefix
+    def __init__(
+        self, pruner: StrengthPruner, until: int | None, steps: int | None = None, prefix: str = "", every: int = 1
+    ) -> None:
+        self._every = every
+        self._pruner, self.until, self.steps, self.prefix = pruner, until, steps, prefix
         self._widths, self._is_over = pruner.structure.widths, not pruner.strength
         self._before: dict[str, Tensor] = {}
         """Each set's scores at the last observation, sorted, since a method may reorder the units."""
@@ -59,7 +63,7 @@ class CutForecast:
             near = NEAR * pruner.cut_level(name) if ahead else 0.0
             if (expected[scores > 0] <= near).any():  # other scores belong to units that the method does not judge
                 return ""
-        self._is_over, key = True, self._prefix
+        self._is_over, key = True, self.prefix
         outlook = f", and at the present rate none will be by epoch {last}" if ahead else ""
         return (
             f"no unit has been removed in {epoch} epochs{outlook}. Name a size, as in {key}target: "
@@ -68,7 +72,7 @@ class CutForecast:
 
     def _last_epoch(self, epoch: int) -> int:
         """Return the last epoch of pruning. If nothing tells it, look as far ahead as the patience, or its default."""
-        known = [] if self._until is None else [self._until]
+        known = [] if self.until is None else [self.until]
         if self.steps and self._epoch_steps:
-            known.append(round(self.steps / self._epoch_steps))
+            known.append(round(self.steps * self._every / self._epoch_steps))
         return min(known, default=epoch + max(self._pruner.patience, defaults.PRUNING_PATIENCE))

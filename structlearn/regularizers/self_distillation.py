@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.inspection.is_pretrained import has_learned_structure
-from structlearn.interfaces.process_group import Collectives
+from structlearn.interfaces.replicas import Replicas
 from structlearn.regularizers.distillation import Distillation, FrozenTeacher, Prediction, has_teacher
 from structlearn.regularizers.feature_matching import FeatureMatching, remove_feature_hooks
 from structlearn.regularizers.output_layer import find_output_layer
@@ -20,6 +20,8 @@ from structlearn.torch_utils.model_outputs import output_field, with_logits
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from structlearn.interfaces.process_group import Collectives
+    from structlearn.regularizers.regularizer import Regularizers
     from structlearn.structure import Structure
     from structlearn.torch_utils.example_inputs import Example
 
@@ -70,6 +72,7 @@ class SelfDistillation(Distillation):
         self.waits_for_cut = False
         self._features: FeatureMatching | None = None
         self._task = task
+        self._ranks: Collectives = Replicas(model)
         self._loss_of: Callable[[Any], Tensor] | None = None
         """A custom loss, as a function of a model's output for the last batch."""
         self._batch_weight: Tensor | float = 1.0
@@ -90,7 +93,7 @@ class SelfDistillation(Distillation):
                     raise
                 self.enabled = False
 
-    def begin(self, structure: Structure, remaining: Callable[[], float]) -> None:
+    def begin(self, structure: Structure, remaining: Callable[[], float], ranks: Collectives | None = None) -> None:
         """Make the teacher of the initial weights, unless the model has another one, or a new output layer.
 
         In a torch.distributed group, all ranks call this, and rank 0 decides: only it may have loaded the weights.
@@ -98,12 +101,14 @@ class SelfDistillation(Distillation):
         Args:
             structure: The structure of the model, which is still uncut.
             remaining: Returns the fraction of the training that is left.
+            ranks: The ranks that take rank 0's teacher; by default those of torch.distributed.
         """
+        self._ranks = ranks or self._ranks
         self.match_features(structure, remaining)
         enabled = self.enabled and not (self.optional and has_teacher(self.model))
         if enabled and self.has_trained_outputs is None:
             self.has_trained_outputs = _has_trained_output_layer(self.model)
-        enabled, self.has_trained_outputs = self._collectives().agree([enabled, self.has_trained_outputs])
+        enabled, self.has_trained_outputs = self._ranks.agree([enabled, self.has_trained_outputs])
         if not enabled:
             return
         self._register_hooks()
@@ -119,12 +124,8 @@ class SelfDistillation(Distillation):
         """Learn from a frozen copy of this model; in a torch.distributed group, of rank 0's. All ranks call this."""
         super().set_teacher(teacher)
         assert self.teacher is not None
-        collectives = self._collectives()
         for tensor in (*self.teacher.parameters(), *self.teacher.buffers()):
-            tensor.data = collectives.first(tensor.data)
-
-    def _collectives(self) -> Collectives:
-        return Collectives(next(self.model.parameters()).device)
+            tensor.data = self._ranks.first(tensor.data)
 
     def copy_of(self, teacher: nn.Module) -> nn.Module:
         """Return a copy of the model that computes with its own weights."""
@@ -275,3 +276,14 @@ def _has_trained_output_layer(model: nn.Module) -> bool:
         return has_learned_structure(find_output_layer(model).weight())
     except ValueError:
         return False
+
+
+def find_self_distillation(regularizers: Regularizers) -> SelfDistillation | None:
+    """Return the distillation from the uncut model, if a training has one."""
+    return next((found for found in regularizers.each if isinstance(found, SelfDistillation)), None)
+
+
+def declare_trained_outputs(regularizers: Regularizers, trained: bool | None) -> None:
+    """Say, before there is an optimizer, whether all outputs of a pretrained model are trained; None: not known."""
+    if trained is not None and (distillation := find_self_distillation(regularizers)):
+        distillation.has_trained_outputs = trained

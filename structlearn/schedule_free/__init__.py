@@ -1,7 +1,7 @@
 """Schedule-Free AdamW (Defazio et al. 2024), and what `auto` adds to it: a learning rate, and recovery."""
 
+from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.schedule_free.auto_rate import AutoRate
-from structlearn.schedule_free.average import ScheduleFreeAverage
-from structlearn.schedule_free.optimizer import LEAD, ScheduleFreeAdamW
+from structlearn.schedule_free.optimizer import ScheduleFreeAdamW, ScheduleFreeAverage
 
 __all__ = ["LEAD", "AutoRate", "ScheduleFreeAdamW", "ScheduleFreeAverage"]

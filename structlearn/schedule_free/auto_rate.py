@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.interfaces.process_group import Collectives
-from structlearn.schedule_free.average import ScheduleFreeAverage
+from structlearn.interfaces.rate_control import RateControl
+from structlearn.interfaces.replicas import Replicas
+from structlearn.schedule_free.optimizer import ScheduleFreeAverage
 from structlearn.schedule_free.rate_probe import MAX_RATE, NEW_LAYER_FACTOR, PROBE_STEPS, RateProbe
 from structlearn.torch_utils.averaging_rules import averaged_buffers, averaged_tensors, real_view
 from structlearn.torch_utils.delayed_read import DelayedRead
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
     from torch.optim import Optimizer
 
+    from structlearn.interfaces.process_group import Collectives
     from structlearn.structure import Cut
 
 PROBE_EVERY: Final = 4
@@ -66,15 +68,16 @@ def _mean_magnitude(tensors: Iterable[Tensor]) -> float:
     return total / max(1, sum(each.numel() for each in views))
 
 
-class AutoRate(ScheduleFreeAverage):
+class AutoRate(ScheduleFreeAverage, RateControl):
     """Chooses the learning rate of a Schedule-Free optimizer, and returns to the last good state if training diverges.
 
     Each measurement is read at the next one, when the device has long finished it. Decisions depend only on the
     gradients and on one all-reduced loss, so synchronous ranks make the same ones.
 
     Args:
-        model: The model, on its device. In a torch.distributed group, all ranks create the hook.
+        model: The model, on its device.
         pretrained: Whether it is pretrained; None: detect it from the weights.
+        ranks: The ranks that create the hook together; by default those of torch.distributed.
 
     Attributes:
         values: The last good state: averaged weights and buffers at a step with an ordinary gradient.
@@ -83,10 +86,13 @@ class AutoRate(ScheduleFreeAverage):
         report: Called with a level of `logging` and a message for the user.
     """
 
-    def __init__(self, model: nn.Module, *, pretrained: bool | None = None) -> None:
+    chooses_rate = True
+
+    def __init__(self, model: nn.Module, *, pretrained: bool | None = None, ranks: Collectives | None = None) -> None:
         super().__init__(model)
         self._pretrained, self._device = pretrained, next(model.parameters()).device
-        self.replicas, self.recovers_alone = Collectives(self._device), True
+        self._all_ranks = Replicas(model)
+        self.replicas, self.recovers_alone = ranks or self._all_ranks, True
         # DistributedDataParallel will give all ranks the weights of rank 0.
         self.probe = RateProbe(**self.replicas.agree(asdict(RateProbe.from_model(model, pretrained=pretrained))))
         self.health = Health()
@@ -102,6 +108,12 @@ class AutoRate(ScheduleFreeAverage):
         """Remember the optimizer, and give it the first learning rate."""
         super().bind(optimizer)
         self._set_rate()
+
+    def connect(self, replicas: Replicas, report: Callable[[int, str], object]) -> None:
+        """Receive the ranks. Unless they are synchronous, each chooses its rate from its own gradients."""
+        self._all_ranks, self.report = replicas, report
+        self.replicas = replicas.in_step.to("agree on the initial loss")
+        self.recovers_alone = not replicas.has_other_weights
 
     def inspect_weights(self) -> None:
         """Choose the first learning rate for the weights that were loaded, and take them as the last good state."""
@@ -142,6 +154,11 @@ class AutoRate(ScheduleFreeAverage):
         kind = " for a pretrained model" if self.probe.pretrained else ""
         new = f", and {rate * max(factors.values()):.2g} for its new layers" if factors else ""
         return f"auto: chose the learning rate {rate:.2g}{kind}{new}"
+
+    def report_rate(self) -> None:
+        """State the learning rate, unless a step has done so."""
+        if self.steps < PROBE_STEPS:
+            self.report(logging.INFO, self.describe_rate())
 
     def _new_layer_factor(self) -> float:
         return min(NEW_LAYER_FACTOR, MAX_RATE / self.probe.rate(self.steps))
@@ -266,6 +283,57 @@ class AutoRate(ScheduleFreeAverage):
         """Whether training has diverged, and a recovery is left to try."""
         return self.health.diverged and self.health.recoveries < MAX_RECOVERIES
 
+    @property
+    def wants_pause(self) -> bool:
+        """Whether this rank has diverged, and waits for all ranks to recover."""
+        return not self.recovers_alone and self.has_diverged
+
+    @property
+    def recoveries(self) -> int:
+        """The number of recoveries so far."""
+        return self.health.recoveries
+
+    @property
+    def undone_steps(self) -> int:
+        """The number of steps since the last good state."""
+        return self.steps - self.health.good_step
+
+    def observe_overflow(self) -> None:
+        """Count the training as diverged."""
+        self.health.diverged = True
+        if self.has_diverged and self.recovers_alone:
+            self.recover()
+
+    def recover_if_diverged(self, *, inspects: bool, has_finite_losses: Callable[[], bool] = lambda: True) -> bool:
+        """If any rank has diverged, return all to the mean of their last good states. Collective."""
+        if self.recovers_alone and not inspects:
+            return False
+        if inspects:
+            self.read_measurement()
+        if self._all_ranks.has_server:
+            self._inform_server()
+        diverged = self.health.diverged
+        if inspects and not (has_finite_losses() and self.has_sound_weights()):
+            diverged = True
+        votes = self._all_ranks.to("ask whether training has diverged").gather([diverged, self.health.recoveries])
+        self.health.recoveries = max(recoveries for _, recoveries in votes)
+        if not any(vote for vote, _ in votes) or self.health.recoveries >= MAX_RECOVERIES:
+            return False
+        self.recover()
+        if not self.recovers_alone:
+            self._all_ranks.restart_from_mean()
+        return True
+
+    def _inform_server(self) -> None:
+        """Give a dedicated server, which writes the record and the messages, a worker's rate and steps. Collective."""
+        state, before = self.state_dict(), self.steps
+        plain = {key: value for key, value in state.items() if key not in {"values", "losses", "pending"}}
+        of_worker = self._all_ranks.to("hear the learning rate").gather(plain)[-1]
+        if self._all_ranks.is_first:
+            self.load_state_dict(state | of_worker)
+            if before < PROBE_STEPS <= self.steps:
+                self.report(logging.INFO, self.describe_rate())
+
     @torch.no_grad()
     def recover(self) -> None:
         """Load the last good state, and restart the optimizer from it with a lower learning rate."""
@@ -274,6 +342,8 @@ class AutoRate(ScheduleFreeAverage):
             if name in self.values and self.values[name].shape == tensor.shape:
                 tensor.copy_(self.values[name])
         self.optimizer.restart()
+        if self._all_ranks.replicated:  # others restart from their mean
+            self._all_ranks.reset_to_model()
         self.health.diverged = False
         self.health.recoveries += 1
         self._set_rate()

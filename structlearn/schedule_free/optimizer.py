@@ -11,31 +11,25 @@ from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
 from torch.optim.adamw import adamw
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_positive
+from structlearn.interfaces.averaging_optimizer import LEAD, AveragingOptimizer, OptimizerAverage
 from structlearn.torch_utils.averaging_rules import real_view
-from structlearn.torch_utils.optimizer_traits import OptimizerTraits
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-LEAD: Final = "lead"
-"""Key of a parameter's state: the parameter minus its average."""
 
-
-class ScheduleFreeAdamW(Optimizer, OptimizerTraits):
+class ScheduleFreeAdamW(AveragingOptimizer):
     """Schedule-Free AdamW (Defazio et al. 2024): an average of the iterates replaces the learning-rate schedule.
 
     The method has three sequences. z takes Adam's steps, without momentum; x is a weighted mean of all z, and is the
     result; gradients are computed at y = beta x + (1 - beta) z. The parameters hold y, and the state holds the *lead*
     y - x, which determines x and z.
 
-    The `schedulefree` package takes the same steps, but stores z. A lead behaves like momentum instead: whatever moves
-    the parameters (mixing with another rank, a bias that absorbs a pruned unit) moves all three sequences alike, zero
-    state is a new start, and evaluation does not round the parameters.
+    The `schedulefree` package takes the same steps, but stores z.
 
     Args:
         params: Parameters or parameter groups.
@@ -83,30 +77,15 @@ class ScheduleFreeAdamW(Optimizer, OptimizerTraits):
         """Forget the average and the squared gradients, and warm up again. State tensors stay the same objects."""
         for group in self.param_groups:
             group.update(_NEW_AVERAGE)
-        for state in self.state.values():
-            for value in state.values():
-                value.zero_()
+        super().restart()
 
-    def init_state(self) -> None:
-        """Allocate the state of all parameters now, instead of at their first gradients."""
-        for group in self.param_groups:
-            for each in group["params"]:
-                self._state_of(each)
-
-    def _state_of(self, parameter: Tensor) -> dict[str, Tensor]:
-        """Return a parameter's state, which is allocated at the first call."""
-        state: dict[str, Tensor] = self.state[parameter]
-        if not state:
-            state = self.state[parameter] = {
-                "step": torch.zeros((), dtype=torch.float32, device=parameter.device),
-                LEAD: torch.zeros_like(parameter),
-                "exp_avg_sq": torch.zeros_like(parameter),
-            }
-        return state
-
-    def lead(self, parameter: Tensor) -> Tensor | None:
-        """Return a parameter minus its average; None if it has taken no step."""
-        return self.state[parameter].get(LEAD) if parameter in self.state else None
+    def new_state(self, parameter: Tensor) -> dict[str, Tensor]:
+        """Return a step count, a lead and squared gradients."""
+        return {
+            "step": torch.zeros((), dtype=torch.float32, device=parameter.device),
+            LEAD: torch.zeros_like(parameter),
+            "exp_avg_sq": torch.zeros_like(parameter),
+        }
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Take one step, after evaluating the closure if there is one."""
@@ -136,7 +115,7 @@ class ScheduleFreeAdamW(Optimizer, OptimizerTraits):
 
     def _operands(self, parameter: Tensor, gradient: Tensor) -> tuple[Tensor, ...]:
         """Return a parameter, its lead, its gradient, its squared gradients and its step count, as real tensors."""
-        state = self._state_of(parameter)
+        state = self.state_of(parameter)
         tensors = parameter, state[LEAD], _in_layout_of(state[LEAD], gradient), state["exp_avg_sq"], state["step"]
         return tuple(map(real_view, tensors)) if parameter.is_complex() else tensors
 
@@ -167,6 +146,12 @@ class ScheduleFreeAdamW(Optimizer, OptimizerTraits):
             torch._foreach_zero_(leads)
         else:
             torch._foreach_add_(parameters, leads, alpha=1 + newest / ((1 - newest) * (1 - beta)))
+
+
+class ScheduleFreeAverage(OptimizerAverage):
+    """The averaged weights of a model that :class:`ScheduleFreeAdamW` trains."""
+
+    optimizer: ScheduleFreeAdamW
 
 
 def _in_layout_of(lead: Tensor, gradient: Tensor) -> Tensor:

@@ -20,6 +20,13 @@ class OptimizerTraits:
     """Whether weight decay is decoupled, and the state has Adam's `exp_avg_sq` and `step`."""
     has_unit_rates = False
     """Whether each unit has a learning rate, on which `lr` is a factor."""
+    scale = 1.0
+    """A factor on all learning rates, which a step hook may set."""
+    exchanged_state: tuple[str, ...] = ()
+    """The keys of each parameter's state that travel with the weights, whenever ranks mix these."""
+
+    def init_state(self) -> None:
+        """Allocate that state now, also for the parameters that have had no gradient on this rank."""
 
     def inspect_weights(self) -> None:
         """Treat the current weights as the initial ones, because they were loaded or rewound."""

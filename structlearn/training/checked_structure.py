@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import logging
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 
-from structlearn.interfaces.process_group import is_first_rank
 from structlearn.structure import Structure
 from structlearn.structure.unreached.protection import protection_warning
 from structlearn.structure.verify import cannot_cut_message, wrong_sets
@@ -17,14 +15,6 @@ if TYPE_CHECKING:
 
     from structlearn.structure import UnitKind
     from structlearn.torch_utils.example_inputs import Example
-
-_LOG: Final = logging.getLogger("structlearn")
-
-
-def log_on_first_rank(warning: str) -> None:
-    """Log a warning once for all ranks."""
-    if is_first_rank():
-        _LOG.warning("%s", warning)
 
 
 def checked_structure(

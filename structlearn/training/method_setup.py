@@ -4,20 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from torch import distributed
 
-from structlearn.alrao import Alrao
 from structlearn.interfaces.process_group import is_distributed
 from structlearn.interfaces.step_hook import StepHook
-from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.method import Method
 from structlearn.regularizers import InputNoise, Regularizers, Shade
 from structlearn.regularizers.forward_check import ForwardCheck
 from structlearn.regularizers.shadow import Shadowed
-from structlearn.schedule_free import AutoRate
 from structlearn.torch_utils.example_inputs import call_on_copy, example_arguments, runs_on_copy
+from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators
 from structlearn.torch_utils.seeding import seed_for
 from structlearn.training.compatibility import attribute_errors_to
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 
     from torch import nn
 
-    from structlearn.interfaces.process_group import Collectives
+    from structlearn.interfaces.replicas import Replicas
     from structlearn.methods.method import Setting
     from structlearn.sparse import Sparsifier
 
@@ -42,13 +41,14 @@ class EvidenceAllReduce(StepHook):
         model: The model, wrapped in Alrao.
     """
 
-    def __init__(self, model: Alrao) -> None:
-        self._model = model
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model_traits(model)
 
     def regularise(self) -> None:
         """Sum the evidence over all ranks."""
         if is_distributed():
-            distributed.all_reduce(self._model.evidence)
+            for tensor in self._model.summed_tensors():
+                distributed.all_reduce(tensor)
 
 
 def convert_model(model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None) -> nn.Module:
@@ -104,7 +104,7 @@ def create_step_hooks(
     methods: Sequence[Method],
     setting: Setting,
     sparsifier: Sparsifier | None,
-    collectives: Collectives,
+    replicas: Replicas,
 ) -> tuple[list[StepHook], list[StepHook]]:
     """Create the methods' step hooks.
 
@@ -113,15 +113,24 @@ def create_step_hooks(
         penalties have added theirs, and before they are clipped. `auto` measures them between the two.
     """
     of_methods: list[StepHook] = []
-    is_replicated = not any(isinstance(each, ExchangeMethod) for each in methods)
-    early: list[StepHook] = [EvidenceAllReduce(model)] if isinstance(model, Alrao) and is_replicated else []
+    early: list[StepHook] = []
+    measuring: list[StepHook] = []
     late: list[StepHook] = []
+    if replicas.uses_default_group and model_traits(model).summed_tensors():  # an exchange sums them itself
+        early.append(EvidenceAllReduce(model))
     for method in methods:
         with attribute_errors_to(method, model):
-            if (hook := method.act(model, setting)) is not None:
-                of_methods.append(hook)
-                (late if method.last else early).append(hook)
+            hook = method.act(model, replace(setting, ranks=replicas))
+        if hook is None:
+            continue
+        of_methods.append(hook)
+        if method.chooses_lr:
+            measuring.append(hook)
+        elif method.last:
+            late.append(hook)
+        else:
+            early.append(hook)
     if sparsifier is not None:
-        sparsifier.begin(early + late, collectives)
+        sparsifier.begin(early + measuring + late, replicas)
         early.append(sparsifier)
-    return of_methods, early + sorted(late, key=lambda each: not isinstance(each, AutoRate))
+    return of_methods, early + measuring + late

@@ -1,49 +1,71 @@
 """`Training`, which `prepare` returns: the interface of all methods to a training loop.
 
-It has the steps, the epochs and the export; the other modules of this package do the work.
+The core (``core.py``) does the work, and ``user_loop/`` follows what the script does between these calls.
 """
 
 from __future__ import annotations
 
-import copy
 import logging
 import os
 import warnings
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import torch
-from torch import distributed
 
-from structlearn.alrao import Alrao
-from structlearn.interfaces.process_group import Collectives, broadcast_value, is_distributed
+from structlearn.arguments.checks import check_count
+from structlearn.interfaces.process_group import is_distributed
 from structlearn.methods.exchange import ExchangeMethod
-from structlearn.methods.unit_pruning import UnitPruning
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision
-from structlearn.sparse.sparsifier import reset_optimizer_state
-from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
+from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.training.compatibility import (
     check_methods,
 )
-from structlearn.training.epoch_end import Epoch
+from structlearn.training.core import TrainingCore
 from structlearn.training.model_export import finish_export
-from structlearn.training.resumable_model import ResumableModel
+from structlearn.training.optimizer_factory import create_optimizer, optimizer_decay
 from structlearn.training.training_loss import TrainingLoss
+from structlearn.training.user_loop.loop import UserLoop
+from structlearn.training.user_loop.saved_state import SavedState
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from torch import Tensor, nn
+    from torch.optim import Optimizer
 
+    from structlearn.inspection.weight_decay import Decay
     from structlearn.methods.method import Method, Setting
     from structlearn.sparse.weight_scores import Batches
+    from structlearn.structure import Cut
+    from structlearn.torch_utils.example_inputs import Example
     from structlearn.training.task_losses import Criterion
+    from structlearn.training.wrappers import WrappedModel
 
 
-class Training(ResumableModel):
+class Epoch(NamedTuple):
+    """Result of :meth:`structlearn.Training.end_epoch`."""
+
+    changed: bool
+    """Whether this call has removed units; on the way to a size, optimizer steps do that instead.
+
+    Recreate any wrapper (DistributedDataParallel) then that is not from `run.wrap`.
+    """
+    best: bool
+    """Whether this was the best epoch so far: keep a copy of the model, by ``run.export_model()``.
+
+    With a pruning method, only fine-tuning epochs count.
+    """
+    phase: str
+    """``pruning``, ``fine_tuning`` or ``done``; empty without a pruning method."""
+
+
+class Training(TrainingCore):
     """A model with its methods, and their hooks on its optimizer. :func:`prepare` creates one.
 
     Layers are converted and regularizers attached immediately. The structure, pruners and penalties are created with
@@ -62,6 +84,9 @@ class Training(ResumableModel):
         seed: Seed for the methods' random numbers; None: use torch's global generator.
     """
 
+    exchanges_weights: ClassVar[bool] = False
+    """Whether the class implements `local_sgd` and `gossip`."""
+
     def __init__(
         self,
         model: nn.Module,
@@ -76,18 +101,136 @@ class Training(ResumableModel):
         if not self.exchanges_weights and any(isinstance(each, ExchangeMethod) for each in methods):
             raise ValueError("local_sgd and gossip need a DistributedTraining; create it with structlearn.prepare")
         super().__init__(model, methods, setting, seed)
+        self.inputs = self._loop = self._create_loop()
+        self._state = SavedState(self._loop)
+
+    def _create_loop(self) -> UserLoop:
+        return UserLoop(self, self._loss.of_task)
+
+    # --- the optimizer ---------------------------------------------------------------------------------
+
+    def refuse_bypass(self) -> None:
+        """Make it an error to train the model without :meth:`optimizer` or :meth:`begin`, if methods need them."""
+        self._loop.watch_model()
+
+    def optimizer(
+        self, make: Callable[..., Optimizer] | None = None, *, decay: Decay = "all", **options: Any
+    ) -> Optimizer:
+        """Create the model's optimizer, with the hooks of all methods on its steps.
+
+        Parameters that are unfrozen later join it, unless you add them yourself or another optimizer trains them. Its
+        `state_dict` also holds the state of the methods, so that and the model's resume the training.
+
+        Args:
+            make: An optimizer class or factory, called with the parameters and `options`. The default is that of a
+                method (`auto`, Alrao); otherwise SGD, with the learning rate 1 for scaled layers
+                (:mod:`structlearn.scala`), or else 0.02 with the momentum 0.9.
+            decay: Parameters that the option `weight_decay` applies to: "all", or "weights", which excludes biases and
+                normalization layers.
+            **options: Options of the optimizer. `weight_decay` may be "auto": see :meth:`end_epoch`.
+
+        Raises:
+            ValueError: the optimizer is incompatible with the methods, or lacks parameters of the model.
+        """
+        create = partial(create_optimizer, self.model, self.methods, make, options, decay=decay, seed=self._seed)
+        optimizer = self.begin(create())
+        assert self._loop.late is not None
+        self._loop.create_optimizer = create
+        self._loop.late.decay = optimizer_decay(self.methods, decay)
+        self._loop.evaluate_with_average(optimizer)
+        return optimizer
+
+    def begin(
+        self,
+        optimizer: Optimizer,
+        samples: Callable[[], Example] | None = None,
+        *,
+        cuts: bool = True,
+        warn: Callable[[str], None] | None = None,
+    ) -> Optimizer:
+        """Register the methods' hooks on an optimizer that was created for :attr:`model`, and return it.
+
+        Args:
+            optimizer: The optimizer.
+            samples: Returns typical inputs, for a trial pruning and for `absorb`; by default the example.
+            cuts: Whether optimizer steps make the cuts towards a size. If not, the caller makes them, and saves the
+                methods' state itself.
+            warn: Shows a warning about units that cannot be pruned; by default rank 0 logs it.
+        """
+        super().begin(optimizer, samples, warn=warn)
+        optimizer.register_step_post_hook(self._loop.manual_updates.stop)
+        if cuts:
+            self._optimizer_hooks.before_methods = self._loop.before_methods
+            self._loop.watch_optimizer(optimizer)
+            self._state.watch_optimizer(optimizer)
+        return optimizer
+
+    def set_steps(self, steps: int) -> None:
+        """Give the number of optimizer steps, if it was not known at :func:`prepare`; call it before the first step."""
+        self.cuts.set_steps(check_count("steps", steps))
+        self.setting = replace(self.setting, steps=steps)
+
+    def _first_lr(self, optimizer: Optimizer) -> float:
+        return super()._first_lr(optimizer) if self._loop.schedule is None else self._loop.schedule.factors()[0]
+
+    # --- wrappers and copies ---------------------------------------------------------------------------
+
+    def wrap(self, wrapper: Callable[..., nn.Module], /, *arguments: Any, **options: Any) -> WrappedModel:
+        """Return :attr:`model` in a wrapper that is rebuilt whenever the model is pruned.
+
+        Train with the result::
+
+            model = run.wrap(DistributedDataParallel, device_ids=[rank])
+            model = run.wrap(torch.compile)
+            model = run.wrap(lambda model: torch.compile(DistributedDataParallel(model)))
+
+        On the way to a size, cuts are only a few steps apart, so a compiled model runs eagerly until it has that size.
+
+        Training through any other DistributedDataParallel wrapper from before a cut is an error. A plain
+        ``torch.compile(run.model)`` compiles again after each cut, because a cut clears torch's compiler caches. A
+        compiled function of your own is compiled again up to torch's limit of eight times.
+
+        Args:
+            wrapper: A class or function that takes the model and returns a module.
+            *arguments: Its arguments after the model.
+            **options: Its arguments by name.
+        """
+        return self.wrappers.add(
+            partial(wrapper, self.model, *arguments, **options),
+            lambda: self.pruner is not None and self.pruner.phase == "pruning" and self.cuts.final_fraction is not None,
+        )
+
+    def add_copy(self, other: nn.Module) -> None:
+        """Register a copy of :attr:`model`, such as torch's AveragedModel, to be pruned whenever the model is.
+
+        Otherwise its next update after a cut fails on the sizes of tensors. Save the copy's `state_dict` yourself, and
+        load it after that of the training. `ema` and `swa` follow cuts by themselves.
+
+        Raises:
+            ValueError: it is not a copy of the model in its current shape.
+        """
+        self._copies.add(other)
+
+    def followed(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:
+        """Notify all methods except the pruner that the model was pruned, and of the bias shifts made before."""
+        super().followed(cut, shifts)
+        if self.cuts.final_fraction is not None:
+            self.wrappers.warn_of_narrow_convolutions()
+
+    def _copyable(self) -> AbstractContextManager[None]:
+        return self._loop.copyable()
 
     # --- ranks: a loop that uses these also runs with `local_sgd` or `gossip` --------------------------
 
     @property
     def rank(self) -> int:
         """The number of this process in the torch.distributed group; 0 without one."""
-        return distributed.get_rank() if is_distributed() else 0
+        return self.replicas.rank
 
     @property
     def world_size(self) -> int:
         """The number of processes in the torch.distributed group; 1 without one."""
-        return distributed.get_world_size() if is_distributed() else 1
+        return self.replicas.size
 
     @property
     def local_rank(self) -> int:
@@ -124,10 +267,9 @@ class Training(ResumableModel):
         self._check_ready()
         loss, task_loss = self._loss.in_training(self.model, self.regularizers, outputs, targets)
         self.auto_strength.observe_loss(task_loss)
-        if self._estimate is not None and not torch.compiler.is_compiling():
-            self._estimate.stop()
-        for each in self.acting:
-            each.observe_loss(loss)
+        if self._loop.estimate is not None and not torch.compiler.is_compiling():
+            self._loop.estimate.stop()
+        self.observe_loss(loss)
         return loss
 
     def count_targets(self, targets: Tensor) -> Tensor:
@@ -157,41 +299,33 @@ class Training(ResumableModel):
                 need it, and are updated now. The ranks' values are averaged.
         """
         self._check_ready()
-        self._check_manual_updates()
-        if self.strengths:
-            if valid_loss is None:
-                raise ValueError(
-                    f"auto sets {', '.join(self.strengths)} from the validation loss; pass it: "
-                    f"run.end_epoch(score, valid_loss=...)"
-                )
-            with self._training_weights(detaches=False):
-                self._adjust_strengths(float(valid_loss))
-        if self.pruner is None:
-            return self._tracker.end_epoch(score, self._model_device())
-        if not isinstance(self.pruner, Pruner):
-            self.pruner.after_epoch(broadcast_value(float(score), self._model_device()))
-            return Epoch(changed=False, best=self.pruner.best, phase=self.pruner.phase)
-        method = next(each for each in self.methods if isinstance(each, UnitPruning))
-        with self._training_weights():
-            epoch = self._tracker.end_pruning_epoch(
-                score, self._model_device(), method=method, pruner=self.pruner, samples=self._samples,
-                run_model=self._run_model, apply=self.follow,
-            )  # fmt: skip
-        self._record_inputs()
-        return epoch
+        self._loop.check_manual_updates()
+        if self.strengths and valid_loss is None:
+            raise ValueError(
+                f"auto sets {', '.join(self.strengths)} from the validation loss; pass it: "
+                f"run.end_epoch(score, valid_loss=...)"
+            )
+        return self._end_epoch(float(score), valid_loss)
 
-    def _adjust_strengths(self, valid_loss: float) -> None:
-        self.auto_strength.end_epoch(valid_loss, Collectives(self._model_device()))
-
-    @property
-    def strengths(self) -> dict[str, float]:
-        """The current value of each strength that is `auto`, such as ``{"shade_strength": 0.03}``."""
-        return dict(self.auto_strength.strengths)
-
-    def _run_model(self) -> None:
-        """Call the model on the latest training inputs; on the typical ones if it has seen none."""
-        if self._inputs is None or not self._inputs.run(self.model):
-            call_with_arguments(self.model, example_arguments(self.model, self._samples()))
+    def _end_epoch(self, score: float, valid_loss: float | None) -> Epoch:
+        loop = self._loop
+        score = self.replicas.to("hear the score of the first rank").agree(score)
+        is_better = score > loop.best_score
+        loop.best_score = max(loop.best_score, score)
+        with loop.training_weights(detaches=False):
+            if not self.holds_result:  # otherwise the ranks have looked before they took their consensus
+                self.rate_control.recover_if_diverged(inspects=True)
+            if self.strengths and valid_loss is not None:
+                self.adjust_strengths(float(valid_loss))
+            if self.pruner is None or self.unit_removal is None:
+                return Epoch(changed=False, best=is_better, phase="")
+            loop.epochs += 1
+            changed = self.prune_after_epoch(loop.epochs)
+        self.cuts.after_evaluation(loop.epochs, score, is_better=is_better)
+        if self.cuts.warning:
+            self.warn(f"{self.unit_removal.name}: {self.cuts.warning}")
+        loop.record_inputs()
+        return Epoch(changed, self.pruner.best, self.pruner.phase)
 
     def next_level(self, batches: Batches = ()) -> bool:
         """Prune a lottery ticket further and restart its training. After the last level, do nothing and return False.
@@ -207,28 +341,23 @@ class Training(ResumableModel):
         """
         if self.sparsifier is None:
             raise ValueError("only a ticket has levels; prepare the model with methods.ticket()")
-        if len(self.sparsifier.levels) == self.sparsifier.planned:
+        if self.cuts.next_level is None:
             return False
-        self._check_manual_updates()
-        with self._training_weights():
-            self._prune_weights(batches)
-            self.start_again()
-        if self.sparsifier.levels[-1].emptied:
-            remedy = ', or give scope="layer"' * any(getattr(each, "scope", "") == "global" for each in self.methods)
-            logging.getLogger(__name__).warning("%s%s", self.sparsifier.levels[-1].guard_warning(), remedy)
+        self._loop.check_manual_updates()
+        with self._loop.training_weights(), override_attribute(self._loop, "scoring_batches", batches):
+            self.begin_level(0)
+        level = self.sparsifier.levels[-1]
+        if level.emptied:
+            warning = level.guard_warning()
+            if any(getattr(method, "scope", "") == "global" for method in self.methods):
+                warning += ', or give scope="layer"'
+            logging.getLogger(__name__).warning("%s", warning)
         return True
 
     def start_again(self) -> None:
         """Reset the state of the optimizer and the methods, after the model was rewound to its initial weights."""
-        with self._training_weights():
-            if self._optimizer is not None:
-                reset_optimizer_state(self._optimizer)
-                for group, rate in zip(self._optimizer.param_groups, self._initial_lrs, strict=False):
-                    group.update(copy.deepcopy(rate))
-            for hook in self.acting:
-                hook.start_again()
-        self.auto_strength.start_again()
-        self._tracker.best_score = -inf
+        super().start_again()
+        self._loop.best_score = -inf
 
     def drop_heads(self, best: int | None = None) -> None:
         """Remove all of Alrao's heads but one, together with their state in the optimizer and the methods.
@@ -242,12 +371,15 @@ class Training(ResumableModel):
         Raises:
             ValueError: alrao is not among the methods.
         """
-        if not isinstance(self.model, Alrao):
-            raise ValueError("only alrao has several output layers; leave drop_heads out")  # noqa: TRY004
+        if not model_traits(self.model).has_heads:
+            raise ValueError("only alrao has several output layers; leave drop_heads out")
         self._check_ready()
-        if self.model.only is None:
-            chosen = int(self.model.switch.posterior().argmax()) if best is None else best
-            self.follow(Decision(head=broadcast_value(chosen, self._model_device())))
+        self._keep_head(best)
+
+    def _keep_head(self, head: int | None) -> None:
+        if self.head is None:
+            chosen = model_traits(self.model).best_head() if head is None else head
+            self.follow(Decision(head=self.replicas.to("hear which head stays").agree(chosen)))
 
     # --- results ---------------------------------------------------------------------------------------
 
@@ -266,15 +398,15 @@ class Training(ResumableModel):
         Raises:
             ValueError: the training has no such size, or has not come to it.
         """
-        self._pruned.load_now()
+        self._loop.pruned.load_now()
         if size is not None:
-            if self._sizes is None:
+            if self._loop.sizes is None:
                 raise ValueError(f"got the size {size}, but this training has no sizes; see methods.budget(sizes=...)")
-            if (kept := self._sizes.get(size)) is not None:
+            if (kept := self._loop.sizes.get(size)) is not None:
                 return finish_export(kept, self.setting.inputs, self.methods)
-        self._check_manual_updates()
+        self._loop.check_manual_updates()
         has_stepped = self._optimizer is not None and bool(self._optimizer.state)
-        never_cut = isinstance(self.pruner, Pruner) and not self._tracker.epochs
+        never_cut = isinstance(self.pruner, Pruner) and not self._loop.epochs
         if never_cut and has_stepped and hasattr(self.model, "main_input_name"):
             warnings.warn(  # transformers' own Trainer has made the steps, most likely
                 "no unit was removed, because run.end_epoch was never called; call it after each epoch, or train with "
@@ -287,8 +419,26 @@ class Training(ResumableModel):
                 f"call run.end_epoch(score, valid_loss=...) after each epoch",
                 stacklevel=2,
             )
-        cut = None if self._step_cuts is None else partial(self._step_cuts.cut_copy_to_budget, size=size)
-        model = self._exporter.export(self._cut_followers(), self._example_if_given(), cut)
-        return finish_export(model, self.setting.inputs, self.methods)
+        cut = None if self._loop.sizes is None else partial(self._loop.sizes.cut_copy_to_budget, size=size)
+        return finish_export(self.export_copy(cut), self.setting.inputs, self.methods)
 
     plain = export_model
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return all state, as plain values and tensors: of the model, the optimizer and the methods."""
+        return self._state.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any], *, partial: bool = False) -> None:
+        """Load the result of :meth:`state_dict` into a training prepared in the same way, with its optimizer.
+
+        Methods continue with the `units` that they began with, and without `attention` if they began without it.
+
+        Args:
+            state: The state.
+            partial: It lacks the optimizer and tensors of the model, which a trainer saves and loads itself.
+
+        Raises:
+            ValueError: the methods are others, or there is no optimizer yet; or this training has removed units that
+                the state has, or has another teacher.
+        """
+        self._state.load_state_dict(state, partial=partial)

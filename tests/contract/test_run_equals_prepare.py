@@ -10,7 +10,7 @@ from both_entries import Case, assert_entries_agree, teacher
 
 from structlearn import methods as m
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.schedule_free.average import BATCH_NORM_SAMPLES
+from structlearn.interfaces.averaging_optimizer import BATCH_NORM_SAMPLES
 
 pytestmark = pytest.mark.cpu("both entries are compared bit for bit on the host")
 
@@ -106,11 +106,6 @@ CASES = {
     "ticket with auto": Cuts([m.auto(), TICKET]),
     "ticket with swa": Cuts([TICKET, SWA]),
 }
-DISAGREEMENTS = {
-    "auto recovers at the end of an epoch": "a run inspects the weights there, and a loop only gradients in its steps",
-    "budget that is met": "a run then turns pruner and teacher off, and a loop does not",
-    "budget with sizes and swa": "a run begins a new mean for each size, and a loop has one for all",
-}
 
 
 def test_every_method_has_a_case():
@@ -119,9 +114,7 @@ def test_every_method_has_a_case():
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_a_run_and_a_loop_train_the_same_model(name, tmp_path, capsys, request):
-    if name in DISAGREEMENTS:
-        request.applymarker(pytest.mark.xfail(reason=DISAGREEMENTS[name], raises=AssertionError))
+def test_a_run_and_a_loop_train_the_same_model(name, tmp_path, capsys):
     case = CASES[name]
     assert_entries_agree(case, tmp_path / "run", SingleProcess())
     output = capsys.readouterr().out

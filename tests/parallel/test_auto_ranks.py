@@ -135,8 +135,8 @@ def recovery(comm, folder):
         run.parts.exchange.quiesce = quiesce_and_spoil
         print(name, flush=True)
         run.train().assert_recovered(3, accuracy=0.6)
-        assert run.parts.exchange.structure_version == run.parts.pruning.version
-        assert bool(run.parts.pruning.version) == (name in ("gossip", "easgd"))
+        assert run.parts.exchange.structure_version == run.parts.training.version
+        assert bool(run.parts.training.version) == (name in ("gossip", "easgd"))
     failing = Run(folder / "nan", comm, exchange=EXCHANGES["gossip"], loss={"name": "auto_runs:nan_loss"}).train()
     assert failing.engine.state.progress.ended_by == "diverged"
 

@@ -36,7 +36,7 @@ def every_strategy(comm, folder):
         assert stopped.pruner.next_cut is not None, name
         resumed = BudgetRun(folder / name, comm, **sections).train()
         resumed.assert_within_budget()
-        assert len(set(comm.all_gather(resumed.parts.pruning.plan.digest, "compare"))) == 1
+        assert len(set(comm.all_gather(resumed.parts.training.plan.digest, "compare"))) == 1
         assert resumed.epochs["valid_loss"][-1] < 2.2, (name, resumed.epochs)
         if name in {"sync", "persyn"}:
             resumed.assert_same_bits(BudgetRun(folder / f"{name}, whole", comm, **sections).train())
@@ -52,7 +52,7 @@ def other_ranks(comm, folder):
     BudgetRun(folder / "resized", comm, **sections).train(stop_after=5)
     if comm.rank == 0:
         one = BudgetRun(folder / "one").train()
-        assert one.parts.pruning.plan == two.parts.pruning.plan
+        assert one.parts.training.plan == two.parts.training.plan
         torch.testing.assert_close(one.answer.state_dict(), two.answer.state_dict(), rtol=0, atol=1e-4)
         alone = BudgetRun(folder / "resized", **sections).train()
         alone.assert_within_budget()

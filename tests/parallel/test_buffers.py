@@ -51,7 +51,6 @@ def live(folder):
 
     from structlearn.hpc.comm.connect import connect_ranks
     from structlearn.hpc.comm.single_process import SingleProcess
-    from structlearn.hpc.methods.weight_averaging import use_evaluation_weights
     from structlearn.hpc.reporting.progress_display import SilentDisplay
 
     comm = connect_ranks(60.0)
@@ -67,7 +66,7 @@ def live(folder):
             assert_normalized(engine.state.selected_weights)
             alone = restored(SingleProcess(), folder / name, sections | {"exchange": {"name": "sync"}}, 2).components
             assert_constants(alone.model.state_dict())
-            with use_evaluation_weights(alone.training, alone.exchange):
+            with alone.training.evaluation_weights():
                 assert_constants(alone.model.state_dict())
                 if "swa" not in sections:  # its mean starts again for more epochs
                     assert_normalized(alone.model.state_dict())

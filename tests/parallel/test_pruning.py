@@ -59,8 +59,9 @@ def live(name, method, run_dir):
         freeze_config(config)
     comm.barrier("make the folder")
     engine = Engine(build_components(config, comm, StopRequest(), print))
-    pruning, seen = engine.components.pruning, []
-    follow = pruning.apply_decision
+    training, seen = engine.components.training, []
+    exchange, optimizer = engine.components.exchange, engine.components.optimizer
+    follow = training.follow
 
     inputs = engine.components.loader.example_inputs()
 
@@ -68,12 +69,12 @@ def live(name, method, run_dir):
         with exchange.consensus(), torch.no_grad():
             return engine.components.model(inputs)
 
-    def noted(decision, exchange, optimizer):
-        follow(decision, exchange, optimizer)
-        structure = pruning._pruner.structure
+    def noted(decision):
+        follow(decision)
+        structure = training.structure
         before = stood_for(exchange)
         places = Plan({name: tuple(reversed(range(width))) for name, width in structure.widths.items()})
-        follow(Decision(places), exchange, optimizer)
+        follow(Decision(places))
         torch.testing.assert_close(stood_for(exchange), before, rtol=1e-4, atol=1e-4)
         shapes = [list(parameter.shape) for parameter in engine.components.model.parameters()]
         averages = [
@@ -87,7 +88,7 @@ def live(name, method, run_dir):
             [structure.plan.digest, structure.widths, shapes, decision.as_dict(), engine.state.progress.epoch + 1]
         )
 
-    pruning.apply_decision = noted
+    training.follow = noted
     assert engine.run(SilentDisplay()) == "done"
     everyone = comm.all_gather([seen, engine.components.exchange.counters.mass], "tell")
     if comm.rank == 0:

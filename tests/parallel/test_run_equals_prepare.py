@@ -7,12 +7,9 @@ import pytest
 
 pytestmark = [pytest.mark.parallel, pytest.mark.cpu("both entries are compared bit for bit on the host")]
 PROGRAM = Path(__file__).parent / "programs" / "both_entries_ranks.py"
-COPIED_TWICE = pytest.mark.xfail(reason="a loop copies the teacher again, from each rank's own weights")
 
 
-@pytest.mark.parametrize(
-    "cases", ["ema auto sizes alrao", pytest.param("teacher averaged_teacher", marks=COPIED_TWICE)]
-)
+@pytest.mark.parametrize("cases", ["ema auto sizes alrao", "teacher averaged_teacher"])
 def test_a_run_and_a_loop_train_the_same_models(cases, ranks, tmp_path):
     done = ranks(2, str(PROGRAM), str(tmp_path), *cases.split(), path=Path(both_entries.__file__).parent)
     assert done.returncode == 0, done.stderr

@@ -69,7 +69,6 @@ def live(folder):
     from structlearn.hpc.comm.processes_adapter import RankProcesses
     from structlearn.hpc.comm.single_process import SingleProcess
     from structlearn.hpc.methods.final_model import load_finished_run
-    from structlearn.hpc.methods.weight_averaging import find_weight_average
 
     comm = connect_ranks(60.0)
     total = RankProcesses(comm, "add").total
@@ -95,7 +94,7 @@ def live(folder):
                 load_finished_run(broken).model.state_dict(), answer.state_dict(), rtol=0, atol=0
             )
         else:
-            assert total(torch.tensor([find_weight_average(engine.components.training).steps])) > 0
+            assert total(torch.tensor([engine.components.training.average.steps])) > 0
         if name == "sync":  # one rank goes on with the mean of two
             _, before = train(comm, fewer, exchange, stop_after=6)
             if comm.rank == 0:

@@ -11,7 +11,6 @@ from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.methods.final_model import load_finished_run
-from structlearn.hpc.methods.weight_averaging import find_weight_average
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
@@ -42,7 +41,7 @@ class Run(SilentDisplay):
         self.engine = Engine(self.parts)
         if (loaded := self.parts.checkpoints.load()) is not None:
             restore_checkpoint(self.engine, loaded)
-        self.average = find_weight_average(self.parts.training)
+        self.average = self.parts.training.average
 
     def message(self, text):
         self.messages.append(text)

@@ -37,13 +37,13 @@ class BudgetRun(Run):
     def __init__(self, run_dir, comm=None, **sections):
         super().__init__(run_dir, comm, **small(**sections))
         self.pruner, self.cuts = self.parts.training.pruner, []
-        cut = self.parts.pruning.cut_after_step
+        cut = self.parts.training.cuts.after_step
 
         def noted(step, *arguments):
             self.cuts.append(step)
             return cut(step, *arguments)
 
-        self.parts.pruning.cut_after_step = noted
+        self.parts.training.cuts.after_step = noted
 
     def assert_within_budget(self):
         assert self.engine.state.progress.ended_by

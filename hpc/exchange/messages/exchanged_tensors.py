@@ -12,9 +12,9 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import storage_address, transfer_dtype
-from structlearn.schedule_free import ScheduleFreeAdamW
 from structlearn.torch_utils.averaging_rules import averaged_buffers, is_averaged, keeping_constants, real_view
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
 _LEFT_OUT: Final = "structlearn_left_out"
@@ -91,41 +91,35 @@ def message_dtype(model: nn.Module, values: list[torch.Tensor]) -> torch.dtype:
     return torch.float64 if double else transfer_dtype(values)
 
 
-def running_averages(optimizer: Optimizer, *, leads_only: bool = False) -> list[torch.Tensor]:
+def running_averages(optimizer: Optimizer, *, required_only: bool = False) -> list[torch.Tensor]:
     """Return the optimizer state that has the shape of its parameter: momentum, second moments."""
-    return [value for values in averages_by_parameter(optimizer, leads_only=leads_only).values() for value in values]
+    return [
+        value for values in averages_by_parameter(optimizer, required_only=required_only).values() for value in values
+    ]
 
 
-def averages_by_parameter(optimizer: Optimizer, *, leads_only: bool = False) -> dict[int, list[torch.Tensor]]:
+def averages_by_parameter(optimizer: Optimizer, *, required_only: bool = False) -> dict[int, list[torch.Tensor]]:
     """Return the running averages, keyed by their parameter's ``data_ptr``, which flat views of it share."""
     return {
-        parameter.data_ptr(): averages_of(optimizer, parameter, leads_only=leads_only)
+        parameter.data_ptr(): averages_of(optimizer, parameter, required_only=required_only)
         for group in optimizer.param_groups
         for parameter in group["params"]
     }
 
 
-def averages_of(optimizer: Optimizer, parameter: torch.Tensor, *, leads_only: bool = False) -> list[torch.Tensor]:
+def averages_of(optimizer: Optimizer, parameter: torch.Tensor, *, required_only: bool = False) -> list[torch.Tensor]:
     """Return the running averages of one parameter.
 
     Args:
         optimizer: the optimizer.
         parameter: one of its parameters.
-        leads_only: return only what must always be mixed with the weights: a Schedule-Free optimizer's lead, which is
-            the parameter minus its average. Mixing both mixes the averages.
+        required_only: return only the optimizer's ``exchanged_state``, which must always be mixed with the weights.
     """
-    lead = optimizer.lead(parameter) if isinstance(optimizer, ScheduleFreeAdamW) else None
-    if leads_only or parameter.dim() == 0:  # a scalar's other state cannot be told from a step count
-        return [] if lead is None else [real_view(lead)]
-    state = optimizer.state.get(parameter, {}).values()
-    averages = [value for value in state if isinstance(value, torch.Tensor) and value.shape == parameter.shape]
+    state = optimizer.state.get(parameter, {})
+    if required_only or parameter.dim() == 0:  # a scalar's other state cannot be told from a step count
+        return [real_view(state[key]) for key in optimizer_traits(optimizer).exchanged_state if key in state]
+    averages = [value for value in state.values() if isinstance(value, torch.Tensor) and value.shape == parameter.shape]
     return [real_view(value) for value in averages if is_averaged(value)]
-
-
-def init_leads(optimizer: Optimizer) -> None:
-    """Give a Schedule-Free optimizer state for every parameter, also for those that this rank has not used yet."""
-    if isinstance(optimizer, ScheduleFreeAdamW):
-        optimizer.init_state()
 
 
 def init_optimizer_state(optimizer: Optimizer) -> None:

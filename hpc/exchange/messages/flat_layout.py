@@ -17,14 +17,14 @@ VALUE_SLOT: Final = 0
 
 
 def tensors_by_key(
-    model: nn.Module, optimizer: Optimizer | None = None, *, leads_only: bool = False
+    model: nn.Module, optimizer: Optimizer | None = None, *, required_only: bool = False
 ) -> dict[TensorKey, torch.Tensor]:
     """Return the weights, each followed by its running averages, and then the float buffers."""
     found: dict[TensorKey, torch.Tensor] = {}
     parameters = dict(model.named_parameters())
     for name, weight in named_weights(model).items():
         found[name, VALUE_SLOT] = weight
-        averages = [] if optimizer is None else averages_of(optimizer, parameters[name], leads_only=leads_only)
+        averages = [] if optimizer is None else averages_of(optimizer, parameters[name], required_only=required_only)
         found |= {(name, slot): average for slot, average in enumerate(averages, 1)}
     return found | {(name, VALUE_SLOT): buffer for name, buffer in named_float_buffers(model).items()}
 

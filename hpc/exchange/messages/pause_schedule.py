@@ -22,7 +22,6 @@ class PauseSchedule:
         steps_per_epoch: steps per rank in an epoch, if all ranks were equally fast.
         every_steps: steps per rank between two checkpoints; None: only at the ends of epochs.
         size: number of ranks.
-        at_step: steps per rank after which there is one extra checkpoint; 0: none.
         epoch_start: returns the steps per rank before an epoch (from 0); None: all epochs have ``steps_per_epoch``.
     """
 
@@ -31,16 +30,14 @@ class PauseSchedule:
         steps_per_epoch: int,
         every_steps: int | None,
         size: int,
-        at_step: int = 0,
         epoch_start: Callable[[int], int] | None = None,
     ) -> None:
         self._size, self._epoch_start = size, epoch_start or (lambda epoch: epoch * steps_per_epoch)
         self._save_every = every_steps * size if every_steps else None
-        self._extra_save = at_step * size
         self._epoch_end = self._epoch_start(1) * size
         self._next_save = self._save_every
         self.next_cut: int | None = None
-        """Steps per rank after which the model is pruned. It takes effect with :meth:`resume`."""
+        """Steps per rank after which a cut or a rewind point is due. It takes effect with :meth:`resume`."""
         self._cut_at: int | None = None
 
     def resume(self, epoch: int, total: int) -> None:
@@ -48,8 +45,6 @@ class PauseSchedule:
         self._epoch_end = max(self._epoch_start(epoch + 1) * self._size, total + 1)
         self._next_save = (total // self._save_every + 1) * self._save_every if self._save_every else None
         self._cut_at = None if self.next_cut is None else max(self.next_cut * self._size, total + 1)
-        if total < self._extra_save:
-            self._next_save = min(self._extra_save, self._next_save or self._extra_save)
 
     def steps_left(self, total: int) -> int:
         """Return the total steps left until the next pause; 0 or less if it is due."""

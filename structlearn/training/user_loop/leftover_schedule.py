@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
-from structlearn.training.checked_structure import log_on_first_rank
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from torch.optim import Optimizer
 
 ORDINARY_RATE: Final = 0.01
@@ -22,10 +23,11 @@ class IgnoredSchedule:
 
     Args:
         optimizer: The optimizer of `auto`.
+        warn: Shows a warning.
     """
 
-    def __init__(self, optimizer: Optimizer) -> None:
-        self._optimizer = optimizer
+    def __init__(self, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
+        self._optimizer, self._warn = optimizer, warn
         self._given: list[tuple[dict[str, Any], dict[str, Any]]] = []
         """Each group that has other options in this step, with the script's."""
         self._has_warned = False
@@ -57,20 +59,20 @@ class IgnoredSchedule:
     def _warn_once(self, lr: float) -> None:
         if not self._has_warned:
             self._has_warned = True
-            log_on_first_rank(
+            self._warn(
                 f"auto chooses the learning rate and needs no schedule, so it ignores the lr {lr:.3g} that a scheduler "
                 f"or the script has set; you can remove that code"
             )
 
 
-def check_factor_on_rates(optimizer: Optimizer) -> None:
+def check_factor_on_rates(optimizer: Optimizer, warn: Callable[[str], None]) -> None:
     """Warn at the first step if `lr` is a factor on the units' rates, but looks like a learning rate."""
     if not optimizer_traits(optimizer).has_unit_rates:
         return
     (group,) = optimizer.param_groups
     lr = float(group.get("max_lr", group.get("initial_lr", group["lr"])))  # a scheduler stores where it will get to
     if 0 < lr <= 10 * ORDINARY_RATE:
-        log_on_first_rank(
+        warn(
             f"Alrao has a learning rate for each unit, and the lr {lr:.3g} that a scheduler or the script has set is a "
             f"factor on all of them; remove that code, or let the schedule peak at 1"
         )

@@ -12,9 +12,10 @@ from structlearn.schedule_free.auto_rate import PROBE_EVERY
 from structlearn.schedule_free.rate_probe import DEFAULT_LOSS
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
-from structlearn.training.checked_structure import log_on_first_rank
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from structlearn.schedule_free import AutoRate
 
 MEAN_LOSSES: Final = (DEFAULT_LOSS / 100, DEFAULT_LOSS * 4)
@@ -31,11 +32,12 @@ class LossEstimate(ModelHooks):
 
     Args:
         auto: The hook that chooses the rate.
+        warn: Shows a warning.
     """
 
-    def __init__(self, auto: AutoRate) -> None:
+    def __init__(self, auto: AutoRate, warn: Callable[[str], None]) -> None:
         super().__init__(auto.model)
-        self._auto = auto
+        self._auto, self._warn = auto, warn
         self._output_norms: dict[bool, Tensor] = {}
         """The sums over this step's outputs, for scalars (True) and the others."""
         self._parameter_norms: dict[Tensor, Tensor] = {}
@@ -108,7 +110,7 @@ class LossEstimate(ModelHooks):
         loss = self._auto.probe.loss
         if self._is_unknown or loss != DEFAULT_LOSS:
             verb = "assumes" if loss == DEFAULT_LOSS else "estimates"
-            log_on_first_rank(
+            self._warn(
                 f"auto chooses the learning rate from the initial loss, and {verb} that this was about {loss:.2g}; if "
                 f"it was not, take the loss from run.loss(outputs, targets), with prepare(..., criterion=...)"
             )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.schedule_free import ScheduleFreeAverage
+from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
 from structlearn.training.user_loop.weight_swap import fitted_buffers, training_weight
 
@@ -86,8 +86,8 @@ class WeightLoads(ModelHooks):
         return handles
 
     @property
-    def _average(self) -> ScheduleFreeAverage | None:
-        return next((hook for hook in self._hooks() if isinstance(hook, ScheduleFreeAverage)), None)
+    def _average(self) -> WeightAverage | None:
+        return next((hook for hook in self._hooks() if isinstance(hook, WeightAverage) and hook.in_optimizer), None)
 
     def before_step(self) -> None:
         """Note that the training has moved on from any state that was loaded."""

@@ -1,4 +1,4 @@
-"""Swap the training weights of a model for the average of its Schedule-Free optimizer, and back."""
+"""Swap the training weights of a model for the average that its optimizer holds, and back."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from structlearn.torch_utils.spectral_norm import spectral_norms
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from structlearn.schedule_free import ScheduleFreeAverage
+    from structlearn.interfaces.weight_average import WeightAverage
 
 
-def fitted_buffers(average: ScheduleFreeAverage) -> dict[str, Tensor]:
+def fitted_buffers(average: WeightAverage) -> dict[str, Tensor]:
     """Return the buffers that are fitted to the average, by name: of spectral norms and unfrozen BatchNorms."""
     model = average.model
     fitted = {vector for norm in spectral_norms(model) for vector in norm.vectors}
@@ -35,6 +35,7 @@ def training_weight(average: Tensor, lead: Tensor, earlier: Tensor) -> Tensor:
     """
     earlier, lead = earlier.to(average.device), lead.to(average.device)
     is_unchanged = average == (earlier - lead).to(average.dtype)
+    is_unchanged |= earlier.isnan()  # the last good weights have stood in, and training must still notice it
     return torch.where(is_unchanged, earlier, average + lead).to(average.dtype)
 
 
@@ -46,7 +47,7 @@ class WeightSwap:
         refit: Fits the BatchNorm statistics of the model to the weights that it holds.
     """
 
-    def __init__(self, average: ScheduleFreeAverage, refit: Callable[[], None]) -> None:
+    def __init__(self, average: WeightAverage, refit: Callable[[], None]) -> None:
         self._average, self._refit = average, refit
         self._parameters: dict[Tensor, Tensor] = {}
         """The training weights of each parameter, while it holds the average."""
@@ -108,7 +109,7 @@ class WeightSwap:
         """Apply edits of the last state dict's tensors, which in plain PyTorch are those of the model."""
         while self._handed_over:
             parameter, average = self._handed_over.popitem()
-            lead = self._average.optimizer.lead(parameter)
+            lead = self._average.lead(parameter)
             if average._version and lead is not None:  # noqa: SLF001
                 parameter.data.copy_(training_weight(average, lead, parameter.data))
                 self.forget()
@@ -126,7 +127,7 @@ class WeightSwap:
             if not keeps_edits:
                 parameter.data = earlier
             elif parameter.shape == earlier.shape:
-                lead = self._average.optimizer.lead(parameter)
+                lead = self._average.lead(parameter)
                 assert lead is not None
                 _assign(parameter, training_weight(parameter.data, lead, earlier), earlier)
         for name, buffer in self._average.model.named_buffers():  # the user may have fused BatchNorms away

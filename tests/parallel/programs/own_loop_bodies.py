@@ -21,7 +21,6 @@ from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.methods.build_optimizer import build_optimizer
 from structlearn.hpc.methods.torch_state import state_checksum
-from structlearn.hpc.methods.weight_averaging import use_evaluation_weights
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.runtime.stop_signals import StopRequest
@@ -142,7 +141,7 @@ def body_local_sgd_gives_the_weights_of_a_run():
                 optimizer.zero_grad()
         run.finish()
         assert Engine(parts).run(SilentDisplay()) == "done"
-        with use_evaluation_weights(parts.training, parts.exchange):
+        with parts.training.evaluation_weights():
             torch.testing.assert_close(run.export_model().state_dict(), parts.model.state_dict(), rtol=0, atol=0)
 
 

@@ -133,10 +133,12 @@ def test_a_checkpoint_with_whole_messages_keeps_them_and_can_be_merged(monkeypat
     monkeypatch.setattr(gossip, "MAX_MESSAGE_BYTES", 64)
     fresh = Run(SingleProcess(), slices=2)
     assert len(fresh.exchange.push_sum_weights) == 6
-    mean = WeightedMean(values := weights_and_buffers(fresh.model), fresh.exchange)
-    for rank, (run, state) in enumerate(zip(runs, states, strict=True)):
+    values = weights_and_buffers(fresh.model)
+    shares = {rank: fresh.exchange.consensus_weights(state, rank, 2) for rank, state in enumerate(states)}
+    mean = WeightedMean(lambda: values, shares, fresh.exchange)
+    for rank, run in enumerate(runs):
         fresh.model.load_state_dict(run.model.state_dict())
-        mean.add(fresh.exchange.consensus_weights(state, rank, 2))
+        mean.add(rank)
     mean.write_back()
     torch.testing.assert_close(torch.cat([each.reshape(-1) for each in values]), expected.float())
     fresh.exchange.load_state_dict(states[0])

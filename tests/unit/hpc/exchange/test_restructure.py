@@ -2,6 +2,7 @@
 
 import copy
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -16,15 +17,16 @@ from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync, count_workers
 from structlearn.hpc.config.sections.optimizer import Alrao
 from structlearn.hpc.exchange import push_sum
+from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 from structlearn.hpc.exchange.messages.exchanged_tensors import averages_of, weights_and_buffers
 from structlearn.hpc.exchange.messages.flat_layout import keys_by_slice, tensors_by_key
 from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
-from structlearn.hpc.methods.restructuring import Restructuring
-from structlearn.hpc.methods.structured_pruning import StructuredPruning
-from structlearn.hpc.methods.weight_averaging import find_weight_average
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.methods.method import Setting
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan, Structure
+from structlearn.training.core import TrainingCore
+from structlearn.training.cuts.by_epoch import EpochCuts
 from tests.support import channel
 from tests.support.channel import World, together
 from tests.support.least import Least
@@ -63,7 +65,15 @@ class Rank:
         config = Config(exchange=config, pruning=methods.norm(), compute=Compute(deadline_s=channel.PATIENCE_S))
         agenda = PauseSchedule(steps, None, count_workers(config.exchange, comm.size))
         self.exchange = exchange.build_exchange(config, comm, model, self.optimizer, agenda)
-        self.cutting = StructuredPruning(pruner, 1)
+        self.prune_with(pruner)
+
+    def prune_with(self, pruner, samples=None):
+        """Skip `begin`, which would trace the model: threads cannot."""
+        self.training = training = TrainingCore(self.model, [], Setting())
+        training.structure, training.pruner, training._optimizer = pruner.structure, pruner, self.optimizer
+        training.cuts = EpochCuts(pruner, methods.norm(absorb=samples is not None), samples, self.optimizer, None)
+        training.inputs = SimpleNamespace(replay=lambda _: 1)
+        training.connect(ExchangeReplicas(self.exchange))
 
     def step(self):
         chance = torch.Generator().manual_seed(1000 * self.taken + self.comm.rank)
@@ -92,7 +102,7 @@ class Rank:
     def by_hand(self):
         """Return a pruned copy of the consensus model."""
         with self.exchange.consensus():
-            pruner = copy.deepcopy(self.cutting._pruner)
+            pruner = copy.deepcopy(self.training.pruner)
             pruner.cut(pruner.plan())
             return values(pruner.structure.model)
 
@@ -131,8 +141,8 @@ def test_the_consensus_model_is_pruned(name, kind):
         for cuts in (1, 2, 3):
             rank.until_pause()
             expected = rank.by_hand()
-            assert rank.cutting.cut(rank.epoch, rank.exchange, rank.optimizer)
-            assert (rank.cutting.version, rank.exchange.structure_version) == (cuts, cuts)
+            assert rank.training.prune_after_epoch(rank.epoch)
+            assert (rank.training.version, rank.exchange.structure_version) == (cuts, cuts)
             now = rank.stood_for()
             assert now.keys() == expected.keys()
             for key, value in expected.items():
@@ -147,7 +157,7 @@ def test_the_consensus_model_is_pruned(name, kind):
         assert models[comm.rank][3].weight.shape == (2, 5)
         rank.until_pause()  # and continues
         rank.exchange.close()
-        digests = comm.all_gather(rank.cutting._pruner.structure.plan.digest, "digests")
+        digests = comm.all_gather(rank.training.pruner.structure.plan.digest, "digests")
         assert len(set(digests)) == 1
         return rank.exchange.counters, rank.exchange.consensus_errors
 
@@ -166,14 +176,15 @@ class Mixed(Rank):
 
     def __init__(self, comm, run, optimizer, config):
         self.comm, self.model, self.taken, self.epoch = comm, run.model, 0, 0
-        self.optimizer, self.average = optimizer, find_weight_average(run)
+        self.optimizer, self.average = optimizer, run.average
         config = Config(
             exchange=config, optimizer=Alrao(drop_heads_after=1), compute=Compute(deadline_s=channel.PATIENCE_S)
         )
         self.exchange = exchange.build_exchange(
             config, comm, self.model, self.optimizer, PauseSchedule(12, None, count_workers(config.exchange, comm.size))
         )
-        self.cutting = Restructuring(run)
+        self.training = run
+        run.connect(ExchangeReplicas(self.exchange))
 
     def by_hand(self):
         with self.exchange.consensus():
@@ -200,8 +211,8 @@ def test_the_consensus_model_loses_its_heads(name):
         rank = Mixed(comm, *runs[comm.rank], STRATEGIES[name])
         rank.until_pause()
         expected = rank.by_hand()
-        rank.cutting.apply_decision(Decision(head=2), rank.exchange, rank.optimizer)
-        assert (rank.cutting.version, rank.exchange.structure_version) == (1, 1)
+        rank.training.follow(Decision(head=2))
+        assert (rank.training.version, rank.exchange.structure_version) == (1, 1)
         now = rank.stood_for()
         assert now.pop("switch.logw").shape == expected.pop("switch.logw").shape == (2, 1)
         assert now.keys() == expected.keys()
@@ -224,7 +235,7 @@ NEVER = 1e-12  # a rho at which nobody pushes
 
 def snapshot(rank):
     """The pruner with its network, and the optimizer, as they are: to be cut by hand."""
-    return copy.deepcopy((rank.cutting._pruner, rank.optimizer))
+    return copy.deepcopy((rank.training.pruner, rank.optimizer))
 
 
 def carried(before, plans, momentum):
@@ -249,7 +260,7 @@ class Pushing(Rank):
         return {key: value.clone() for key, value in current.items()}
 
     def follow(self, plan):
-        self.cutting.apply_decision(Decision(plan), self.exchange, self.optimizer)
+        self.training.follow(Decision(plan))
 
     def step(self):
         super().step()
@@ -328,7 +339,7 @@ def test_a_message_of_before_a_cut_is_carried_over_it_and_its_push_sum_weight_is
         comm.barrier("a message is under way")
         for cut in range(cuts):
             if comm.rank == 0:
-                plans.append(rank.cutting._pruner.plan())
+                plans.append(rank.training.pruner.plan())
             comm.barrier("a plan is made")
             rank.follow(plans[cut])
         if comm.rank == 0:
@@ -398,12 +409,12 @@ def test_ranks_that_would_cut_differently_do_what_rank_0_has_decided():
 
     def body(comm):
         rank = Rank(comm, models[comm.rank], pruners[comm.rank], PerSyn(tau=5))
-        rank.cutting = StructuredPruning(pruners[comm.rank], 1, lambda: EXAMPLE.new_ones(4, 6))
+        rank.prune_with(pruners[comm.rank], lambda: EXAMPLE.new_ones(4, 6))
         rank.until_pause()
         with torch.no_grad():  # the unit that goes says a constant
             models[comm.rank][0].weight[0], models[comm.rank][3].weight[:, 0] = 0.0, 1e-3
-        assert rank.cutting.cut(1, rank.exchange, rank.optimizer)
-        followed[comm.rank] = rank.cutting.last_decision
+        assert rank.training.prune_after_epoch(1)
+        followed[comm.rank] = rank.training.last_decision
 
     together(World(3), body)
     assert followed[0].shifts
@@ -420,14 +431,14 @@ def test_ranks_that_hold_different_structures_after_a_cut_say_so():
         rank = Rank(comm, models[comm.rank], pruners[comm.rank], PerSyn(tau=5))
         rank.until_pause()
         if comm.rank == 2:
-            follow = rank.cutting.apply_decision
+            follow = rank.training.follow
 
-            def faulty(decision, *others):
+            def faulty(decision):
                 (name, units), *rest = decision.plan.keep.items()
-                follow(Decision(Plan({name: units[::-1], **dict(rest)})), *others)
+                follow(Decision(Plan({name: units[::-1], **dict(rest)})))
 
-            rank.cutting.apply_decision = faulty
+            rank.training.follow = faulty
         with pytest.raises(RunError, match=r"rank\(s\) 2 hold a network of another structure than rank 0"):
-            rank.cutting.cut(1, rank.exchange, rank.optimizer)
+            rank.training.prune_after_epoch(1)
 
     together(World(3), body)

@@ -242,7 +242,7 @@ def test_a_model_to_which_scalp_has_added_batch_norms_passes_its_widths_on(runs,
 
 def test_a_budget_above_the_uncut_model_cuts_nothing_and_says_so(runs, tmp_path):
     run = runs.BudgetRun(tmp_path, pruning={"name": "budget", "parameters": "1M"}, epochs=1).train()
-    assert "so nothing is cut" in run.parts.pruning.start_messages(1)[0]
+    assert "so nothing is cut" in run.engine.reporter.pruning.start_messages(1)[0]
     assert (run.cuts, runs.count_parameters(run.answer)) == ([], UNCUT)
 
 

@@ -14,7 +14,6 @@ from torch.optim import Optimizer
 from structlearn.hpc.config.sections.optimizer import Adagrad, Adam, Alrao, AlraoAdam, OptimizerConfig, RmsProp, Sgd
 from structlearn.hpc.methods.build_optimizer import build_optimizer
 from structlearn.hpc.methods.build_training import configured_methods
-from structlearn.hpc.methods.restructuring import Restructuring
 
 pytestmark = pytest.mark.placed
 
@@ -221,7 +220,7 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
         config, comm, device, training, model, training.begin(build_optimizer(config.optimizer, model)),
         NoExchangeStrategy(comm, model, PauseSchedule(1, None, 1), seed=0, consensus_every=None),
         Doubles("regression", device, torch.float32),
-        CallbackList(CallbackContext(model, None, tmp_path)), Restructuring(), Feed(), RunLength(1, 1),
+        CallbackList(CallbackContext(model, None, tmp_path)), None, Feed(), RunLength(1, 1),
         "", {}, None, {}, CheckpointManager(tmp_path, comm, "", 2, print), Heartbeat(tmp_path, 0, 1, {}), StopRequest(),
         RecordWriter(None, lambda *_: {}, 60.0),
     )  # fmt: skip

@@ -171,7 +171,7 @@ def test_when_pruning_cuts_the_penalties_go_on_with_what_is_left(tmp_path):
     (penalty,) = engine.components.training.acting
     whole = penalty._current_penalty()
     assert engine.run(SilentDisplay()) == "done"
-    assert sum(engine.components.pruning._pruner.structure.widths.values()) < 16
+    assert sum(engine.components.training.pruner.structure.widths.values()) < 16
     assert penalty._current_penalty() is not whole
     fresh = penalise(engine.components.model, "l1", strength=1e-4)
     assert penalty.value() == fresh.value()
@@ -179,7 +179,7 @@ def test_when_pruning_cuts_the_penalties_go_on_with_what_is_left(tmp_path):
 
 def test_norm_prunes_with_bayesian_factors_over_the_number_of_samples(tmp_path):
     engine = engine_of(tmp_path / "run", **RUNS["pruned with factors"])
-    pruner, samples = engine.components.pruning._pruner, len(data.load_dataset(engine.components.config.data, 0).train)
+    pruner, samples = engine.components.training.pruner, len(data.load_dataset(engine.components.config.data, 0).train)
     assert (pruner.factors, pruner.strength) == ("bayesian", 1 / samples)
     total = sum(math.sqrt(p * (p + 1)) * weight.norm(dim=1).sum() for weight, p, _ in weights(engine.components.model))
     assert pruner.penalty().item() == pytest.approx(total.item() / samples, rel=1e-5)

@@ -32,7 +32,6 @@ DIGITS = {
 }
 FEW = {"name": "digits", "train_size": 320}
 WARM_UP = """
-from structlearn.interfaces.step_hook import Acting
 from structlearn.methods.method import Method
 from structlearn.methods.options import section
 
@@ -212,8 +211,8 @@ def test_a_stopped_and_resumed_run_ends_bit_identical(name, whole, tmp_path):
     assert all(torch.equal(value, other[key]) for key, value in one.items())
     assert unbroken.state.record["steps"].columns == engine.state.record["steps"].columns
     if "pruning" in RUNS[name]:
-        widths = engine.components.pruning._pruner.structure.widths.values()
-        assert sum(widths) < engine.components.pruning._units
+        widths = engine.components.training.pruner.structure.widths.values()
+        assert sum(widths) < engine.reporter.pruning._all_units
 
 
 @pytest.mark.parametrize(

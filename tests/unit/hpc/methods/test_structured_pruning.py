@@ -106,11 +106,11 @@ def test_units_go_and_the_record_says_which_layers_have_how_many(name, tmp_path,
     assert (widths >= 1).all()
     assert (np.diff(widths, axis=0) <= 0).all()
     engine = engine_of(tmp_path / "run", **METHODS[name])
-    structure = engine.components.pruning._pruner.structure
+    structure = engine.components.training.pruner.structure
     assert list(structure.widths.items()) == list(
         zip((layer.decode() for layer in found["structure/layers"]), widths[-1], strict=True)
     )
-    whole = engine.components.pruning._units
+    whole = engine.reporter.pruning._all_units
     assert widths[-1].sum() < whole
     assert f"{widths[-1].sum():,} of {whole:,} units are left ({summary['parameters']:,} parameters)" in said
     assert found["epochs/parameters"][-1] == summary["parameters"]
@@ -379,7 +379,7 @@ def test_what_a_constant_unit_said_is_absorbed_if_that_is_asked_for(absorb, tmp_
     components.model.eval()
     inputs = components.loader.example_inputs()
     before = components.model(inputs)
-    assert components.pruning.cut(1, components.exchange, components.optimizer)
+    assert components.training.prune_after_epoch(1)
     assert first.out_features == 24
     assert torch.allclose(components.model(inputs), before, atol=1e-5) == absorb
 

@@ -14,7 +14,6 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.methods.final_model import load_finished_run
-from structlearn.hpc.methods.weight_averaging import find_weight_average, use_evaluation_weights
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.run import build_components
@@ -112,7 +111,7 @@ def test_it_follows_cuts_and_a_resumed_run_has_the_same_bits(tmp_path):
         run._end_epoch()
         run.components.checkpoints.wait_for_save()  # both write into one folder
         run.components.record_file.flush_quietly()
-    averages = [find_weight_average(run.components.training) for run in (went_on, resumed)]
+    averages = [run.components.training.average for run in (went_on, resumed)]
     assert averages[0].steps == averages[1].steps == 40
     for name, value in averages[0].values.items():
         assert torch.equal(value, averages[1].values[name])
@@ -124,7 +123,7 @@ def test_what_biases_absorb_before_a_cut_is_in_the_average_too(tmp_path):
     run = engine(tmp_path / "run", **PRUNED)
     components = run.components
     run._train_epoch()
-    average = find_weight_average(components.training)
+    average = components.training.average
     for layer in (components.model.features[1], components.model.features[3]):
         with torch.no_grad():
             layer.weight[:4] = 0  # what is left is their bias
@@ -134,11 +133,11 @@ def test_what_biases_absorb_before_a_cut_is_in_the_average_too(tmp_path):
 
     def answer():
         components.model.eval()
-        with use_evaluation_weights(components.training, components.exchange), torch.no_grad():
+        with components.training.evaluation_weights(), torch.no_grad():
             return components.model(inputs)
 
-    assert components.pruning.cut(1, components.exchange, components.optimizer)
-    assert any(max(map(abs, shift)) > 1e-3 for shift in components.pruning.last_decision.shifts.values())
+    assert components.training.prune_after_epoch(1)
+    assert any(max(map(abs, shift)) > 1e-3 for shift in components.training.last_decision.shifts.values())
     torch.testing.assert_close(answer(), components.model(inputs), rtol=1e-4, atol=1e-5)
 
 

@@ -13,7 +13,6 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.methods.final_model import load_finished_run
-from structlearn.hpc.methods.weight_averaging import find_weight_average
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
@@ -90,7 +89,7 @@ def test_after_pruning_the_answer_is_the_best_mean_even_if_none_beats_an_earlier
 def test_with_more_epochs_the_mean_begins_anew_unless_it_would_have_begun(start, steps, tmp_path):
     trained(tmp_path / "run", swa={"start": start})
     run, _ = trained(tmp_path / "run", swa={"start": start}, epochs=4)
-    assert find_weight_average(run.components.training).steps == steps
+    assert run.components.training.average.steps == steps
 
 
 def test_the_last_level_of_a_ticket_has_a_mean_of_its_own(tmp_path):

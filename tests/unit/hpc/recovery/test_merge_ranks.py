@@ -18,12 +18,14 @@ from structlearn.hpc.exchange.downpour import DownpourStrategy
 from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy as NoneStrategy
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.methods.torch_state import split_state_dict
-from structlearn.hpc.methods.weight_averaging import split_average_state
-from structlearn.hpc.recovery.merge_ranks import load_consensus, load_merged_average
+from structlearn.hpc.recovery.merge_ranks import load_consensus
 from structlearn.hpc.recovery.resume import redistribute_steps
 from structlearn.hpc.state.run_state import RunProgress
+from structlearn.hpc.state.training_state import split_training_state
 from structlearn.hpc.task.recurrent_state import RecurrentState
-from structlearn.methods.ema import MovingAverage
+from structlearn.methods.ema import MovingAverage, ema
+from structlearn.methods.method import Setting
+from structlearn.training.core import TrainingCore
 
 pytestmark = pytest.mark.placed
 
@@ -120,19 +122,21 @@ def test_the_merged_network_is_what_the_ranks_stood_for(name):
 def test_the_merged_average_is_the_mean_of_the_ranks_averages(name):
     own, averages, shared = [], [], {}
     for rank in range(RANKS):
-        model, _, strategy = parts(0 if name == "sync" else rank, STRATEGIES[name])
+        model, optimizer, strategy = parts(0 if name == "sync" else rank, STRATEGIES[name])
         if name == "sync":
             model[1].running_mean.fill_(rank)
-        average = MovingAverage(model, 0.9)
+        training = TrainingCore(model, [ema(decay=0.9)], Setting())
+        training.begin(optimizer)
+        average = training.average
         average.steps = 0 if name == "a master by itself" and rank == 0 else 7 + rank
-        of_all, of_rank = split_average_state(SimpleNamespace(model=model, acting=[average]), replicated=name == "sync")
+        of_all, of_rank = split_training_state(training, replicated=name == "sync")
         state = strategy.state_dict() | ({"masses": [MASSES[rank]]} if name == "gossip" else {})
-        own.append({**of_rank, "exchange": state})
+        own.append({**of_rank, "exchange": state, "taken": average.steps})
         shared = shared or of_all
         averages.append(weights_and_buffers(model))
-    model, _, strategy = parts(99, STRATEGIES[name])
+    model, optimizer, strategy = parts(99, STRATEGIES[name])
     merged = MovingAverage(model, 0.9)
-    load_merged_average(LoadedCheckpoint(7, shared, None, RANKS, own.__getitem__), merged, model, strategy)
+    load_consensus(LoadedCheckpoint(7, shared, None, RANKS, own.__getitem__), model, optimizer, strategy, merged)
     weights = {"none": [1.0, 0.0, 0.0], "gossip": [1 / 6, 1 / 3, 1 / 2], "a master by itself": [0.0, 0.5, 0.5]}
     expected = mean(averages, weights.get(name, [1 / 3] * 3))
     assert_same(list(merged.values.values()), expected)

@@ -68,10 +68,12 @@ def test_they_go_on_where_the_slowest_ended_an_epoch_and_the_best_informed_is():
         comm = SimpleNamespace(original_ranks=(1, 2, 3), rank=rank, all_gather=gather)
         exchange = gossip()
         exchange.consensus_errors, exchange.state_dict = [], dict
-        pruning = SimpleNamespace(version=everyone[rank][4], last_decision=CUT, cuts_made=everyone[rank][5])
-        shrunk = agree_among_survivors(before, comm, 0, 0, exchange, pruning)
+        training = SimpleNamespace(
+            version=everyone[rank][4], last_decision=CUT, cuts=SimpleNamespace(position=everyone[rank][5])
+        )
+        shrunk = agree_among_survivors(before, comm, 0, 0, exchange, training)
         assert gather.call_args.args[0] == (None if rank else CUT.as_dict())
-        assert shrunk.cuts_made == (0, 36)
+        assert shrunk.cuts_made == (0, 36, 0.0)
         assert shrunk.cut == (CUT if rank == 1 else Decision())
         assert (shrunk.lost, shrunk.epoch, shrunk.steps) == ((0,), 1, 4 * 41)
         assert shrunk.mass == 1.5 / 4
@@ -209,11 +211,11 @@ def test_a_loss_after_a_cut_sends_back_into_the_epoch_but_not_the_cut(method, tm
     with pytest.raises(ConnectionError):
         engine.run(SilentDisplay())
     monkeypatch.undo()
-    pruning, shapes = engine.components.pruning, sizes(engine)
+    training, shapes = engine.components.training, sizes(engine)
     assert shapes[0][0] < 16
-    waited = pruning.state_dict()["pruner"]["phases"]
+    waited = training.state_parts()["pruner"]["phases"]
     components = _rebuild_for_survivors(engine.components, SingleProcess())
-    assert components.exchange.structure_version == pruning.version > 0
+    assert components.exchange.structure_version == training.version > 0
     shrunk = SurvivorAgreement(
         (1,),
         engine.state.completed_epochs,
@@ -222,12 +224,14 @@ def test_a_loss_after_a_cut_sends_back_into_the_epoch_but_not_the_cut(method, tm
         0.5,
         [],
     )
-    version = pruning.version
+    version = training.version
     continue_with_survivors(engine, components, shrunk, time.monotonic())
     assert sizes(engine) == shapes
-    assert components.exchange.structure_version == pruning.version == version
+    assert components.exchange.structure_version == training.version == version
     assert len(engine.state.record.structure) == engine.state.progress.epoch == 1
-    assert engine.components.pruning.state_dict()["pruner"]["phases"] == engine_of_one_epoch(config, tmp_path) != waited
+    assert (
+        engine.components.training.state_parts()["pruner"]["phases"] == engine_of_one_epoch(config, tmp_path) != waited
+    )
     assert engine.run(SilentDisplay()) == "done"
     assert len(engine.state.record.structure) == 3
 
@@ -238,7 +242,7 @@ def engine_of_one_epoch(config, tmp_path):
     freeze_config(config)
     engine = Engine(build_components(config, SingleProcess(), StopRequest(), lambda _: None))
     assert engine.run(SilentDisplay()) == "done"
-    return engine.components.pruning.state_dict()["pruner"]["phases"]
+    return engine.components.training.state_parts()["pruner"]["phases"]
 
 
 def test_who_has_not_made_the_last_cut_makes_it_when_the_others_go_on(tmp_path):
@@ -246,14 +250,14 @@ def test_who_has_not_made_the_last_cut_makes_it_when_the_others_go_on(tmp_path):
     freeze_config(config)
     ahead, behind = (Engine(build_components(config, SingleProcess(), StopRequest(), lambda _: None)) for _ in range(2))
     assert ahead.run(SilentDisplay()) == "done"
-    pruning = ahead.components.pruning
-    assert pruning.version == 1
+    training = ahead.components.training
+    assert training.version == 1
     components = _rebuild_for_survivors(behind.components, SingleProcess())
     assert components.exchange.structure_version == 0
-    shrunk = SurvivorAgreement((1,), 0, 10, behind.components.exchange.state_dict(), 0.5, [], pruning.last_decision)
+    shrunk = SurvivorAgreement((1,), 0, 10, behind.components.exchange.state_dict(), 0.5, [], training.last_decision)
     continue_with_survivors(behind, components, shrunk, time.monotonic())
     assert sizes(behind) == sizes(ahead)
-    assert components.exchange.structure_version == components.pruning.version == 1
+    assert components.exchange.structure_version == components.training.version == 1
     assert behind.run(SilentDisplay()) == "done"
 
 
@@ -262,7 +266,7 @@ def test_a_loss_while_a_cut_is_told_or_compared_can_be_gone_on_from(meeting, cut
     config = validate_config({**PRUNED, "epochs": 1, "run_dir": str(tmp_path / "run")})
     freeze_config(config)
     engine = Engine(build_components(config, SingleProcess(), StopRequest(), lambda _: None))
-    pruning, gather = engine.components.pruning, engine.components.comm.all_gather
+    training, gather = engine.components.training, engine.components.comm.all_gather
 
     def lost(value, what):
         if what == meeting:
@@ -274,10 +278,10 @@ def test_a_loss_while_a_cut_is_told_or_compared_can_be_gone_on_from(meeting, cut
         engine.run(SilentDisplay())
     monkeypatch.undo()
     # The last decision is sent to the ranks that have not applied it.
-    assert (pruning.version, bool(pruning.last_decision.plan)) == (cuts, bool(cuts))
+    assert (training.version, bool(training.last_decision.plan)) == (cuts, bool(cuts))
     components, steps = _rebuild_for_survivors(engine.components, SingleProcess()), engine.state.progress.step
     shrunk = SurvivorAgreement((1,), 0, steps, engine.components.exchange.state_dict(), 0.5, [])
     continue_with_survivors(engine, components, shrunk, time.monotonic())
     assert engine.run(SilentDisplay()) == "done"
-    assert pruning.version >= 1
+    assert training.version >= 1
     assert len(engine.state.record.structure) == 1

@@ -107,7 +107,7 @@ def test_cells_that_are_gone_leave_no_state(tmp_path):
     """Ranks at their own speed may be amid their texts when the network is cut."""
     engine = engine_of(values(tmp_path, epochs=1, pruning={"name": "norm", "threshold": 1.0}))
     assert engine.run(SilentDisplay()) == "done"
-    assert engine.components.pruning.version == 1
+    assert engine.components.training.version == 1
     assert engine.state.recurrent_state.state_dict() == []
 
 

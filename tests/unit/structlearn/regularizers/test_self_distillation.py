@@ -12,7 +12,7 @@ import structlearn
 from structlearn import methods as m
 from structlearn.interfaces.process_group import Collectives
 from structlearn.regularizers import feature_matching, self_distillation
-from structlearn.training.uncut_teacher import find_self_distillation
+from structlearn.regularizers.self_distillation import find_self_distillation
 
 X = torch.randn(32, 12, generator=torch.Generator().manual_seed(0))
 Y = X[:, :4].argmax(1)

@@ -11,7 +11,7 @@ from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy,
 import structlearn
 from structlearn import methods as m
 from structlearn.regularizers import Distillation, SelfDistillation
-from structlearn.training.uncut_teacher import declare_trained_outputs
+from structlearn.regularizers.self_distillation import declare_trained_outputs
 
 GENERATOR = torch.Generator().manual_seed(0)
 X, RULE = torch.randn(4000, 8, generator=GENERATOR), torch.randn(8, 4, generator=GENERATOR)

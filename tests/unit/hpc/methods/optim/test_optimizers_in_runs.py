@@ -22,7 +22,6 @@ from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import weights_and_buffers
 from structlearn.hpc.methods.final_model import load_finished_run
-from structlearn.hpc.methods.weight_averaging import find_weight_average
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
@@ -204,7 +203,7 @@ def test_an_interrupted_run_equals_a_plain_loop_with_clipping_and_a_schedule(tmp
 def test_methods_act_once_a_step_with_an_optimizer_that_runs_its_hooks_twice(tmp_path):
     optim.Adam([torch.zeros(1)])
     engine = finish(start(tmp_path, optimizer={"name": "mine:Twice"}, ema={}, epochs=1))
-    assert find_weight_average(engine.components.training).steps == STEPS
+    assert engine.components.training.average.steps == STEPS
 
 
 @pytest.mark.parametrize("optimizer", [NADAM, pytest.param(MUON, marks=needs_muon)])
@@ -375,7 +374,7 @@ def test_float16_equals_a_plain_loop_with_a_scaler_and_averages_only_the_steps_t
     engine = finish(start(tmp_path, **sections))
     assert_same(engine.components.model.state_dict(), model.state_dict())
     assert engine.state.scaler.state_dict()["torch"] == scaler.state_dict()
-    assert 0 < find_weight_average(engine.components.training).steps == taken < 3 * STEPS
+    assert 0 < engine.components.training.average.steps == taken < 3 * STEPS
     assert engine.state.progress.ended_by == "epochs"
 
 

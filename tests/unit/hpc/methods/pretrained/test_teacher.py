@@ -20,7 +20,7 @@ from structlearn.hpc.run import build_components
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import export_model
-from structlearn.training.uncut_teacher import find_self_distillation
+from structlearn.regularizers.self_distillation import find_self_distillation
 
 DIGITS = {"epochs": 2, "model": {"name": "mlp", "widths": [24]}, "data": {"name": "digits", "train_size": 320}}
 BIG = {"name": "mlp", "widths": [40], "norm": "batch"}
@@ -202,7 +202,7 @@ def test_budget_keeps_the_pretrained_weights_as_its_teacher_and_resumes_without_
 def test_a_run_names_its_teacher_and_has_none_if_nothing_is_cut(flops, distills, big, tmp_path):
     engine = engine_of(tmp_path / "run", model={**BIG, "weights": str(big)}, pruning={"name": "budget", "flops": flops})
     assert (uncut_teacher_of(engine) is not None) == distills
-    assert ("is the teacher" in engine.components.pruning.start_messages(1)[0]) == distills
+    assert ("is the teacher" in engine.reporter.pruning.start_messages(1)[0]) == distills
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "auto"])
@@ -214,7 +214,7 @@ def test_with_new_classes_the_teacher_is_what_would_be_evaluated_at_the_first_cu
         "optimizer": {"name": optimizer},
     }
     sections = uncut | {"pruning": {"name": "budget", "flops": 0.5, "until_step": 10}}
-    first_cut = engine_of(tmp_path / "whole", **sections).components.pruning.next_cut
+    first_cut = engine_of(tmp_path / "whole", **sections).components.training.next_pause
     whole = trained(tmp_path / "whole", **sections)
     trained(tmp_path / "broken", stop_after=first_cut - 1, **sections)
     assert uncut_teacher_of(engine_of(tmp_path / "broken", **sections)) is None

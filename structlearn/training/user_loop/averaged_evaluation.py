@@ -1,4 +1,4 @@
-"""Evaluation with the averaged weights of a Schedule-Free optimizer in any loop, without a call that switches them."""
+"""Evaluation with the averaged weights that an optimizer holds, in any loop, without a call that switches them."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from structlearn.interfaces.averaging_optimizer import BATCH_NORM_SAMPLES
 from structlearn.interfaces.step_hook import StepHook
-from structlearn.schedule_free.average import BATCH_NORM_SAMPLES
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, TrainOverride
 from structlearn.torch_utils.restore_state import override_attribute
-from structlearn.training.recent_inputs import RecentInputs
+from structlearn.training.user_loop.recent_inputs import RecentInputs
 from structlearn.training.user_loop.weight_swap import WeightSwap
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from structlearn.schedule_free import ScheduleFreeAverage
+    from structlearn.interfaces.weight_average import WeightAverage
     from structlearn.structure import Cut
 
 
@@ -39,7 +39,9 @@ class AveragedEvaluation(ModelHooks, StepHook):
         average: The average of the model's weights.
     """
 
-    def __init__(self, average: ScheduleFreeAverage) -> None:
+    loads_average = True
+
+    def __init__(self, average: WeightAverage) -> None:
         super().__init__(average.model)
         self._average, self._swap = average, WeightSwap(average, self._refit)
         self._norms = tracking_batch_norms(self._model)

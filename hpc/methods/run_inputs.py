@@ -1,0 +1,75 @@
+"""The training inputs that a run gives the training core between steps. They are the run's first batches."""
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from itertools import islice
+
+from torch import nn
+
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.config.sections.weight_averaging import Swa
+from structlearn.hpc.data import BatchLoader
+from structlearn.hpc.data.calibration_batch import FixedBatches
+from structlearn.hpc.exchange import Exchange
+from structlearn.hpc.task.task import Task
+from structlearn.hpc.task.task_setup import saliency_criterion
+from structlearn.interfaces.averaging_optimizer import BATCH_NORM_SAMPLES
+from structlearn.interfaces.replicas import Replicas
+from structlearn.interfaces.weight_average import WeightAverage
+from structlearn.structure.unit_merging import MERGING_SAMPLES
+from structlearn.tasks.batch_tree import Batch
+from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics
+from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
+from structlearn.training.training_inputs import ScoringData
+
+
+@dataclass
+class RunInputs:
+    """The :class:`~structlearn.training.training_inputs.TrainingInputs` of one rank of a run."""
+
+    config: Config
+    loader: BatchLoader
+    exchange: Exchange
+    task: Task
+    scoring_batches: FixedBatches
+
+    def replay(self, model: nn.Module) -> int:
+        """Call the model on the first batches of a single rank, and return their number."""
+        count = math.ceil(MERGING_SAMPLES / self.config.data.batch_size)
+        for batch in self.loader.for_rank(0, 1).unaugmented_batches(count):
+            call_with_arguments(model, example_arguments(model, self.scoring_batches.inputs(batch)))
+        return count
+
+    def fit_statistics(self, average: WeightAverage, replicas: Replicas) -> None:
+        """Recompute the BatchNorm statistics on the batches of all ranks. Collective.
+
+        `ema` averages them instead, except under ``data.grow``, where its average remembers smaller images.
+        """
+        config, data = self.config, self.config.data
+        if average.in_optimizer:
+            samples = BATCH_NORM_SAMPLES
+        elif config.swa is not None or (isinstance(data, ImageFolders) and data.grow is not None):
+            samples = (config.swa or Swa()).samples
+        else:
+            return
+        batches = self._first_batches(math.ceil(samples / (data.batch_size * self.exchange.num_workers)))
+        recompute_batch_norm_statistics(
+            average.model, batches, frozen=average.frozen, total=replicas.total, forward=self.task.run_model
+        )
+
+    def _first_batches(self, count: int) -> Iterator[Batch]:
+        if not self.exchange.is_worker:
+            return
+        if isinstance(self.config.data, ImageFolders):  # as in evaluation: at full size, without zoom or mixing
+            yield from self.loader.unaugmented_batches(count)
+        else:
+            yield from islice(self.loader.epoch_batches(0), count)
+
+    def scoring_data(self, replicas: Replicas) -> ScoringData:
+        """Return this rank's shard of the batches, which are the same for any number of ranks."""
+        batches = self.scoring_batches
+        example, _ = next(iter(batches))
+        shard = replace(batches, indices=batches.indices[replicas.rank :: replicas.size])
+        return ScoringData(shard, saliency_criterion(self.task), example)

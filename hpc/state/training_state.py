@@ -1,0 +1,63 @@
+"""Where a checkpoint keeps the state of the training core. ``run_state.py`` describes the keys."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from structlearn.hpc.methods.torch_state import load_optimizer_state, split_state_dict
+from structlearn.training.core import TrainingCore
+
+SHARED_PARTS: Final = ("regularizers", "auto_strength")
+PRUNING_PARTS: Final = ("head", "plan", "pruner", "steps_per_epoch", "levels", "sparsity")
+"""These are shared too, under the key ``pruning``."""
+
+
+def split_training_state(training: TrainingCore, *, replicated: bool) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the state of the model, the optimizer and the methods, as (shared by all ranks, of this rank)."""
+    assert training.active_optimizer is not None
+    parts = training.state_parts()
+    parameters, buffers = split_state_dict(training.model)
+    shared: dict[str, Any] = {name: parts[name] for name in SHARED_PARTS if name in parts}
+    shared["pruning"] = {name: parts[name] for name in PRUNING_PARTS if name in parts}
+    per_rank: dict[str, Any] = {"buffers": buffers}
+    if "local" in parts.get("pruner", {}):
+        per_rank["pruning"] = parts["pruner"].pop("local")
+    hooks = parts["acting"]
+    if training.average is not None:
+        index = training.acting.index(training.average)
+        per_rank["average"], hooks[index] = hooks[index], {}
+        if replicated:  # each rank has buffers of its own
+            values = per_rank["average"]["values"]
+            shared["average"] = {name: value for name, value in values.items() if name in parameters}
+            per_rank["average"]["values"] = {name: value for name, value in values.items() if name not in parameters}
+    if any(hooks):
+        per_rank["acting"] = hooks
+    network = {"parameters": parameters, "optimizer": training.active_optimizer.state_dict()}
+    (shared if replicated else per_rank)["network"] = network
+    return shared, per_rank
+
+
+def saved_network(shared: Mapping[str, Any], per_rank: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the state dicts of a rank's model and optimizer."""
+    network = per_rank["network"] if "network" in per_rank else shared["network"]
+    return {**network["parameters"], **per_rank["buffers"]}, network["optimizer"]
+
+
+def saved_average(shared: Mapping[str, Any], per_rank: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state dict of a rank's weight average; empty if it has none."""
+    if "average" not in per_rank:
+        return {}
+    return {**per_rank["average"], "values": {**shared.get("average", {}), **per_rank["average"]["values"]}}
+
+
+def load_training_state(training: TrainingCore, shared: Mapping[str, Any], per_rank: Mapping[str, Any]) -> None:
+    """Give a training with the saved structure the weights, the optimizer's state and the step hooks of one rank."""
+    assert training.active_optimizer is not None
+    weights, optimizer_state = saved_network(shared, per_rank)
+    training.model.load_state_dict(weights)
+    load_optimizer_state(training.active_optimizer, optimizer_state)
+    # The key is absent if no hook has state, and a resumed run may have gained or lost clipping.
+    for hook, state in zip(training.acting, per_rank.get("acting", []), strict=False):
+        if hook is not training.average:
+            hook.load_state_dict(state)
+    if training.average is not None:
+        training.average.load_state_dict(saved_average(shared, per_rank))

@@ -1,0 +1,56 @@
+"""The interface of a step hook that chooses the learning rate, and returns to a good state when training diverges."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from structlearn.interfaces.replicas import Replicas
+
+
+class RateControl:
+    """What a training asks of such a hook, with the answers for a training that has none.
+
+    Synchronous ranks see the same gradients, so each recovers by itself, in the same step. Ranks with weights of their
+    own cannot: a diverged model spreads to the others and to the center variable. A rank that notices asks for a pause,
+    in which all return to the mean of their last good states.
+    """
+
+    chooses_rate = False
+    """Whether the hook sets the learning rate. It then needs the gradients before they are clipped."""
+
+    def connect(self, replicas: Replicas, report: Callable[[int, str], object]) -> None:
+        """Receive the ranks, and the function that takes a level of `logging` and a message for the user."""
+
+    @property
+    def wants_pause(self) -> bool:
+        """Whether this rank has diverged, and waits for all ranks to recover."""
+        return False
+
+    @property
+    def recoveries(self) -> int:
+        """The number of recoveries so far."""
+        return 0
+
+    @property
+    def undone_steps(self) -> int:
+        """Right after a recovery, the number of steps that it has undone."""
+        return 0
+
+    def observe_overflow(self) -> None:
+        """Take note that a loss scaler finds no scale with finite gradients. It skips the steps that would show it."""
+
+    def recover_if_diverged(self, *, inspects: bool, has_finite_losses: Callable[[], bool] = lambda: True) -> bool:
+        """Recover on all ranks if any has diverged, and return whether they have. Collective, at a pause.
+
+        Args:
+            inspects: Look at the weights and losses themselves, as before an evaluation. A pause for a checkpoint does
+                not, so that the training takes the same steps without it.
+            has_finite_losses: Returns whether this rank's recent losses were finite.
+        """
+        return False
+
+    def report_rate(self) -> None:
+        """State the learning rate at the end of a training that was too short for a step to do so."""

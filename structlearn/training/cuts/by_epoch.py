@@ -1,0 +1,111 @@
+"""Cuts at the ends of epochs, by a method that has no size to reach."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from structlearn.pruning.cut_decision import Decision, decide_cut
+from structlearn.pruning.cut_forecast import CutForecast
+from structlearn.pruning.penalty_pruner import StrengthPruner
+from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
+from structlearn.training.cuts.base import Cuts
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from torch.optim import Optimizer
+
+    from structlearn.interfaces.replicas import Replicas
+    from structlearn.methods.unit_pruning import UnitPruning
+    from structlearn.pruning import Pruner
+    from structlearn.torch_utils.example_inputs import Example
+    from structlearn.training.training_inputs import TrainingInputs
+
+
+class EpochCuts(Cuts):
+    """Removes the units that a :class:`~structlearn.pruning.Pruner` finds, until its fine-tuning begins.
+
+    Args:
+        pruner: The pruner.
+        method: Its options.
+        samples: Returns typical inputs, the same on all ranks. They show what removed units still contribute.
+        optimizer: The optimizer, whose steps tell the length of an epoch.
+        steps: The number of steps of the whole training, if it is known.
+
+    Attributes:
+        floor: The number of layers that have kept a unit in the last epoch only because it was their last one.
+    """
+
+    def __init__(
+        self,
+        pruner: Pruner,
+        method: UnitPruning,
+        samples: Callable[[], Example],
+        optimizer: Optimizer,
+        steps: int | None,
+    ) -> None:
+        self.pruner, self.method, self._samples = pruner, method, samples
+        self.phase, self.floor = pruner.phase, 0
+        self._forecast = None
+        if isinstance(pruner, StrengthPruner):
+            self._forecast = CutForecast(pruner, method.until_epoch, steps, every=method.every_epochs)
+            optimizer.register_step_post_hook(self._forecast.count_step)
+
+    def follow_run(self, epochs: int, steps_per_epoch: int | None) -> None:
+        """Let the forecast look as far as the run's last epoch, and name the keys of a configuration."""
+        if self._forecast is not None:
+            self._forecast.until = min(epochs, self.method.until_epoch or epochs)
+            self._forecast.steps, self._forecast.prefix = None, f"{self.method.key}."
+
+    def set_steps(self, steps: int) -> None:
+        """Let the forecast look as far as this step."""
+        if self._forecast is not None:
+            self._forecast.steps = steps
+
+    @property
+    def needs_inputs(self) -> bool:
+        """Whether a later cut may correct normalizations."""
+        is_normalized = any(units.is_normalized for units in self.pruner.structure.sets.values())
+        return is_normalized and self.pruner.phase == "pruning"
+
+    def at_epoch_end(self, epoch: int, replicas: Replicas, inputs: TrainingInputs) -> Decision | None:
+        """Return rank 0's cut of the consensus model, so that biases absorb its outputs and not a single rank's."""
+        self.phase, self.floor, self.warning = self.pruner.phase, 0, ""
+        if self.phase != "pruning" or epoch % self.method.every_epochs:
+            return None
+        with replicas.consensus():
+            proposal = self._propose(epoch, inputs) if replicas.is_first else None
+        decision, self.floor = replicas.to("hear what is cut").agree(proposal)
+        return Decision.from_dict(decision)
+
+    def _propose(self, epoch: int, inputs: TrainingInputs) -> list[Any]:
+        model = self.pruner.structure.model
+
+        def run_model() -> None:
+            if not inputs.replay(model):
+                call_with_arguments(model, example_arguments(model, self._samples()))
+
+        if self._forecast is not None:
+            self.warning = self._forecast.observe(epoch)
+        decision, floor = decide_cut(self.pruner, self._samples() if self.method.absorb else None, run_model)
+        return [decision.as_dict(), floor]
+
+    def after_evaluation(self, epoch: int, score: float, *, is_better: bool) -> bool:
+        """Let the pruner choose: if there is fine-tuning, the best epoch is one of its."""
+        self.pruner.after_epoch(score)
+        if epoch == self.method.until_epoch:
+            self.pruner.fine_tune()
+        return self.pruner.best
+
+    def reopen(self) -> None:
+        """Continue with fine-tuning."""
+        self.pruner.reopen()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the pruner's state."""
+        return {"pruner": self.pruner.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Load the pruner's state, if it is given."""
+        if "pruner" in state:
+            self.pruner.load_state_dict(state["pruner"])

@@ -1,0 +1,310 @@
+"""A user's loop as a user of the training core: hooks follow what the script does, and make the calls that are due."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from math import inf
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import nn
+
+from structlearn.regularizers import Regularizers
+from structlearn.schedule_free import AutoRate
+from structlearn.structure.unit_merging import MERGING_SAMPLES
+from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
+from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_until_optimizer
+from structlearn.training.compatibility import methods_needing_optimizer
+from structlearn.training.training_inputs import ScoringData
+from structlearn.training.user_loop.averaged_evaluation import AveragedEvaluation
+from structlearn.training.user_loop.late_parameters import LateParameters
+from structlearn.training.user_loop.leftover_schedule import IgnoredSchedule, check_factor_on_rates
+from structlearn.training.user_loop.loss_estimate import LossEstimate
+from structlearn.training.user_loop.pruned_weights import PrunedWeights
+from structlearn.training.user_loop.recent_inputs import InputRecorder
+from structlearn.training.user_loop.size_models import SizeModels
+from structlearn.training.user_loop.weight_loads import Fingerprint, WeightLoads, are_different, take_fingerprint
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from torch.optim import Optimizer
+
+    from structlearn.interfaces.replicas import Replicas
+    from structlearn.interfaces.weight_average import WeightAverage
+    from structlearn.sparse.weight_scores import Criterion
+    from structlearn.training.core import TrainingCore
+
+METHODS_KEY: Final = "structlearn"
+"""The entry of an optimizer's state dict that holds the methods' state."""
+
+
+class UserLoop:
+    """Follows loaded weights, unfrozen and added parameters, leftover schedulers, and a loss of the user's.
+
+    It is also the core's :class:`~structlearn.training.training_inputs.TrainingInputs`. A run has none of these hooks.
+
+    Args:
+        core: The model with its methods.
+        criterion: The task's loss, by which single weights are scored.
+
+    Attributes:
+        epochs: The number of completed epochs; counted only with a pruner.
+        best_score: The best validation score so far; a pruner keeps its own.
+        scoring_batches: The batches on which single weights are scored.
+        create_optimizer: Returns a new optimizer like the training's, if ``run.optimizer`` has made that.
+        lacks_state: Whether the optimizer has loaded a state dict without the methods' state, which is still missing.
+    """
+
+    def __init__(self, core: TrainingCore, criterion: Criterion) -> None:
+        self.core, self.model, self._criterion = core, core.model, criterion
+        self.epochs, self.best_score = 0, -inf
+        self.scoring_batches = core.setting.batches or ()
+        self.create_optimizer: Callable[[], Optimizer] | None = None
+        self.lacks_state = False
+        self.manual_updates = ManualUpdateDetector(self.model, "")
+        self.pruned = PrunedWeights(self.model, self._describe_cuts, core.cut_to)
+        self.loads = WeightLoads(self.model, core.step_hooks, self.restore_training_weights, self._after_load)
+        # These need the optimizer.
+        self.late: LateParameters | None = None
+        self.schedule: IgnoredSchedule | None = None
+        self.estimate: LossEstimate | None = None
+        self.evaluation: AveragedEvaluation | None = None
+        self.recorder: InputRecorder | None = None
+        self.sizes: SizeModels | None = None
+        self._prepared_weights: Fingerprint = {}
+        """The fingerprint of the weights for which masks and teacher were chosen."""
+        self._begun_weights: Fingerprint = {}
+        """That of the weights which the optimizer and the step hooks have seen."""
+        self._is_data_parallel = False
+
+    # --- the start -------------------------------------------------------------------------------------
+
+    def watch_model(self) -> None:
+        """Register the hooks that are needed before there is an optimizer."""
+        methods = methods_needing_optimizer(self.core.methods, self.core.regularizers)
+        if methods:
+            reserve_until_optimizer(self.model, methods, self.core)
+            self.manual_updates = ManualUpdateDetector(self.model, methods)
+        if self._can_be_cut:
+            self.pruned.attach()
+            self._prepared_weights = take_fingerprint(self.model)
+
+    def watch_optimizer(self, optimizer: Optimizer) -> None:
+        """Register the other hooks. The core has the optimizer already, and calls :meth:`before_methods`."""
+        core = self.core
+        self.late = LateParameters(self.model, optimizer)
+        if core.pruner is not None:
+            self.recorder = InputRecorder(self.model, MERGING_SAMPLES)
+            self.record_inputs()
+        if core.cuts.final_fraction is not None:
+            self.sizes = SizeModels(core)
+            optimizer.register_step_post_hook(self._after_step)
+        if core.methods:
+            self._begun_weights = take_fingerprint(self.model)
+            self.loads.attach()
+        if self._can_be_cut:
+            self.pruned.attach()
+        if core.rate_control.chooses_rate:
+            self.schedule = IgnoredSchedule(optimizer, core.warn)
+            optimizer.register_step_post_hook(self.schedule.after_step)
+        if isinstance(core.rate_control, AutoRate):
+            self.estimate = LossEstimate(core.rate_control, core.warn)
+
+    def evaluate_with_average(self, optimizer: Optimizer) -> None:
+        """Let `eval()` and `state_dict()` of the model use the average, if the optimizer holds one."""
+        if self.evaluation is not None:
+            self.evaluation.remove()
+        if self.core.average is not None and self.core.average.in_optimizer:
+            self.evaluation = AveragedEvaluation(self.core.average)
+            self.core.acting.append(self.evaluation)
+            optimizer.register_step_pre_hook(self.evaluation.restore)  # before a closure computes the gradients
+
+    @property
+    def _can_be_cut(self) -> bool:
+        prunes = self.core.unit_removal is not None or self.core.sparsifier is not None
+        return prunes or model_traits(self.model).has_heads
+
+    def check_manual_updates(self) -> None:
+        """Raise RuntimeError if the model was trained without its optimizer, unless the methods are all in the loss."""
+        if not self.core.regularizers.heard or methods_needing_optimizer(self.core.methods, Regularizers()):
+            self.manual_updates.check()
+
+    # --- the model without these hooks -----------------------------------------------------------------
+
+    @contextmanager
+    def training_weights(self, *, detaches: bool = True) -> Iterator[None]:
+        """Give the model its training weights within the block, where the hooks that watch the loop do nothing.
+
+        Args:
+            detaches: Also take these hooks off, because the block may copy or change the model.
+        """
+        with ExitStack() as stack:
+            if self.evaluation is not None:
+                stack.enter_context(self.evaluation.training_weights())
+            for hooks in (self.pruned, self.loads, self.estimate, self.evaluation):
+                if hooks is not None:
+                    stack.enter_context(hooks.detached() if detaches else hooks.muted())
+            yield
+
+    @contextmanager
+    def copyable(self) -> Iterator[None]:
+        """Do as :meth:`training_weights`, and also take off the hooks that only observe."""
+        without_recorder = nullcontext() if self.recorder is None else self.recorder.detached()
+        with self.manual_updates.detached(), self.training_weights(), without_recorder:
+            yield
+
+    def restore_training_weights(self) -> None:
+        """Give the model its training weights, until it is evaluated again."""
+        if self.evaluation is not None:
+            self.evaluation.restore()
+
+    # --- training inputs -------------------------------------------------------------------------------
+
+    def record_inputs(self) -> None:
+        """Keep the latest training inputs while a cut is to come that runs the model on them."""
+        if self.recorder is not None:
+            self.recorder.record(enabled=self.core.cuts.needs_inputs)
+
+    def replay(self, model: nn.Module) -> int:
+        """Call a model on the latest training inputs, and return the number of calls."""
+        return 0 if self.recorder is None else self.recorder.run(model)
+
+    def fit_statistics(self, average: WeightAverage, replicas: Replicas) -> None:
+        """Fit the BatchNorm statistics to each rank's latest inputs, and average them over the ranks."""
+        if self.evaluation is None:
+            return
+        self.evaluation.answer(self.model)
+        norms = tracking_batch_norms(self.model).values()
+        values = [buffer for norm in norms for buffer in (norm.running_mean, norm.running_var)]
+        if values and replicas.size > 1:
+            means = replicas.total(torch.cat(values).cpu().double()) / replicas.size
+            for value, mean in zip(values, means.split(list(map(len, values))), strict=True):
+                value.copy_(mean)
+
+    def scoring_data(self, replicas: Replicas) -> ScoringData:
+        """Return the batches that the user has given this rank."""
+        return ScoringData(self.scoring_batches, self._criterion, self.core.example_on_device())
+
+    # --- around each step ------------------------------------------------------------------------------
+
+    def before_methods(self) -> None:
+        """Follow the script, once the gradients of a step are ready and before any method sees them."""
+        assert self.late is not None
+        # First: all that follows needs the training weights.
+        if self.evaluation is not None:
+            self.evaluation.before_step()
+        self._catch_up()
+        self.loads.before_step()
+        # The estimate compares this rank's gradients before and after the backward pass has ended.
+        if self.estimate is not None:
+            self.estimate.before_step()
+        if self._is_data_parallel:
+            self.late.average_gradients()
+        if self.schedule is not None:
+            self.schedule.before_step()
+
+    def _catch_up(self) -> None:
+        """Follow what the user has changed since the last step."""
+        assert self.late is not None
+        core = self.core
+        if self.lacks_state and (core.structure is not None or any(hook.state_dict() for hook in core.acting)):
+            core.warn(
+                f"the optimizer's state_dict that was loaded has no entry {METHODS_KEY!r}, so "
+                f"{', '.join(method.name for method in core.methods)} cannot continue where they were, and auto may "
+                f"choose too low a rate; save the whole of optimizer.state_dict(), or run.state_dict()"
+            )
+        self.lacks_state = False
+        if not self.loads.has_stepped:
+            self.before_first_step()
+        if self.late.have_changed():
+            self._update_parameters(self.late.unfrozen())
+
+    def _update_parameters(self, unfrozen: Sequence[str]) -> None:
+        assert self.late is not None
+        added = self.late.update(unfrozen)
+        self._is_data_parallel = self.core.wrappers.is_data_parallel()
+        if added:
+            for hook in self.core.acting:
+                hook.parameters_added(added)
+
+    def before_first_step(self) -> None:
+        """Decide again what depends on the initial weights, if the user has replaced them in any way."""
+        core = self.core
+        assert core.active_optimizer is not None
+        check_factor_on_rates(core.active_optimizer, core.warn)
+        if not core.methods:
+            return
+        now = take_fingerprint(self.model)
+        changes = [are_different(now, self._prepared_weights), are_different(now, self._begun_weights)]
+        if self.schedule is not None or core.structure is not None:
+            changes = core.replicas.in_step.agree(changes)  # only rank 0 may have loaded weights
+        since_prepare, since_begin = changes
+        if since_prepare:
+            core.adopt_initial_weights()
+            self.record_inputs()
+        if since_begin:
+            self._inspect_weights(core.active_optimizer)
+
+    def _inspect_weights(self, optimizer: Optimizer) -> None:
+        for hook in self.core.acting:
+            hook.inspect_weights()
+        optimizer_traits(optimizer).inspect_weights()
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        assert self.sizes is not None
+        step = self.sizes.pruner.steps
+        if step == 1:
+            self.sizes.check_first_step(optimizer)
+        if self.core.replicas.replicated:  # other ranks have step counts of their own, and cut at a pause
+            self._prune_if_due(step)
+
+    def _prune_if_due(self, step: int) -> None:
+        """Keep the model of a finished size, and make a cut, as far as they are due after a step. Collective."""
+        if self.sizes is not None:
+            self.sizes.keep_if_due(step)
+        if self.core.next_pause is not None and step >= self.core.next_pause:
+            with self.training_weights():
+                self.core.prune_after_step(step)
+            self.record_inputs()
+
+    # --- loads -----------------------------------------------------------------------------------------
+
+    def _after_load(self, is_new: bool) -> None:
+        if self.evaluation is not None:
+            self.evaluation.start_again()
+            self.evaluation.load_if_evaluating()
+
+    def _describe_cuts(self) -> dict[str, Any]:
+        plan, head = self.core.plan, self.core.head
+        return {"plan": plan.as_dict(), "head": head} if plan or head is not None else {}
+
+    def restore_options(self, state: dict[str, Any]) -> None:
+        """Continue with the options of a saved training, which may give the model other layers and step hooks."""
+        core, optimizer = self.core, self.core.active_optimizer
+        parameters = set(self.model.parameters())
+        core.restore_options(state, self.create_optimizer)
+        if optimizer is None:
+            return
+        if self.evaluation is not None and self.evaluation not in core.acting:
+            self.evaluate_with_average(optimizer)
+        if self.late is not None and parameters != set(self.model.parameters()):
+            decay = self.late.decay
+            self.late = LateParameters(self.model, optimizer)
+            self.late.decay = decay
+
+    def arrange_parameters(self, state: dict[str, Any]) -> None:
+        """Give the optimizer the parameter groups of a saved training."""
+        if self.late is not None and "parameters" in state:
+            self.late.arrange(state["parameters"])
+            self._is_data_parallel = self.core.wrappers.is_data_parallel()
+
+    def exchange_state(self) -> dict[str, Any]:
+        """Return what the optimizer's state dict holds of an exchange."""
+        return {}
+
+    def loading_optimizer(self, steps: int | None = None) -> AbstractContextManager[None]:
+        """Return the context for a part of that load. The last part gives the step from which an exchange continues."""
+        return self.training_weights()

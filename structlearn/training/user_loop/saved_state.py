@@ -1,0 +1,178 @@
+"""The saved state of a training: as one ``state_dict``, or divided between those of the model and the optimizer.
+
+The optimizer's has one more entry for that, with the state of all methods. The model's keeps its usual keys.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import TYPE_CHECKING, Any
+
+from structlearn.torch_utils.restore_state import override_attribute
+from structlearn.training.earlier_layers import methods_with_attention
+from structlearn.training.state_check import check_state_fits
+from structlearn.training.user_loop.loop import METHODS_KEY, UserLoop
+from structlearn.training.user_loop.weight_loads import take_fingerprint
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
+
+
+class SavedState:
+    """Saves and loads the state of the core, together with that of a user's loop."""
+
+    def __init__(self, loop: UserLoop) -> None:
+        self._loop, self._core = loop, loop.core
+        self._is_optimizer_plain = False
+        """Whether the optimizer's state dict is used here, without the methods' state."""
+        self._loading: dict[str, Any] | None = None
+        """The methods' state, while the optimizer loads its own."""
+
+    @property
+    def _method_names(self) -> list[str]:
+        return [method.name for method in self._core.methods]
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of the model, the optimizer and the methods."""
+        optimizer = self._core.active_optimizer
+        self._loop.pruned.load_now()
+        with self._loop.training_weights(detaches=False), override_attribute(self, "_is_optimizer_plain", value=True):
+            return {
+                "model": self._core.model.state_dict(),
+                "optimizer": None if optimizer is None else optimizer.state_dict(),
+                **self._methods_state(),
+            }
+
+    def _methods_state(self) -> dict[str, Any]:
+        core, loop = self._core, self._loop
+        parts = core.state_parts()
+        state = {
+            "methods": self._method_names,
+            **{name: parts.get(name) for name in ("plan", "head", "pruner", "acting")},
+            "epochs": loop.epochs,
+            "best": loop.best_score,
+            "has_stepped": loop.loads.has_stepped,
+        }
+        optional = {
+            **{name: parts.get(name) for name in ("sparsity", "regularizers", "auto_strength")},
+            "units": core.unit_removal and list(core.unit_removal.units),
+            "attention": methods_with_attention(core.methods),
+            "sizes": loop.sizes and loop.sizes.state_dict(),
+            "step_cuts": loop.recorder and loop.recorder.state_dict(),
+            "parameters": loop.late and loop.late.names(),
+        }
+        return state | {key: value for key, value in optional.items() if value}
+
+    def check_fits(self, state: dict[str, Any], *, partial: bool) -> None:
+        """Raise ValueError unless a state can be loaded."""
+        has_optimizer = None if partial else self._core.active_optimizer is not None
+        check_state_fits(state, self._method_names, self._core.head, has_optimizer)
+
+    def load_state_dict(self, state: dict[str, Any], *, partial: bool) -> None:
+        """Load the result of :meth:`state_dict`. A `partial` one lacks the optimizer, and tensors of the model."""
+        loop, optimizer = self._loop, self._core.active_optimizer
+        self.check_fits(state, partial=partial)
+        with loop.training_weights():
+            loop.pruned.discard()
+            self._load_shape(state)
+            loop.model.load_state_dict(state["model"], strict=not partial)
+            if not partial and optimizer is not None:
+                loop.arrange_parameters(state)
+                with override_attribute(self, "_is_optimizer_plain", value=True):
+                    optimizer.load_state_dict(state["optimizer"])
+            self._load_methods(state)
+            loop.loads.resume({} if partial else None)
+
+    def _load_shape(self, state: dict[str, Any]) -> None:
+        """Cut the model as the saved one was."""
+        self._loop.restore_options(state)
+        # A teacher and the models of earlier sizes are copies of the model from before its later cuts.
+        self._core.load_regularizers(state)
+        if self._loop.sizes is not None:
+            self._loop.sizes.load_state_dict(state.get("sizes", []))
+        self._loop.manual_updates.stop()
+        self._core.cut_to(state)
+
+    def _load_methods(self, state: dict[str, Any]) -> None:
+        """Load the methods' state, once the model has its shape and the optimizer its state."""
+        loop = self._loop
+        self._core.cuts.load_state_dict(state)
+        for hook, hook_state in zip(self._core.acting, state["acting"], strict=True):
+            hook.load_state_dict(hook_state)
+        if loop.recorder is not None and "step_cuts" in state:
+            loop.recorder.load_state_dict(state["step_cuts"])
+        loop.record_inputs()
+        loop.epochs, loop.best_score = int(state["epochs"]), float(state.get("best", -inf))
+        loop.loads.has_stepped = bool(state.get("has_stepped", True))
+        loop.lacks_state = False
+
+    # --- inside the optimizer's state dict -------------------------------------------------------------
+
+    def watch_optimizer(self, optimizer: Optimizer) -> None:
+        """Add the methods' state to the optimizer's state dict."""
+        optimizer.register_state_dict_post_hook(self._add_methods_state)
+        # The cuts come before the optimizer's own state, and the hooks' state after it.
+        optimizer.register_load_state_dict_pre_hook(self._before_optimizer_loads, prepend=True)
+        optimizer.register_load_state_dict_post_hook(self._after_optimizer_loads)
+
+    def _add_methods_state(self, _optimizer: Optimizer, plain: dict[str, Any]) -> None:
+        if self._is_optimizer_plain:
+            return
+        with self._loop.training_weights(detaches=False):
+            plain[METHODS_KEY] = {
+                **self._methods_state(),
+                "hooks": [type(hook).__name__ for hook in self._core.acting],
+                "training_values": self._loop.loads.training_values(),
+                "fingerprint": take_fingerprint(self._core.model),
+                **self._loop.exchange_state(),
+            }
+
+    def _before_optimizer_loads(self, _optimizer: Optimizer, saved: dict[str, Any]) -> None:
+        self._loading = None
+        if self._is_optimizer_plain:
+            return
+        state = saved.get(METHODS_KEY)
+        if state is None:
+            self._loop.lacks_state = bool(saved["state"]) and not self._loop.loads.is_resuming
+            self._loop.loads.resume({})
+        elif not self._only_resets_optimizer(state):
+            with self._loop.loading_optimizer():
+                self._load_layout(state)
+            self._loading = state
+        self._loop.restore_training_weights()  # the average belongs to the state that is about to be replaced
+
+    def _only_resets_optimizer(self, state: dict[str, Any]) -> bool:
+        """Return whether a state is from before the first step, or from an earlier level of a lottery ticket."""
+        if self._core.sparsifier is not None and "sparsity" in state and self._loop.loads.has_stepped:
+            return len(state["sparsity"]["levels"]) < len(self._core.sparsifier.levels) or not state["has_stepped"]
+        return self._loop.loads.has_stepped and not state["has_stepped"]
+
+    def _load_layout(self, state: dict[str, Any]) -> None:
+        """Give the model the shape, and the optimizer the groups, that the optimizer's own state needs."""
+        if state["methods"] == self._method_names or state["plan"] or state["head"] is not None:
+            self.check_fits(state, partial=True)
+            self._load_shape(state)
+        if weights := self._loop.pruned.take_if_fitting():
+            self._core.model.load_state_dict(weights, strict=False)
+        self._loop.arrange_parameters(state)
+
+    def _after_optimizer_loads(self, _optimizer: Optimizer) -> None:
+        state, self._loading = self._loading, None
+        if state is None:
+            return
+        with self._loop.loading_optimizer(state.get("exchange", {}).get("step", 0)):
+            if state["methods"] == self._method_names:
+                self._load_methods(state)
+            else:
+                self._load_shared_hooks(state)
+            self._loop.loads.resume(state["training_values"] if state["has_stepped"] else None, state["fingerprint"])
+
+    def _load_shared_hooks(self, state: dict[str, Any]) -> None:
+        """Begin a new stage of a training with other methods. Those that it shares with the last one continue."""
+        if not self._loop.loads.has_stepped:
+            self._loop.before_first_step()  # new methods begin with the weights that have been loaded
+        saved = dict(zip(state["hooks"], state["acting"], strict=True))
+        for hook in self._core.acting:
+            if type(hook).__name__ in saved:
+                hook.load_state_dict(saved[type(hook).__name__])
+        self._loop.loads.has_stepped = state["has_stepped"]
