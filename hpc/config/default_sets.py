@@ -112,6 +112,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Changed("data.legacy_reader", before=True, names=("text", "tabular", "custom")),
         Changed("exchange.bucket_mb", before=2.0, names=("sync",)),
     ),
+    8: (Derived("encode_targets_for_built_in_models"),),
 }
 """What each set changed from the one before."""
 

@@ -15,7 +15,7 @@ from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.pretrained_stem import STEM_KEY, stem_for_weights
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import CustomData, Tabular, TextFiles
-from structlearn.hpc.config.sections.model import Lstm, effective_norm
+from structlearn.hpc.config.sections.model import CustomModel, Lstm, effective_norm
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import prunes_by_epochs
 
@@ -156,6 +156,14 @@ def batches_as_given_for_custom_task(config: Config, _given: Collection[str]) ->
     """Pass custom data to a custom task as they are: without renumbering classes or standardizing targets."""
     applies = config.task is not None and isinstance(config.data, CustomData) and config.data.task == "auto"
     return {"data.task": "custom", STANDARDIZE_KEY: False} if applies else {}
+
+
+@_rule
+def encode_targets_for_built_in_models(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Read all targets like those of pairs (`data.encode_targets`), unless a loss of your own may get them."""
+    if not isinstance(config.data, CustomData) or isinstance(config.model, CustomModel) or config.task is not None:
+        return {}
+    return {"data.encode_targets": True} if config.loss is None or config.loss.name in SCALE_FREE_LOSSES else {}
 
 
 @_rule

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 from torch import Tensor
 
-from structlearn.hpc.data.dataset import DataSet, TensorSamples
+from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.loading.batch_loader import Batch, BatchLoader
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.tasks.batch_tree import describe_tree, iter_tensors, split_batch
@@ -44,10 +44,8 @@ def calibration_inputs(dataset: DataSet, loader: BatchLoader, seed: int) -> Tens
 def saliency_batch_indices(dataset: DataSet, batch_size: int, seed: int) -> list[npt.NDArray[np.int64]]:
     """Return the indices of ten training samples per class, in batches of nearly equal size, for any world size."""
     train, order = dataset.train, make_generator(seed, "sparsity", 3).permutation(len(dataset.train))
-    classes = None
-    if dataset.task == "classification":
-        classes = train.targets.numpy() if isinstance(train, TensorSamples) else train.strata
-    if classes is None or classes.ndim > 1:
+    classes = train.strata if dataset.task == "classification" else None
+    if classes is None:
         chosen = order[
             : max(SAMPLES_WITHOUT_CLASSES, SAMPLES_PER_CLASS * dataset.outputs * (dataset.task == "classification"))
         ]

@@ -11,15 +11,15 @@ from torch.utils.data import TensorDataset
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.user_code import call_user_function
 from structlearn.hpc.data.custom.arrays import is_array
-from structlearn.hpc.data.custom.user_dataset import NotAPairError
-from structlearn.hpc.data.custom.user_function import RETURN_ADVICE, is_array_pair, pair_or_dataset, read_pairs
+from structlearn.hpc.data.custom.user_function import RETURN_ADVICE, is_array_pair, pair_or_dataset, read_arrays
 from structlearn.hpc.data.dataset import PartName, RawDataset
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.trees.columns import Columns, is_columns
+from structlearn.hpc.data.trees.pair_samples import NotAPairError
 from structlearn.hpc.data.trees.stream import is_stream
 from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits
-from structlearn.hpc.data.trees.tree_dataset import read_trees
+from structlearn.hpc.data.trees.tree_dataset import read_pairs, read_trees
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.seeding import seed_for
 
@@ -51,8 +51,16 @@ def read_custom_data(
     parts = _named_parts(result, name)
     as_given = config.collate is not None or config.task == "custom"
     if not as_given and not any(_holds_trees(each, config) for each in parts.values()):
-        with suppress(NotAPairError):
-            return read_pairs(config, parts, name, seed, prior)
+        arrays = [part for part in parts if isinstance(pair_or_dataset(parts[part], f"{name} returned", part), tuple)]
+        objects = [part for part in parts if part not in arrays]
+        if not objects:
+            return read_arrays(config, parts, name, prior)
+        if arrays:
+            raise ConfigError(
+                f"{name} returned arrays for {arrays[0]!r}, but an object for {objects[0]!r}; {RETURN_ADVICE}"
+            )
+        with suppress(NotAPairError), seeded_global_rngs(0):
+            return read_pairs(config, parts, name, seed, prior, limits)
     datasets = {part: _tree_dataset(each, name, part) for part, each in parts.items()}
     return read_trees(config, datasets, name, seed, prior, limits)
 

@@ -3,15 +3,16 @@
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, Protocol, runtime_checkable
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
 
 from structlearn.hpc.data import constant_baseline
-from structlearn.hpc.data.lazy_samples import SampleSet
+from structlearn.hpc.data.lazy_samples import Samples as Samples  # noqa: PLC0414 - imported from here
+from structlearn.hpc.data.sample_hashing import Keys, hash_rows
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.data.stratified_sampling import Split
+from structlearn.hpc.data.stratified_sampling import Indices, Split
 from structlearn.tasks.batch_tree import Batch, split_batch
 
 Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation", "custom"]
@@ -20,7 +21,7 @@ InputType = Literal["float32", "int64"]
 
 
 @dataclass(frozen=True, eq=False)
-class TensorSamples:
+class TensorSamples(Samples):
     """Samples in memory.
 
     Attributes:
@@ -54,22 +55,38 @@ class TensorSamples:
         """Memory of the samples, in bytes."""
         return self.inputs.nbytes + self.targets.nbytes
 
+    @property
+    def in_memory(self) -> bool:
+        """True."""
+        return True
 
-Samples = TensorSamples | SampleSet
-"""Samples in memory, or read lazily."""
+    @property
+    def strata(self) -> Indices | None:
+        """The targets, if each sample has one."""
+        return self.targets.numpy() if self.targets.dim() == 1 else None
 
+    def known_targets(self) -> Tensor:
+        """Return all targets."""
+        return self.targets
 
-@runtime_checkable
-class ScannedTargets(Protocol):
-    """Lazy samples of a multi-label classification or a segmentation, whose targets were read once before the run."""
+    def read_examples(self, count: int) -> tuple[Tensor, Tensor]:
+        """Return all samples."""
+        return self.inputs, self.targets
 
-    def target_count(self) -> int:
-        """Return the number of labels or pixels of all samples, the ignored ones included."""
-        ...
+    def sample_keys(self) -> Keys:
+        """Return a hash of each input."""
+        return hash_rows(self.inputs)
 
-    def baseline_scores(self) -> dict[str, Any]:
-        """Return the scores of the best constant prediction."""
-        ...
+    def fingerprint(self) -> str:
+        """Return a checksum of all values."""
+        return f"{self.update_checksum(0):08x}"
+
+    def update_checksum(self, digest: int) -> int:
+        """Continue the CRC-32 of a dataset with all values."""
+        for values in (self.inputs, self.targets):
+            digest = zlib.crc32(str((values.dtype, tuple(values.shape))).encode(), digest)
+            digest = zlib.crc32(values.contiguous().view(-1).view(torch.uint8).numpy().data, digest)
+        return digest
 
 
 class EncodedParts(NamedTuple):
@@ -170,13 +187,11 @@ class DataSet:
     @property
     def target_count(self) -> int:
         """Number of terms in the mean training loss: one for each sample, token, label or pixel."""
-        if self.example_batch is not None and self.task in {"sequence", "multilabel", "segmentation"}:
+        if self.task not in {"sequence", "multilabel", "segmentation"}:
+            return len(self.train)
+        if self.example_batch is not None:
             return len(self.train) * int(split_batch(self.example_batch)[1][0].numel())
-        if self.task in {"sequence", "multilabel", "segmentation"} and isinstance(self.train, TensorSamples):
-            return self.train.targets.numel()
-        if self.task in {"multilabel", "segmentation"} and isinstance(self.train, ScannedTargets):
-            return self.train.target_count()
-        return len(self.train) * (self.input_shape[0] if self.task == "sequence" else 1)
+        return self.train.target_count() or len(self.train) * self.input_shape[0]
 
     def metadata(self) -> dict[str, Any]:
         """Return what is needed to use the trained model, as JSON-compatible values, without the samples."""
@@ -204,28 +219,23 @@ class DataSet:
         for name, part in (("valid", self.valid), ("test", self.test)):
             if not len(part):
                 continue
-            if self.task in {"multilabel", "segmentation"} and isinstance(part, ScannedTargets):
-                found[name] = part.baseline_scores()
-            elif self.task == "multilabel" and isinstance(part, TensorSamples):
-                found[name] = constant_baseline.label_frequency_scores(part.targets)
-            elif self.task != "regression":
-                classes = part.targets.numpy() if isinstance(part, TensorSamples) else part.strata
-                if classes is not None:
-                    found[name] = constant_baseline.majority_class_scores(classes)
-            elif isinstance(part, TensorSamples) and isinstance(self.train, TensorSamples):
-                found[name] = constant_baseline.mean_predictor_scores(part.targets, self.train.targets)
+            targets = part.known_targets()
+            if self.task == "regression":
+                trained = self.train.known_targets()
+                if targets is not None and trained is not None:
+                    found[name] = constant_baseline.mean_predictor_scores(targets, trained)
+            elif self.task == "multilabel":
+                if targets is not None:
+                    found[name] = constant_baseline.label_frequency_scores(targets)
+            elif (counts := part.class_counts()) is not None:
+                found[name] = constant_baseline.class_count_scores(counts)
         return found
 
     def fingerprint(self) -> str:
         """Return a checksum that changes with any sample, with their order, and with the split."""
         digest = 0
         for part in self.parts().values():
-            if not isinstance(part, TensorSamples):
-                digest = zlib.crc32(part.fingerprint().encode(), digest)
-                continue
-            for values in (part.inputs, part.targets):
-                digest = zlib.crc32(str((values.dtype, tuple(values.shape))).encode(), digest)
-                digest = zlib.crc32(values.contiguous().view(-1).view(torch.uint8).numpy().data, digest)
+            digest = part.update_checksum(digest)
         return f"{digest:08x}-{self.content}" if self.content else f"{digest:08x}"
 
 

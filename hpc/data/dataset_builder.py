@@ -1,7 +1,21 @@
-"""From the ``data`` section to a ``DataSet``: choose the reader, split the samples, and compute their statistics."""
+"""From the ``data`` section to a ``DataSet``: choose the reader, split the samples, and compute their statistics.
+
+To add a data source:
+
+1. In ``hpc/config/sections/data.py``, add its section with a documented key ``root``, and its tag in `DataConfig`.
+2. In ``hpc/config/data_files/locate.py``, add a case to `locate_data_files` that finds its files.
+3. In ``hpc/config/data_files/dataset_metadata.py``, add a case with the sizes that are known without reading them.
+4. Add a module with a function that returns a `RawDataset`, and call it from `read_dataset` here. Its parts are
+   `TensorSamples` if they fit into memory. Otherwise subclass `LazySamples`, with the abstract methods,
+   `read_examples` and, for classes, `strata`. Splitting, scaling, prefetching, resuming and scoring need no more.
+5. Test it in ``tests/unit/hpc/data/``, on files that the test writes.
+
+``published/__init__.py`` has the steps for another published image dataset.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -22,25 +36,28 @@ from structlearn.hpc.config.sections.data import (
 )
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.data.custom.map_style import MapStyleSamples
 from structlearn.hpc.data.dataset import DataSet, InputType, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.pretrained_data import PretrainedData
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.split_overlap import mark_overlap
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
 from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset
-from structlearn.hpc.data.trees.batcher import sole_input
+from structlearn.hpc.data.trees.batcher import sole_input, with_targets
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import DEFAULT_LIMITS, ReadLimits, split_stream
 from structlearn.hpc.data.trees.tree_dataset import example_batch, training_batches_on_host
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.tasks.batch_tree import describe_tree, map_tensors
+from structlearn.tasks.batch_tree import describe_tree, map_tensors, split_batch
 from structlearn.torch_utils.seeding import make_generator
 
 STATISTICS_SAMPLES: Final = 1000
 """Samples of a map-style dataset from which its mean and standard deviation are computed."""
 DIGITS_WHITE: Final = 16
+_UNSCALED_NOTE: Final = (
+    "data: the targets of dicts, streams and collated batches are standardized only with data.encode_targets, and if "
+    "they have one size; scale large ones"
+)
 _NO_SCORE_NOTE: Final = "data: there is nothing to validate or test with, so that the run has no score"
 
 
@@ -77,14 +94,25 @@ def load_dataset(
     source = read_dataset(config, data_seed, prior, check_files=check_files, comm=comm, report=report, limits=limits)
     if isinstance(config, CustomData | Tabular):
         source = mark_overlap(source, config)
-    if isinstance(source.train, TreeSamples | StreamSamples):
+    if source.train.is_stream:  # the data's seed holds out what pretrained weights have not seen
         assert isinstance(config, CustomData)
-        if isinstance(source.train, StreamSamples):  # the data's seed holds out what pretrained weights have not seen
-            return _tree_dataset(source, split_stream(source, config, data_seed, limits), config, pretrained)
-        return _tree_dataset(source, split_dataset(source, config, seed, pretrained), config, pretrained)
+        partition = split_stream(source, config, data_seed, limits)
+    else:
+        partition = split_dataset(source, config, seed, pretrained)
+    build = _tree_dataset if source.train.is_tree else _pair_dataset
+    dataset = build(source, partition, config, pretrained)
+    if not len(dataset.valid) and not len(dataset.test):
+        return replace(dataset, notes=(*dataset.notes, _NO_SCORE_NOTE))
+    return dataset
+
+
+def _pair_dataset(
+    source: RawDataset, partition: Partition, config: DataConfig, pretrained: PretrainedData | None
+) -> DataSet:
+    """Return the dataset of samples whose batches are inputs of one shape, and their targets."""
     scaler: TargetScaler | None = None
     content = ""
-    (train, valid, test), split, split_notes = split_dataset(source, config, seed, pretrained)
+    (train, valid, test), split, split_notes = partition
     details, notes = source.details, source.notes
     if source.finish is not None:
         (train, valid, test), details, encoding_notes = source.finish(
@@ -99,8 +127,9 @@ def load_dataset(
         kind: InputType = "float32"
         content = image_dataset.content_checksum(train, valid, test)
     else:
-        standardize = source.task == "regression" and _standardizes_targets(config)
-        inputs, targets = _samples_for_statistics(train, config, many=standardize or pretrained is not None)
+        standardize = source.task == "regression" and getattr(config, "standardize_targets", False)
+        measures = standardize or pretrained is not None or getattr(config, "normalize", "channel") == "channel"
+        inputs, targets = train.read_examples(STATISTICS_SAMPLES if measures else 1)
         scaler = TargetScaler.fit(targets) if standardize else None
         shape = tuple(inputs.shape[1:])
         if isinstance(config, InMemoryImages):
@@ -119,8 +148,6 @@ def load_dataset(
             for each in (train, valid, test)
         )
     outputs = len(source.labels)
-    if not len(valid) and not len(test):
-        notes += (_NO_SCORE_NOTE,)
     return DataSet(
         config.name, source.task, train, valid, test, shape, outputs, mean, std, source.labels, kind, notes,
         details, scaler, content, split,
@@ -128,12 +155,14 @@ def load_dataset(
 
 
 def _tree_dataset(
-    source: RawDataset, partition: Partition, config: CustomData, pretrained: PretrainedData | None
+    source: RawDataset, partition: Partition, config: DataConfig, pretrained: PretrainedData | None
 ) -> DataSet:
     """Return the dataset of samples whose batches are trees. Raises ConfigError if ``normalize`` does not apply."""
     train, valid, test = partition.parts
+    assert isinstance(config, CustomData)
     assert isinstance(train, TreeSamples | StreamSamples)
     example, notes = example_batch(train, config.batch_size), source.notes + partition.notes
+    some_batches = cache(lambda: training_batches_on_host(train, STATISTICS_SAMPLES, config.batch_size))
     inputs, mean, std = sole_input(example), torch.zeros(()), torch.ones(())
     if config.normalize != "none" and (inputs is None or inputs.dtype == torch.int64):
         raise ConfigError(
@@ -143,8 +172,7 @@ def _tree_dataset(
     if inputs is not None and inputs.dtype != torch.int64 and (train.batcher.is_pair or config.normalize != "none"):
         some = [inputs]
         if config.normalize == "channel" or pretrained is not None:
-            batches = training_batches_on_host(train, STATISTICS_SAMPLES, config.batch_size)
-            some = [each for each in map(sole_input, batches) if each is not None]
+            some = [each for each in map(sole_input, some_batches()) if each is not None]
         alike = [each for each in some if each.shape[1:] == some[0].shape[1:]]
         if len(alike) < len(some) and config.normalize == "channel":
             raise ConfigError("data.normalize: channel needs inputs of one size; give numbers: {mean: ..., std: ...}")
@@ -153,16 +181,29 @@ def _tree_dataset(
             mean, std, scaling_notes = pretrained.input_scaling(config, (mean, std), mean_std(examples), [])
             notes += scaling_notes
         example = map_tensors(lambda each: (each - mean) / std if each is inputs else each, example)
-    if source.task == "regression" and config.standardize_targets:
-        notes += ("data: the targets of dicts, streams and collated batches are not standardized; scale large ones",)
-    if not len(valid) and not len(test):
-        notes += (_NO_SCORE_NOTE,)
+    scaler = None
+    if source.task == "regression":
+        if config.standardize_targets and config.encode_targets:
+            scaler = _fit_scaler([split_batch(batch)[1] for batch in some_batches()])
+        if pretrained is not None:
+            scaler = pretrained.target_scaling(scaler, source.labels)
+        if config.standardize_targets and scaler is None:
+            notes += (_UNSCALED_NOTE,)
+        example = with_targets(example, loss_targets(split_batch(example)[1], scaler))
     return DataSet(
         config.name, source.task, train, valid, test, () if inputs is None else tuple(inputs.shape[1:]),
         len(source.labels), mean, std, source.labels,
         "int64" if inputs is not None and inputs.dtype == torch.int64 else "float32", notes, source.details,
-        split=partition.split, example_batch=example,
+        scaler, split=partition.split, example_batch=example,
     )  # fmt: skip
+
+
+def _fit_scaler(batches: list[Tensor]) -> TargetScaler | None:
+    """Return the scaler of batches of targets; None if they differ in size, and so may be padded."""
+    if len({targets.shape[1:] for targets in batches}) > 1:
+        return None
+    targets = torch.cat(batches)
+    return TargetScaler.fit(targets[:, None] if targets.dim() == 1 else targets)
 
 
 def read_dataset(
@@ -238,29 +279,6 @@ def limit_evaluation_samples(dataset: DataSet, config: DataConfig, max_samples: 
 
     valid, test = limit_part(dataset.valid, "validation", 1), limit_part(dataset.test, "test", 2)
     return replace(dataset, valid=valid, test=test, notes=tuple(notes))
-
-
-def _standardizes_targets(config: DataConfig) -> bool:
-    """Return whether the configuration asks for standardized regression targets."""
-    return isinstance(config, Tabular | CustomData) and config.standardize_targets
-
-
-def _samples_for_statistics(train: Samples, config: DataConfig, *, many: bool) -> tuple[Tensor, Tensor]:
-    """Return the training inputs and targets from which shape, dtype and statistics are determined.
-
-    These are all samples if they are in memory, and otherwise as few as are needed.
-
-    Args:
-        train: the training samples.
-        config: the ``data`` section.
-        many: whether statistics are needed even if ``data.normalize`` needs none.
-    """
-    if isinstance(train, TensorSamples):
-        return train.inputs, train.targets
-    assert isinstance(train, MapStyleSamples)
-    assert isinstance(config, CustomData)
-    read = train.read_evenly_spaced(1 if config.normalize != "channel" and not many else STATISTICS_SAMPLES)
-    return read.inputs, read.targets
 
 
 def _input_mean_std(inputs: Tensor, config: DataConfig) -> tuple[Tensor, Tensor]:

@@ -21,7 +21,7 @@ from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, CustomImages, ImageColumns, ImageFolders, ImageNet
 from structlearn.hpc.data import standardization
 from structlearn.hpc.data.dataset import RawDataset, Samples
-from structlearn.hpc.data.lazy_samples import BatchFormat, RawBatch
+from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples, RawBatch
 from structlearn.hpc.data.loading.mixup_cutmix import MIXING_DRAWS, BatchMixer
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.reading.prefetch import PendingBatch, pin_batch
@@ -66,8 +66,8 @@ _JITTER = _TRIVIAL + TRIVIAL_DRAWS
 _MIX = _JITTER + JITTER_DRAWS
 
 
-class ImageSamples:
-    """A subset of the images of a source, as ``LazySamples``.
+class ImageSamples(LazySamples):
+    """A subset of the images of a source.
 
     Args:
         source: the images.
@@ -77,9 +77,6 @@ class ImageSamples:
         keys: returns the content keys of all images of the source; None: they are computed when first needed.
         ranges: black and white of images of more than 8 bits. If there are any, all images are read as float32.
     """
-
-    reader = None
-    shards_by_batch = False
 
     def __init__(
         self,
@@ -94,13 +91,18 @@ class ImageSamples:
         self._dtype = np.float32 if ranges else np.uint8
         self._keys = keys or cache(partial(content_keys, source))
         self.source, self.indices, self.config, self._seed = source, indices, config, seed
-        self.strata = source.listing.labels[indices].astype(np.int64)
+        self._classes = source.listing.labels[indices].astype(np.int64)
         self._mixing = BatchMixer(config.augment, len(source.listing.classes))
         self._buffers = BufferPool(config.prefetch + 2)  # for the batches ahead, the one in work, and the next
         self._scaled: tuple[BatchFormat, LookupNormalizer] | None = None
 
     def __len__(self) -> int:
         return len(self.indices)
+
+    @property
+    def strata(self) -> npt.NDArray[np.int64]:
+        """The class of each image."""
+        return self._classes
 
     def select(self, index: Tensor) -> Self:
         """Return the images with these indices."""

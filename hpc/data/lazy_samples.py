@@ -1,4 +1,4 @@
-"""The interface between samples that are read lazily and the loader that prefetches them.
+"""What all samples tell about themselves, and how a loader prefetches those that are read lazily.
 
 For each batch, ``PrefetchingLoader`` calls, in this order:
 
@@ -6,11 +6,14 @@ For each batch, ``PrefetchingLoader`` calls, in this order:
 2. ``PendingBatch.result`` once they have ended, and then copies that tree of tensors to the device;
 3. ``LazySamples.finish_batch``, which does the remaining work there.
 
-To stream another kind of record from disk, implement ``LazySamples``.
+``dataset_builder.py`` says how to add a data source.
 """
 
+import zlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol, Self
+from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -19,8 +22,11 @@ from torch import Tensor
 
 from structlearn.hpc.data.reading.prefetch import PendingBatch
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
-from structlearn.hpc.data.standardization import TargetScaler
+from structlearn.hpc.data.standardization import TargetScaler, loss_targets
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch
+
+InputConverter = Callable[[Tensor], Tensor]
 
 
 class RawBatch(NamedTuple):
@@ -59,41 +65,104 @@ class BatchFormat:
         return values.contiguous(memory_format=torch.channels_last if self.channels_last else torch.contiguous_format)
 
 
-class SampleSet(Protocol):
-    """Samples that are not two tensors in memory, as far as splits and checksums need to know them."""
+class Samples(ABC):
+    """The samples of a part of a dataset, in memory or not."""
+
+    is_tree: ClassVar[bool] = False
+    """Whether batches reach the task as they are collated. Otherwise they are inputs of one shape, and targets."""
+    is_stream: ClassVar[bool] = False
+    """Whether the samples come in one order, without indices."""
+
+    @abstractmethod
+    def __len__(self) -> int:
+        """Return the number of samples."""
+
+    @abstractmethod
+    def select(self, index: Tensor, /) -> Self:
+        """Return the samples with these indices, int64 (n,)."""
+
+    @abstractmethod
+    def fingerprint(self) -> str:
+        """Return a string that changes with the samples and their order."""
+
+    @abstractmethod
+    def sample_keys(self) -> npt.NDArray[np.uint64]:
+        """Return a key for each sample, (N,), by which another run recognizes it. It ignores the target."""
+
+    def update_checksum(self, digest: int) -> int:
+        """Continue the CRC-32 of a dataset with this part."""
+        return zlib.crc32(self.fingerprint().encode(), digest)
 
     @property
     def strata(self) -> npt.NDArray[np.int64] | None:
-        """The class of each sample, (N,), for stratified splits; None if there are no classes or they are unknown."""
+        """The class of each sample in a classification, (N,); None if they are unknown."""
+        return None
 
-    def __len__(self) -> int:
-        """Return the number of samples."""
-        ...
+    def known_targets(self) -> Tensor | None:
+        """Return all targets, not standardized, if no sample must be read for them."""
+        classes = self.strata
+        return None if classes is None else torch.from_numpy(classes)
 
-    def select(self, index: Tensor, /) -> Self:
-        """Return the samples with these indices, int64 (n,)."""
-        ...
+    def class_counts(self) -> npt.NDArray[np.int64] | None:
+        """Return the number of targets of each class, if it is known."""
+        targets = self.known_targets()
+        if targets is None:
+            return None
+        classes = targets.numpy()
+        return np.bincount(classes[classes >= 0])
 
-    def fingerprint(self) -> str:
-        """Return a string that changes with the samples and their order."""
-        ...
+    def target_count(self) -> int | None:
+        """Return the number of values in all targets, the ignored ones included, if it is known."""
+        targets = self.known_targets()
+        return None if targets is None else targets.numel()
 
-    def sample_keys(self) -> npt.NDArray[np.uint64]:
-        """Return a key for each sample, (N,), by which another run recognizes it. It ignores the target."""
-        ...
+    def labelled_fraction(self) -> float:
+        """Return the fraction of the targets that are not known to be ignored."""
+        targets = self.known_targets()
+        if targets is None or targets.is_floating_point() or not targets.numel():
+            return 1.0
+        return 1 - int((targets == IGNORE_INDEX).sum()) / targets.numel()
+
+    @property
+    def in_memory(self) -> bool:
+        """Whether all samples can be compared without reading files or running the user's code."""
+        return False
+
+    @property
+    def user_dataset(self) -> Any:
+        """The user's object from which the samples are read by index; None if there is none."""
+        return None
+
+    def draws_at_random(self) -> bool:
+        """Return whether the keys of the samples may depend on the random generators."""
+        return False
+
+    def read_examples(self, count: int) -> tuple[Tensor, Tensor]:
+        """Return the unscaled inputs and targets of `count` samples or more, if there are so many, for statistics."""
+        raise NotImplementedError
+
+    def with_converted_inputs(self, converter_for: Callable[[Tensor], InputConverter]) -> Self:
+        """Return the samples for a trained model, given a function that finds the conversion of some inputs.
+
+        Samples whose form follows from the configuration need none.
+        """
+        return self
 
 
-class LazySamples(SampleSet, Protocol):
+class LazySamples(Samples):
     """Samples that threads read when a batch needs them."""
 
     @property
     def reader(self) -> ReaderThreads | None:
         """The threads in which all parts must be read, a batch in each; None: the loader starts its own."""
+        return None
 
     @property
     def shards_by_batch(self) -> bool:
         """Whether ranks evaluate whole batches, so that padding and random masks do not depend on their number."""
+        return self.is_tree
 
+    @abstractmethod
     def start_batch(
         self, index: npt.NDArray[np.int64], epoch: int | None, threads: ReaderThreads, to: BatchFormat
     ) -> PendingBatch:
@@ -105,8 +174,10 @@ class LazySamples(SampleSet, Protocol):
             threads: the threads that do the work. ``start_reading`` gives them a batch as one task.
             to: the format of the batch. For a CUDA device it is read into pinned memory.
         """
-        ...
 
     def finish_batch(self, read: Batch, to: BatchFormat, *, training: bool) -> Batch:
         """Return what the task gets of a batch that has been read and moved to its device."""
-        ...
+        inputs, targets = read
+        if inputs.dtype != torch.int64:
+            inputs = (inputs - to.mean).div_(to.std)
+        return to.lay_out(inputs), loss_targets(targets, to.scaler)

@@ -6,8 +6,8 @@ from enum import IntEnum
 import numpy as np
 import numpy.typing as npt
 
-from structlearn.hpc.data.dataset import DataSet, Samples, TensorSamples
-from structlearn.hpc.data.sample_hashing import Keys, hash_rows
+from structlearn.hpc.data.dataset import DataSet, Samples
+from structlearn.hpc.data.sample_hashing import Keys
 
 Roles = npt.NDArray[np.uint8]
 
@@ -96,4 +96,4 @@ def sample_keys(samples: Samples) -> Keys:
     """Return a key for each sample. It depends on the input alone: a relabelled sample is the same sample."""
     if not len(samples):
         return np.empty(0, np.uint64)
-    return hash_rows(samples.inputs) if isinstance(samples, TensorSamples) else samples.sample_keys()
+    return samples.sample_keys()

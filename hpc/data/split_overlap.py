@@ -11,16 +11,11 @@ import numpy as np
 from torch.utils.data import Subset
 
 from structlearn.hpc.config.sections.data import CustomData, Tabular
-from structlearn.hpc.data.custom.map_style import MapStyleSamples
-from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, TensorSamples
+from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples
 from structlearn.hpc.data.prior_training import legacy_reading_note
-from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
 from structlearn.hpc.data.sample_history import SampleHistory, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.trees.stream import StreamSamples
-from structlearn.hpc.data.trees.tree_hash import hash_tree
-from structlearn.hpc.data.trees.tree_samples import TreeSamples
 
 _TOO_GOOD: Final = "so the scores are too good; give parts with different samples"
 
@@ -30,16 +25,16 @@ def mark_overlap(source: RawDataset, config: CustomData | Tabular) -> RawDataset
     given = {"test": source.test, "valid": source.valid if config.validation else None}
     parts = {name: part for name, part in given.items() if part}
     left_out, notes = np.empty(0, np.int64), list[str]()
-    if not parts or isinstance(source.train, StreamSamples):
+    if not parts or source.train.is_stream:
         return source
     base, rows = _origin(source.train)
-    keys = sample_keys(source.train) if _is_in_memory(source.train) else None
+    keys = sample_keys(source.train) if source.train.in_memory else None
     for name, part in parts.items():
         part_base, part_rows = _origin(part)
         shared = np.flatnonzero(np.isin(rows, part_rows))
         if part_base is base:
             overlap = shared
-        elif keys is not None and _is_in_memory(part):
+        elif keys is not None and part.in_memory:
             overlap = _equal_inputs(keys, sample_keys(part))
         else:
             overlap = shared[:0]
@@ -62,27 +57,23 @@ def mark_overlap(source: RawDataset, config: CustomData | Tabular) -> RawDataset
 
 def overlap_warnings(dataset: DataSet, history: SampleHistory) -> list[str]:
     """Return warnings on the overlaps that :func:`mark_overlap` cannot see, given the history of a new run."""
-    if dataset.split is None or not isinstance(dataset.train, MapStyleSamples | TreeSamples):
+    if dataset.split is None or dataset.train.user_dataset is None:
         return []
     train_keys, *held_keys = (history.keys[index] for index in dataset.split.indices)
     warnings = []
     for name, part, keys in zip(("valid", "test"), (dataset.valid, dataset.test), held_keys, strict=True):
         if not len(part) or _origin(part)[0] is _origin(dataset.train)[0]:
             continue
-        if _is_in_memory(part) and _is_in_memory(dataset.train):
+        if part.in_memory and dataset.train.in_memory:
             continue
         count = len(_equal_inputs(train_keys, keys))
-        if count and not _draws_at_random(part):  # generated samples are equal wherever their seeds are
+        if count and not part.draws_at_random():  # generated samples are equal wherever their seeds are
             warnings.append(f"data: {_describe_overlap(count, len(train_keys), name)}, {_TOO_GOOD}")
     return warnings
 
 
 def _describe_overlap(count: int, samples: int, name: str) -> str:
     return f"the parts overlap: {count:,} of the {samples:,} training samples are also in {name!r}"
-
-
-def _is_in_memory(part: Samples) -> bool:
-    return isinstance(part, TensorSamples) or (isinstance(part, TreeSamples) and part.in_memory)
 
 
 def _equal_inputs(train: Keys, held: Keys) -> Indices:
@@ -94,26 +85,9 @@ def _equal_inputs(train: Keys, held: Keys) -> Indices:
     return np.flatnonzero(np.isin(train, held))
 
 
-def _draws_at_random(part: Samples) -> bool:
-    """Return whether the first sample of a part depends on the random generators."""
-    if isinstance(part, MapStyleSamples):
-        with seeded_global_rngs(0):
-            return hash_tree(part.origin.read_raw(0, draw=0)) != hash_tree(part.origin.read_raw(0, draw=1))
-    if isinstance(part, TreeSamples):
-        first = np.zeros(1, np.int64)
-        return part.batcher.reader.call(
-            lambda: hash_tree(part.read_samples(first)) != hash_tree(part.read_samples(first, epoch=0))
-        )
-    return False
-
-
 def _origin(part: Samples) -> tuple[Any, Indices]:
     """Return the user's dataset behind a part and its Subsets, and the part's indices in it."""
-    dataset: Any = part
-    if isinstance(part, MapStyleSamples):
-        dataset = part.origin.samples
-    elif isinstance(part, TreeSamples):
-        dataset = part.dataset
+    dataset: Any = part if part.user_dataset is None else part.user_dataset
     rows = np.arange(len(part))
     while isinstance(dataset, Subset) and len(dataset.indices) == len(dataset):
         dataset, rows = dataset.dataset, np.asarray(dataset.indices, np.int64)[rows] % len(dataset.dataset)

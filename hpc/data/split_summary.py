@@ -3,7 +3,6 @@
 from typing import Final
 
 from structlearn.hpc.data.dataset import DataSet
-from structlearn.hpc.data.trees.stream import StreamSamples
 
 FEW_VALIDATION_SAMPLES: Final = 100
 """Below this number, one sample changes the accuracy by more than a point."""
@@ -12,7 +11,7 @@ FEW_VALIDATION_SAMPLES: Final = 100
 def describe_split(dataset: DataSet) -> str:
     """Return the sizes of the splits, with advice if the validation is too small to rely on."""
     valid, test = len(dataset.valid), len(dataset.test)
-    train = "a stream" if isinstance(dataset.train, StreamSamples) else f"{len(dataset.train):,}"
+    train = "a stream" if dataset.train.is_stream else f"{len(dataset.train):,}"
     text = f"samples: {train} for training, {valid:,} for validation, {test:,} for the test"
     if 0 < valid < FEW_VALIDATION_SAMPLES and dataset.task in {"classification", "regression"}:
         text += (

@@ -14,7 +14,7 @@ import torch
 
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.data import DataConfig, TextFiles
-from structlearn.hpc.data.dataset import RawDataset, Samples, Task, TensorSamples
+from structlearn.hpc.data.dataset import RawDataset, Samples, Task
 from structlearn.hpc.data.pretrained_data import PretrainedData
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.sample_history import Roles, SampleHistory, SampleRole, sample_keys
@@ -79,7 +79,7 @@ def _is_continuous(config: DataConfig) -> bool:
 
 def _strata_of(part: Samples, task: Task) -> Indices:
     """Return the class of each sample; zeros where there are none."""
-    classes = part.targets.numpy() if isinstance(part, TensorSamples) else part.strata
+    classes = part.strata
     return classes if task == "classification" and classes is not None else np.zeros(len(part), np.int64)
 
 

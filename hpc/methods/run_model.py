@@ -31,7 +31,6 @@ from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.supervised_setup import (
     adapt_to_data,
     constant_scores,
-    labelled_fraction,
     loss_notes,
     trial_prediction,
 )
@@ -109,7 +108,7 @@ def build_run_model(
     with as_config_errors(methods):
         load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)
         deviation = None if dataset.scaler is None else dataset.scaler.std
-        num_targets = max(1, round(dataset.target_count * labelled_fraction(dataset.train)))
+        num_targets = max(1, round(dataset.target_count * dataset.train.labelled_fraction()))
         length = RunLength.of(config, loader.steps_per_epoch)
         training = build_training(
             config, methods, dataset, example, dataset.task, num_targets, init_model, deviation, length.total_steps

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 from torch import Tensor
 
 from structlearn.hpc.data import BatchLoader, DataSet
-from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import describe_tree, iter_tensors, split_batch
@@ -15,7 +14,7 @@ def batch_notes(task: SupervisedTask, dataset: DataSet, loader: BatchLoader) -> 
     """Yield messages for the user about the first training batch, if the task was tried on it."""
     if task.typical_count is None:
         return
-    batch, is_stream = loader.first_batch(), isinstance(dataset.train, StreamSamples)
+    batch, is_stream = loader.first_batch(), dataset.train.is_stream
     inputs, targets = split_batch(batch)
     tensors = list(iter_tensors(inputs))
     if task.kind == "regression" and task.criterion is None:

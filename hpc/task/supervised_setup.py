@@ -15,9 +15,7 @@ from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.training_checks import auto_strength_keys
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Sync
-from structlearn.hpc.data import BatchLoader, DataSet, TensorSamples, constant_baseline
-from structlearn.hpc.data.custom.map_style import MapStyleSamples
-from structlearn.hpc.data.dataset import Samples
+from structlearn.hpc.data import BatchLoader, DataSet, constant_baseline
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.run_folder import SAMPLES_FILE, is_resumable
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -28,19 +26,6 @@ from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.restore_state import trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
-
-
-def labelled_fraction(samples: Samples) -> float:
-    """Return the fraction of the targets that are not ignored."""
-    if not len(samples):
-        return 1.0
-    if isinstance(samples, TensorSamples):
-        targets = samples.targets
-        return 1.0 if targets.is_floating_point() else 1 - int((targets == IGNORE_INDEX).sum()) / targets.numel()
-    if isinstance(samples, MapStyleSamples) and samples.origin.labelled is not None:
-        return float(samples.origin.labelled[samples.indices].mean())
-    return 1.0 if samples.strata is None else float((samples.strata != IGNORE_INDEX).mean())
-
 
 _MAX_SAMPLES_READ: Final = 128
 """Number of samples to read for their targets, if targets are not in memory."""
@@ -73,7 +58,7 @@ def adapt_to_data(
         ConfigError: the loss is a sum, and a strength is `auto`.
     """
     is_unread = task.typical_count is not None  # the targets of such data are not known before their batches
-    task = replace(task, padded=is_unread or labelled_fraction(dataset.train) < 1)
+    task = replace(task, padded=is_unread or dataset.train.labelled_fraction() < 1)
     if task.criterion is None:
         return task
     output, targets = trial
@@ -119,8 +104,9 @@ def _began_as_mean(config: Config) -> bool:
 def _sample_targets(config: Config, dataset: DataSet, loader: BatchLoader) -> Tensor:
     """Return training targets as the loss gets them, the same on every rank."""
     train = dataset.train
-    if isinstance(train, TensorSamples):
-        return loss_targets(trial_targets(train.targets), dataset.scaler)
+    known = train.known_targets()
+    if known is not None and train.in_memory:
+        return loss_targets(trial_targets(known), dataset.scaler)
     if dataset.task == "classification" and train.strata is not None:
         return torch.from_numpy(train.strata).long()
     index = np.linspace(0, len(train) - 1, min(_MAX_SAMPLES_READ, len(train))).astype(np.int64)
@@ -139,7 +125,7 @@ def constant_scores(task: SupervisedTask, config: Config, dataset: DataSet, plai
         return found
     for name, part in (("valid", dataset.valid), ("test", dataset.test)):
         if name in found:
-            classes = np.asarray(part.targets.numpy() if isinstance(part, TensorSamples) else part.strata)
+            classes = np.asarray(part.known_targets())
             found[name] = constant_baseline.majority_class_scores(classes[classes != task.reduction.ignored_class])
             if math.isfinite(lowest := _constant_loss(task, config, torch.from_numpy(classes).long())):
                 found[name]["custom_loss"] = lowest
@@ -180,7 +166,7 @@ def _constant_loss(task: SupervisedTask, config: Config, targets: Tensor) -> flo
 def loss_notes(task: SupervisedTask, config: Config, dataset: DataSet, ranks: int) -> Iterator[str]:
     """Yield messages for the user about how the loss treats targets and batches."""
     found = task.reduction
-    if any(labelled_fraction(part) < 1 for part in dataset.parts().values()):
+    if any(part.labelled_fraction() < 1 for part in dataset.parts().values()):
         ignoring = "the accuracy" if found and found.uses_unlabelled else "the loss and the accuracy"
         yield f"data: targets of {IGNORE_INDEX} (padding, or no label) are ignored in {ignoring}"
     if config.loss is None or found is None:
@@ -197,8 +183,8 @@ def loss_notes(task: SupervisedTask, config: Config, dataset: DataSet, ranks: in
             f"{name} gets standardized targets (mean 0, standard deviation 1), and its values are in these units; if "
             f"it needs the targets as given, start a run with data.standardize_targets: false"
         )
-    elif dataset.task == "regression" and isinstance(dataset.train, TensorSamples):
-        typical = float(trial_targets(dataset.train.targets).abs().median())
+    elif dataset.task == "regression" and (targets := dataset.train.known_targets()) is not None:
+        typical = float(trial_targets(targets).abs().median())
         if typical > _LARGE_TARGET_FACTOR:
             yield (
                 f"{name} gets the targets as given, of a size near {typical:.3g}; if training is slow or diverges, "
@@ -217,10 +203,10 @@ def loss_notes(task: SupervisedTask, config: Config, dataset: DataSet, ranks: in
 
 def _multi_label_note(dataset: DataSet) -> Iterator[str]:
     """Yield a sentence if a regression's targets look like several labels for each sample."""
-    if dataset.task != "regression" or dataset.outputs < 2 or not isinstance(dataset.train, TensorSamples):
+    if dataset.task != "regression" or dataset.outputs < 2:
         return
-    targets = dataset.train.targets
-    if ((targets == 0) | (targets == 1)).all():
+    targets = dataset.train.known_targets()
+    if targets is not None and ((targets == 0) | (targets == 1)).all():
         yield (
             "data: all targets are 0 or 1, and are scored as numbers, by the mean squared error; for multi-label "
             "classification, set data.task: multilabel"

@@ -17,16 +17,15 @@ from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, TextFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.user_input import normalize_input
-from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MapStyleSamples
 from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.input_conversion import input_converter
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
 from structlearn.hpc.data.tables.target_classes import spell_as_trained
+from structlearn.hpc.data.trees.batcher import with_targets
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
-from structlearn.hpc.data.trees.tree_samples import TreeSamples
 from structlearn.hpc.images.image_folder import format_some
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -36,7 +35,7 @@ from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.tasks.batch_tree import Batch, label_key, split_batch
+from structlearn.tasks.batch_tree import Batch, split_batch
 from structlearn.tasks.model_call import ForwardFn
 from structlearn.torch_utils.seeding import seed_for
 
@@ -127,6 +126,8 @@ def splits_to_score(
     for key, value in (data or {}).items():
         set_dotted_key(values, f"data.{key}", value)
     config = validate_config(normalize_input(values)).data
+    if isinstance(config, CustomData) and getattr(network.config.data, "encode_targets", False):
+        config = replace(config, encode_targets=True)  # another `name` resets the other keys
     try:
         run_data = network.data(config)
     except (ConfigError, RunError):
@@ -202,7 +203,7 @@ def _output_indices(
             )
         return torch.tensor([source.labels.index(name) for name in known])
     is_numbered = list(source.labels) == [str(number) for number in range(len(source.labels))]
-    if isinstance(source.train, TreeSamples | StreamSamples) and (is_numbered or source.task == "custom"):
+    if source.train.is_tree and (is_numbered or source.task == "custom"):
         return torch.arange(len(source.labels))  # the model may have outputs beyond those that training has seen
     if source.task == "regression":
         if len(source.labels) != len(known) or (source.labels != tuple(known) and not getattr(config, "target", None)):
@@ -244,16 +245,8 @@ def _convert_samples(part: Samples, name: str, network: TrainedModel, source: Ra
         ConfigError: their shape differs.
     """
     about, what = network.about, f"data: the inputs of {name!r}"
-    if isinstance(part, MapStyleSamples):
-        examples = torch.cat(
-            [
-                part.select(torch.tensor([i])).read_evenly_spaced(1).inputs.flatten()
-                for i in range(len(part))[:FINGERPRINT_SAMPLES]
-            ]
-        )
-        return part.with_converter(input_converter(examples, network.config.data, about, what))
     if not isinstance(part, TensorSamples):
-        return part
+        return part.with_converted_inputs(lambda examples: input_converter(examples, network.config.data, about, what))
     if list(part.inputs.shape[1:]) != list(about["input_shape"]):
         raise ConfigError(
             f"data: a sample is {tuple(part.inputs.shape[1:])}, but the network takes {tuple(about['input_shape'])}; "
@@ -276,7 +269,4 @@ def _renumber_batches(
             targets = targets[:, numbers]
         else:
             targets = torch.where(targets == IGNORE_INDEX, IGNORE_INDEX, numbers[targets.clamp(min=0)])
-        if isinstance(batch, Mapping):
-            yield {**batch, label_key(batch): targets}
-        else:
-            yield (numbers[inputs], targets) if isinstance(config, TextFiles) else (*batch[:-1], targets)
+        yield (numbers[inputs], targets) if isinstance(config, TextFiles) else with_targets(batch, targets)

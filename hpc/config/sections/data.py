@@ -192,7 +192,7 @@ class CustomData(CustomSection, DataSection):
     must occur in training.
 
     **Other samples** reach the model as they are collated. Their targets are a dict's `labels` or `label`, or a tuple's
-    last entry. Classes are numbered alike in all splits. Regression targets are not standardized. For a built-in model,
+    last entry. Classes are numbered alike in all splits. See also `encode_targets`. For a built-in model,
     or one that takes `outputs`, whole numbers are read as in pairs: mostly distinct ones need `task`, and ids, years or
     -1 and 1 are renumbered. Declared classes, tokens, and the targets of any other model must be numbered from 0.
 
@@ -244,8 +244,9 @@ class CustomData(CustomSection, DataSection):
     | `regression` | any shape | floats of the same shape | mean squared error |
     | `custom` | | none, or anything | that of the model or of the key `task` |
 
-    For (input, target) pairs, `multilabel` and `segmentation` must be named. So must `multilabel` for one logit with
-    binary cross-entropy. Except in a regression, targets of -100 count in neither loss nor metrics.
+    For (input, target) pairs, `multilabel` must be named, and so must `segmentation` unless the masks are integers
+    below 40 (or 255) of the images' size. One logit with binary cross-entropy always needs `multilabel`.
+    Except in a regression, targets of -100 count in neither loss nor metrics.
     Segmentation logits that are coarser than the masks by a whole factor are upsampled bilinearly.
     """
     normalize: Normalize = "none"
@@ -259,6 +260,11 @@ class CustomData(CustomSection, DataSection):
     """As for `tabular`: train a regression on targets with mean 0 and standard deviation 1. The default is then true,
     except with a custom `loss` other than torch's MSE and L1. Predictions and the built-in loss stay in the targets'
     units."""
+    encode_targets: Flag = False
+    """Read the targets of dicts, streams and collated batches like those of pairs: classes may be text, gaps between
+    their numbers are closed, `standardize_targets` applies, and values that the built-in loss cannot take are refused.
+    Declared classes and tokens keep their numbers. The default is true for a built-in model without a custom `task`
+    or `loss`. Any other model may compute its own loss from the targets as they are given."""
     collate: Annotated[str | None, AfterValidator(_check_collate)] = None
     """How a list of samples becomes a batch.
 

@@ -1,14 +1,16 @@
 """Class names of a user's datasets, and matching of parts that number their classes differently."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
+from torch import Tensor
 from torch.utils.data import ConcatDataset
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy
-from structlearn.hpc.data.custom.target_encoding import EncodedTargets, encode_targets
+from structlearn.hpc.data.custom.target_encoding import TargetEncoding, check_two_classes, without_ignored
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.integer_targets import quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining
@@ -35,15 +37,17 @@ def stored_targets(dataset: Any) -> Any:
 
 
 def encode_classes(
+    encoding: TargetEncoding,
     datasets: Mapping[PartName, Any],
     targets: Mapping[PartName, Array],
     name: str,
     prior: PriorTraining,
     config: CustomData,
-) -> tuple[EncodedTargets, tuple[str, ...]]:
-    """Encode classification targets, matching the classes of the parts by name. Also return notes for the user.
+) -> tuple[TargetEncoding, dict[PartName, Tensor]]:
+    """Return the encoding of pairs with its classes, and the class of each sample. Parts are matched by name.
 
     Args:
+        encoding: the encoding that has checked the targets.
         datasets: the user's object for each part.
         targets: the classes of their samples.
         name: name of the user's function, for errors.
@@ -51,20 +55,48 @@ def encode_classes(
         config: the ``data`` section.
 
     Raises:
-        ConfigError: the targets are not classes, or cannot be matched.
+        ConfigError: there is only one class, one does not occur in training, or they cannot be matched.
     """
-    known, scoring = prior.classes, bool(prior.evaluated)
-    matched, names = _match_parts(datasets, targets, name, new_classes=scoring)
-    encoded = encode_targets("classification", matched, {}, name, known, scoring=scoring)
-    labels = tuple(names.get(int(label), "") for label in encoded.labels) if names else ("",)
+    matched, names = _match_parts(datasets, targets, name, new_classes=bool(prior.evaluated))
+    encoding = encoding.with_classes(_distinct_classes(matched, name, prior))
+    labels = tuple(names.get(int(label), "") for label in encoding.labels) if names else ("",)
     if not all(labels):
-        train = targets["train"]
-        if config.task != "auto" or train.dtype.kind not in "iu":
-            return encoded, ()
-        return encoded, quantity_notes(train[train != IGNORE_INDEX], f"the targets of {config.name}")
-    if known and all(map(str.isdecimal, known)) and set(labels).isdisjoint(known):
-        return encoded, (f"{name}: the run knows its classes by number only, so their names are not compared",)
-    return encoded._replace(labels=labels), ()
+        if config.task == "auto" and targets["train"].dtype.kind in "iu":
+            notes = quantity_notes(without_ignored(targets["train"]), f"the targets of {config.name}")
+            encoding = replace(encoding, notes=notes)
+    elif prior.classes and all(map(str.isdecimal, prior.classes)) and set(labels).isdisjoint(prior.classes):
+        note = f"{name}: the run knows its classes by number only, so their names are not compared"
+        encoding = replace(encoding, notes=(note,))
+    else:
+        encoding = replace(encoding, labels=labels)
+    return encoding, {part: encoding.encode(column, name) for part, column in matched.items()}
+
+
+def _distinct_classes(columns: Mapping[PartName, Array], name: str, prior: PriorTraining) -> Array:
+    """Return the sorted classes of training; for a model that is only evaluated, those of all parts, however few."""
+    found = {part: np.unique(column) for part, column in columns.items()}
+    if str(IGNORE_INDEX) not in prior.classes:  # earlier versions took it for a class, and their runs keep it
+        found = {part: without_ignored(values) for part, values in found.items()}
+    known = found["train"]
+    if prior.evaluated:
+        known = np.unique(np.concatenate(list(found.values())))
+    else:
+        check_two_classes(known, columns["train"], f"{name}: the targets of 'train'")
+    for part, values in found.items():
+        what = f"{name}: the targets of {part!r}"
+        if (values.dtype.kind == "U") != (known.dtype.kind == "U"):
+            raise ConfigError(f"{what} are {values.dtype}, but those of 'train' {known.dtype}; give one kind")
+        unknown = np.setdiff1d(values, known)
+        if len(unknown):
+            raise _untrained_class(name, part, str(unknown[0]))
+    return known
+
+
+def _untrained_class(name: str, part: PartName, label: str) -> ConfigError:
+    return ConfigError(
+        f"{name}: the targets of {part!r} have the class {label!r}, which does not occur in 'train'; leave its "
+        f"samples out, or give some of them to training"
+    )
 
 
 def is_subset(dataset: Any) -> bool:
@@ -80,7 +112,7 @@ def _match_parts(
     A part without names is assumed to be numbered like the training part. With `new_classes`, a part may contain
     classes that no training sample has.
     """
-    if any(values.dtype.kind not in "iuf" or values.size != len(values) for values in targets.values()):
+    if any(values.dtype.kind not in "iu" for values in targets.values()):
         return dict(targets), {}
     matched: dict[PartName, Array] = {}
     names: ClassNames = {}
@@ -89,10 +121,7 @@ def _match_parts(
         matched[part], names = named if part == "train" else _renumber_classes(named, names, name)
         unknown = [names[each] for each in np.setdiff1d(matched[part], matched["train"]).tolist() if each in names]
         if unknown and not new_classes:
-            raise ConfigError(
-                f"{name}: the targets of {part!r} have the class {unknown[0]!r}, which does not occur in 'train'; "
-                f"leave its samples out, or give some of them to training"
-            )
+            raise _untrained_class(name, part, unknown[0])
     return matched, names
 
 

@@ -10,7 +10,6 @@ Mask files use the value 255 in three ways, which the other values tell apart:
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Self
 
 import numpy as np
@@ -42,16 +41,17 @@ class MaskCounts(NamedTuple):
     pixels: Integers
 
     @classmethod
-    def of_mask(cls, mask: Array, sample: int) -> Self:
+    def of_mask(cls, mask: Array) -> Self:
         """Count the values of one mask, as :func:`to_masks` returns it."""
         counts = np.bincount(np.subtract(mask.ravel(), IGNORE_INDEX, dtype=np.int64))
         present = np.flatnonzero(counts)
-        return cls(np.full(len(present), sample), present + IGNORE_INDEX, counts[present])
+        return cls(np.zeros(len(present), np.int64), present + IGNORE_INDEX, counts[present])
 
     @classmethod
     def join(cls, tables: Sequence["MaskCounts"]) -> Self:
-        """Concatenate the counts of several masks."""
-        return cls(*map(np.concatenate, zip(*tables, strict=True)))
+        """Concatenate the counts of single masks, and number these in their order."""
+        _, values, pixels = map(np.concatenate, zip(*tables, strict=True))
+        return cls(np.repeat(np.arange(len(tables)), [len(table.values) for table in tables]), values, pixels)
 
     def select(self, samples: Integers) -> Self:
         """Return the entries of these samples."""
@@ -68,35 +68,12 @@ class MaskCounts(NamedTuple):
         return np.bincount(self.samples, self.pixels * (self.values >= 0)) / np.bincount(self.samples, self.pixels)
 
 
-@dataclass(frozen=True)
-class MaskEncoding:
-    """How the values of masks become the targets of the loss.
-
-    Attributes:
-        classes: number of classes.
-        white: what the value 255 becomes: -100, 1 or 255.
-        notes: notes for the user.
-    """
-
-    classes: int
-    white: int
-    notes: tuple[str, ...] = ()
-
-    @property
-    def labels(self) -> tuple[str, ...]:
-        """Names of the outputs."""
-        return tuple(map(str, range(self.classes)))
-
-    def to_metadata(self) -> dict[str, Any]:
-        """Return what is needed to read other masks in the same way, as keys for ``DataSet.metadata``."""
-        return {"mask_255": self.white}
-
-    def encode(self, masks: Array) -> Tensor:
-        """Return masks as int64 targets. The user's array is not changed."""
-        targets = masks.astype(np.int64, order="C", copy=bool(masks.max() >= WHITE) or not masks.flags.writeable)
-        if self.white != WHITE and (white := targets == WHITE).any():
-            targets[white] = self.white
-        return torch.from_numpy(targets)
+def encode_masks(masks: Array, white: int) -> Tensor:
+    """Return masks as int64 targets, with `white` in the place of 255. The user's array is not changed."""
+    targets = masks.astype(np.int64, order="C", copy=bool(masks.max() >= WHITE) or not masks.flags.writeable)
+    if white != WHITE and (is_white := targets == WHITE).any():
+        targets[is_white] = white
+    return torch.from_numpy(targets)
 
 
 def to_masks(values: Any, input_axes: int, what: str) -> Array:
@@ -142,26 +119,26 @@ def to_masks(values: Any, input_axes: int, what: str) -> Array:
     return masks if masks.dtype.kind in "iub" else masks.astype(np.int16)
 
 
-def fit_mask_encoding(
-    counts: Mapping[PartName, MaskCounts], name: str, trained: Mapping[str, Any] | None = None
-) -> MaskEncoding:
-    """Find the number of classes, and the meaning of 255.
+def find_mask_classes(
+    values: Mapping[PartName, Integers], name: str, trained: Mapping[str, Any] | None = None
+) -> tuple[int, int, tuple[str, ...]]:
+    """Return the number of classes, the target that 255 stands for, and notes for the user.
 
     Args:
-        counts: the values in the masks of each part.
+        values: the values in the masks of each part.
         name: name of the user's function, for messages.
         trained: ``DataSet.metadata`` of a model that is only evaluated. Its masks' encoding is kept.
 
     Raises:
         ConfigError: the training masks have fewer than two classes, or the values look like gray levels.
     """
-    present = np.unique(np.concatenate([each.values for each in counts.values()]))
+    present = np.unique(np.concatenate(list(values.values())))
     present = present[present >= 0]
     white = trained["mask_255"] if trained and "mask_255" in trained else _meaning_of_white(present, name)
     largest = int(np.where(present == WHITE, white, present).max(initial=0))
     if trained:
-        return MaskEncoding(max(largest + 1, trained["outputs"]), white)
-    in_training = np.setdiff1d(np.where(counts["train"].values == WHITE, white, counts["train"].values), IGNORE_INDEX)
+        return max(largest + 1, trained["outputs"]), white, ()
+    in_training = np.setdiff1d(np.where(values["train"] == WHITE, white, values["train"]), IGNORE_INDEX)
     if len(in_training) < 2:
         found = f"only the class {in_training[0]}" if len(in_training) else "only ignored pixels"
         raise ConfigError(f"{name}: the masks of 'train' have {found}; give two classes or more, with the background")
@@ -174,7 +151,7 @@ def fit_mask_encoding(
             f"data: the masks have classes up to {largest}, but {len(absent)} of these, such as {absent[0]}, are in no "
             f"training mask; the model has an output for each all the same"
         )
-    return MaskEncoding(largest + 1, white, tuple(notes))
+    return largest + 1, white, tuple(notes)
 
 
 def _meaning_of_white(present: Integers, name: str) -> int:

@@ -1,176 +1,351 @@
-"""The targets that a user's function returns: inferring the task from them, and encoding them for its loss."""
+"""The targets of custom data, in samples of any form: inferring the task from them, and encoding them for its loss.
 
-from collections.abc import Collection, Mapping
-from typing import Final, Literal, NamedTuple
+Before the run, a reader calls :func:`infer_task`, then ``TargetEncoding.check`` and ``scan`` on the targets that it
+reads, and ``fit`` on the scans. During the run it calls ``check`` and ``encode``. Regression targets stay in their
+units here: ``TargetScaler`` is fitted after the split, and standardizes them on the device.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Self
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from structlearn.hpc.data.custom.arrays import Array, to_finite_float32, to_tensor
+from structlearn.hpc.data.custom.masks import (
+    MAX_UNCHECKED_CLASSES,
+    WHITE,
+    MaskCounts,
+    encode_masks,
+    find_mask_classes,
+    to_masks,
+)
 from structlearn.hpc.data.dataset import PartName, Task
 from structlearn.hpc.data.integer_targets import are_mostly_distinct
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
+from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.batch_tree import iter_tensors
 
 _MULTI_LABEL: Final = (
     "for multi-label targets set data.task: multilabel, whose loss is BCEWithLogitsLoss; if a single 1 marks the "
     "class, take argmax(1)"
 )
 _MASKS: Final = "for masks with a class for each pixel set data.task: segmentation"
+_TARGET_AXES: Final[Mapping[Task, tuple[range, str]]] = {
+    "sequence": (range(2, 3), "a class at each position, (samples, positions)"),
+    "multilabel": (range(1, 3), "0 or 1 for each label, (samples, labels)"),
+    "segmentation": (range(2, 6), "a class for each pixel, (samples, height, width)"),
+}
+"""The number of axes that the targets of a task may have, and their description."""
 
 
-class EncodedTargets(NamedTuple):
-    """The targets of all parts, as the loss takes them, and the names of the outputs."""
-
-    parts: dict[PartName, Tensor]
-    labels: tuple[str, ...]
-
-
-def infer_task(asked: Literal["auto"] | Task, targets: Array, inputs: Tensor, what: str) -> Task:
-    """Return the configured task, or infer it from the targets and inputs.
+def infer_task(batches: Sequence[Array], inputs: Any, what: str, *, guesses: bool = False) -> Task:
+    """Infer the task from training targets.
 
     Args:
-        asked: the value of ``data.task``.
-        targets: the training targets, as the function returned them.
-        inputs: the training inputs.
+        batches: the targets as they are given; with `guesses` of several batches, else as one.
+        inputs: the inputs of the first batch, or of some of its samples.
         what: name of the targets, for errors.
+        guesses: read doubtful targets as transformers does, because the model may bring its own loss.
 
     Raises:
         ConfigError: the task is ambiguous.
     """
-    if asked != "auto":
-        return asked
-    single = targets.ndim == 1 or targets.shape[1:] == (1,)
-    if targets.dtype.kind == "U":
-        return "classification"
-    if targets.dtype.kind == "f" and not _is_integral(targets):
-        return "regression"
-    if targets.dtype.kind != "f" and single and not are_mostly_distinct(len(np.unique(targets)), len(targets)):
-        return "classification"
-    if targets.dtype.kind != "f" and inputs.dtype == torch.int64 and tuple(targets.shape) == tuple(inputs.shape):
-        return "sequence"
-    flags = not single and np.isin(targets, (0, 1, IGNORE_INDEX)).all()
-    advice = f"; {_MASKS}" if targets.ndim > 2 else f"; {_MULTI_LABEL}" if flags else ""
+    targets = batches[0]
+    task = _guessed_task(batches, inputs) if guesses else _certain_task(targets, inputs)
+    if task is not None:
+        return task
+    single = targets.shape[1:] in {(), (1,)}
+    found = f"{targets.dtype} {targets.shape}"
+    if targets.ndim == 2 and not single and _are_flags(batches):
+        raise ConfigError(
+            f"data.task: {what} are whole numbers ({found}), all zeros and ones, which suit several tasks; set "
+            f"data.task: multilabel, sequence or regression. The multi-label loss is BCEWithLogitsLoss; if a single 1 "
+            f"marks the class, take argmax(1)"
+        )
+    advice = f"; {_MASKS}" if targets.ndim > 2 else ""
     raise ConfigError(
-        f"data.task: {what} are whole numbers ({targets.dtype} {_format_shape(targets)}), which may be classes or "
-        f"quantities; set data.task: {'classification' if single else 'sequence'}, or regression{advice}"
+        f"data.task: {what} are whole numbers ({found}), which may be classes or quantities; set data.task: "
+        f"{'classification' if single else 'sequence'}, or regression{advice}"
     )
 
 
-def encode_targets(
-    task: Task,
-    targets: Mapping[PartName, Array],
-    inputs: Mapping[PartName, Tensor],
-    name: str,
-    known: Collection[str] = (),
-    *,
-    scoring: bool = False,
-) -> EncodedTargets:
-    """Encode targets for the loss of a task.
+def _certain_task(targets: Array, inputs: Tensor) -> Task | None:
+    if targets.dtype.kind == "U":
+        return "classification"
+    if targets.dtype.kind == "f":
+        return None if _is_integral(targets) else "regression"
+    if targets.shape[1:] in {(), (1,)} and not are_mostly_distinct(len(np.unique(targets)), len(targets)):
+        return "classification"
+    if inputs.dtype == torch.int64 and inputs.shape[1:] == targets.shape[1:]:
+        return "sequence"
+    by_pixel = targets.ndim > 2 and targets.shape[1:] == inputs.shape[2:]
+    if by_pixel and ((targets < MAX_UNCHECKED_CLASSES) | (targets == WHITE)).all():  # larger ones may be an image
+        return "segmentation"
+    return None
 
-    - classification: int64 (N,), indices into the sorted distinct values of the training targets;
+
+def _guessed_task(batches: Sequence[Array], inputs: Any) -> Task | None:
+    targets, shapes = batches[0], {batch.shape[1:] for batch in batches}
+    if targets.dtype.kind == "f":
+        if not _are_flags(batches):
+            return "regression"
+        if isinstance(inputs, Tensor):  # the model does not get the targets of a pair
+            return None
+        return "multilabel" if targets.ndim == 2 and targets.shape[1] > 1 else "regression"
+    if shapes <= {(), (1,)}:
+        return "classification"
+    if targets.ndim > 2:
+        return "segmentation"
+    by_position = any(tensor.shape[:2] == targets.shape for tensor in iter_tensors(inputs))
+    return "sequence" if by_position or len(shapes) > 1 or not _are_flags(batches) else None
+
+
+def _are_flags(batches: Sequence[Array]) -> bool:
+    return all(np.isin(targets, (0, 1, IGNORE_INDEX)).all() for targets in batches)
+
+
+def largest_token(inputs: Tensor | None) -> int:
+    """Return the largest of inputs that are tokens; 0 for other inputs."""
+    return int(inputs.max()) if inputs is not None and inputs.dtype == torch.int64 and inputs.numel() else 0
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class TargetScan:
+    """What is kept of targets that are read before the run. Tokens and masks would not fit into memory.
+
+    Attributes:
+        values: the sorted classes that occur, without -100; of tokens only the extremes.
+        rows: the target of each sample that was read; of tokens and masks, the fraction that is not ignored.
+        masks: the number of pixels of each value in each mask, if the encoding is strict.
+        largest_token: the largest input that shares its vocabulary with the targets.
+        samples: the number of samples, read or not; None if it is not known.
+    """
+
+    values: Array
+    rows: Array
+    masks: Sequence[MaskCounts] = ()
+    largest_token: int = 0
+    samples: int | None = None
+
+    @classmethod
+    def join(cls, scans: Sequence["TargetScan"]) -> Self:
+        """Concatenate the scans of consecutive samples."""
+        return cls(
+            np.unique(np.concatenate([scan.values for scan in scans])),
+            np.concatenate([scan.rows for scan in scans]),
+            [counts for scan in scans for counts in scan.masks],
+            max(scan.largest_token for scan in scans),
+        )
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all samples were read."""
+        return len(self.rows) == self.samples
+
+
+@dataclass(frozen=True, eq=False)
+class TargetEncoding:
+    """How the targets that a user gives become those that the loss takes.
+
+    - classification: int64 (N,), indices into `class_values`;
     - sequence: int64 (N, T), unchanged; the outputs are all numbers up to the largest target or input token;
+    - segmentation: int64 (N, *size), with `white` for 255;
     - multilabel: float32 (N, K), from 0 to 1;
     - regression: float64 of any shape (float32 if given as float32); scalars become (N, 1).
 
     The class -100 marks padding or an unlabelled sample, and is kept.
 
-    Args:
-        task: the task. The masks of a segmentation are encoded in ``masks.py``.
-        targets: the targets of each part.
-        inputs: the inputs of each part.
-        name: name of the user's function, for errors.
-        known: the classes of a resumed run. Earlier versions treated -100 as a class, and their runs keep it.
-        scoring: whether a trained model is evaluated. The classes then come from all parts, however few they are.
-
-    Raises:
-        ConfigError: a target does not suit the task, or a class does not occur in training.
+    Attributes:
+        task: the kind of task.
+        is_strict: whether targets must suit the built-in loss. Otherwise they may be for the model's own, so numbers
+            only become int64 or float32.
+        input_axes: the number of axes of a batch of inputs; None: masks and regression targets keep their shape.
+        class_values: the sorted targets that the classes stand for; None: their own numbers.
+        white: what 255 in a mask becomes: -100, 1 or 255.
+        labels: names of the outputs.
+        notes: notes for the user.
+        details: what is needed to read other targets in the same way, as keys for ``DataSet.metadata``.
     """
-    what = {part: f"{name}: the targets of {part!r}" for part in targets}
-    match task:
-        case "classification":
-            columns = {part: _class_column(values, what[part]) for part, values in targets.items()}
-            return _encode_class_columns(columns, what, ignore=str(IGNORE_INDEX) not in known, scoring=scoring)
-        case "sequence":
-            sequences = {part: sequence_targets(values, what[part]) for part, values in targets.items()}
-            if (sequences["train"] == IGNORE_INDEX).all():
-                raise ConfigError(
-                    f"{what['train']} are all {IGNORE_INDEX}, which is ignored; give some of them a class"
-                )
-            found = [*sequences.values(), *(values for values in inputs.values() if values.dtype == torch.int64)]
-            return EncodedTargets(sequences, tuple(map(str, range(1 + max(int(values.max()) for values in found)))))
-        case "multilabel":
-            flags = {part: multilabel_targets(given, what[part]) for part, given in targets.items()}
-            count = flags["train"].shape[1]
-            if odd := next((part for part, each in flags.items() if each.shape[1] != count), None):
-                raise ConfigError(
-                    f"{what[odd]} have {flags[odd].shape[1]} labels, but those of 'train' {count}; make them alike"
-                )
-            if not scoring:
-                check_labels_vary(flags["train"], what["train"])
-            return EncodedTargets(flags, tuple(map(str, range(count))))
-        case _:
-            assert task == "regression", task
-            values = {part: regression_targets(given, what[part]) for part, given in targets.items()}
-            return EncodedTargets(values, tuple(map(str, range(values["train"].shape[-1]))))
+
+    task: Task = "custom"
+    is_strict: bool = False
+    input_axes: int | None = None
+    class_values: Array | None = None
+    white: int = WHITE
+    labels: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    details: Mapping[str, Any] = field(default_factory=dict)
+
+    def check(self, given: Array, what: str, *, single: bool = False) -> Array:
+        """Return targets (N, ...) in the shape of a built-in task. With `single`, `what` names their only sample.
+
+        Raises:
+            ConfigError: they do not suit the task.
+        """
+        if self.task == "classification":
+            return _class_column(given, what)
+        if self.task == "segmentation" and self.input_axes is not None:
+            return to_masks(given, self.input_axes, what)
+        if self.task == "sequence" and self.is_strict:
+            return _sequence_targets(given, what)
+        if self.task == "multilabel" and self.is_strict:
+            return multilabel_targets(given, what).numpy()
+        if self.task == "regression":
+            numbers = _regression_targets(given, what, single=single) if self.is_strict else given.astype(np.float32)
+            return numbers[:, None] if numbers.ndim == 1 and self.input_axes is not None else numbers
+        axes, description = _TARGET_AXES[self.task]
+        if given.ndim not in axes:
+            raise ConfigError(
+                f"{what} are {given.dtype} {given.shape}, but data.task: {self.task} needs {description}; convert "
+                f"them, or set another data.task"
+            )
+        return given.astype(np.float32) if self.task == "multilabel" else _whole_numbers(given, what)
+
+    def encode(self, checked: Array, what: str) -> Tensor:
+        """Return the result of :meth:`check` as the loss takes it. Raises ConfigError for an unknown class."""
+        if self.task in {"regression", "multilabel"}:
+            return to_tensor(checked)
+        if self.task == "segmentation":
+            return encode_masks(checked, self.white)
+        if self.class_values is None:
+            return to_tensor(checked).long()
+        classes = np.searchsorted(self.class_values, checked)
+        is_known = classes < np.searchsorted(self.class_values, checked, side="right")
+        unknown = without_ignored(checked[~is_known])
+        if len(unknown):
+            raise ConfigError(
+                f"{what} have {unknown[0]}, which is none of the model's {len(self.class_values):,} classes; "
+                f"leave its samples out, or number the classes from 0 and list them in the dataset's `classes`"
+            )
+        return torch.from_numpy(np.where(is_known, classes, IGNORE_INDEX))
+
+    def scan(self, checked: Array, largest_token: int = 0) -> TargetScan:
+        """Summarize the result of :meth:`check`."""
+        rows, masks = checked, []
+        if checked.dtype.kind == "f":
+            values = np.empty(0, np.int64)
+        elif checked.ndim == 1:
+            values = np.unique(checked)
+        else:
+            is_labelled = checked != IGNORE_INDEX
+            rows = is_labelled.sum(tuple(range(1, checked.ndim))) / max(1, math.prod(checked.shape[1:]))
+            if self.task != "segmentation":
+                tokens = checked if is_labelled.all() else checked[is_labelled]
+                values = np.array([tokens.min(), tokens.max()]) if tokens.size else tokens.ravel()
+            elif self.is_strict and self.input_axes is not None:
+                masks = [MaskCounts.of_mask(mask) for mask in checked]
+                values = np.unique(np.concatenate([counts.values for counts in masks]))
+            else:
+                values = np.unique(checked).astype(np.int64)
+        return TargetScan(without_ignored(values), rows, masks, largest_token)
+
+    def fit(
+        self, scans: Mapping[PartName, TargetScan], names: tuple[str, ...], name: str, prior: PriorTraining
+    ) -> Self:
+        """Return the encoding with the model's outputs. Classes keep their numbers; see :meth:`with_classes`.
+
+        Args:
+            scans: the targets of each part.
+            names: the names that the dataset declares for its classes or labels.
+            name: name of the user's function, for errors.
+            prior: the model's prior training.
+
+        Raises:
+            ConfigError: nothing can be learned from the targets, or the parts have different numbers of labels.
+        """
+        train, what, fitted = scans["train"], f"{name}: the targets of 'train'", self
+        if self.task in {"regression", "multilabel"}:
+            width = train.rows.shape[-1] if train.rows.ndim > 1 else 1
+            if self.task == "multilabel" and self.is_strict:
+                _check_label_counts(scans, name)
+                if train.is_complete and not prior.evaluated:
+                    check_labels_vary(to_tensor(train.rows), what)
+            is_named = self.task == "multilabel" and len(names) == width
+            return replace(self, labels=names if is_named else numbered_labels(width))
+        if self.task == "sequence" and self.is_strict and train.is_complete and not len(train.values):
+            raise ConfigError(f"{what} are all {IGNORE_INDEX}, which is ignored; give some of them a class")
+        count = count_classes(scans)
+        if self.task == "segmentation" and len(names) <= WHITE:
+            values = {part: scan.values for part, scan in scans.items()}
+            count, white, notes = find_mask_classes(values, name, prior.evaluated)
+            fitted = replace(self, white=white, notes=self.notes + notes, details={"mask_255": white})
+        return replace(fitted, labels=names if len(names) >= count else numbered_labels(count))
+
+    def with_classes(self, values: Array) -> Self:
+        """Return the encoding that numbers these sorted targets from 0."""
+        return replace(self, class_values=values, labels=tuple(map(str, values)))
+
+
+def count_classes(scans: Mapping[PartName, TargetScan]) -> int:
+    """Return the number of outputs that classes and tokens need if they keep their numbers."""
+    largest = [int(scan.values[-1]) for scan in scans.values() if len(scan.values)]
+    largest += [scan.largest_token for scan in scans.values() if scan.largest_token]
+    return max(largest) + 1 if largest else 0
+
+
+def numbered_labels(count: int) -> tuple[str, ...]:
+    """Return the names of outputs that have only numbers."""
+    return tuple(map(str, range(count)))
+
+
+def check_two_classes(classes: Array, targets: Array, what: str) -> None:
+    """Raise ConfigError if the training targets have fewer than two classes."""
+    if len(classes) >= 2:
+        return
+    if len(without_ignored(targets)) < len(targets):
+        raise ConfigError(f"{what} have {len(classes)} class(es) beside {IGNORE_INDEX}, which is ignored; give two")
+    raise ConfigError(f"{what} are {classes[0]!s} for every sample; give two classes or more")
+
+
+def _check_label_counts(scans: Mapping[PartName, TargetScan], name: str) -> None:
+    count = scans["train"].rows.shape[1]
+    for part, scan in scans.items():
+        if scan.rows.shape[1] != count:
+            raise ConfigError(
+                f"{name}: the targets of {part!r} have {scan.rows.shape[1]} labels, but those of 'train' {count}; "
+                f"make them alike"
+            )
+
+
+def without_ignored(targets: Array) -> Array:
+    """Return classes without -100."""
+    return targets[targets != IGNORE_INDEX] if targets.dtype.kind == "i" else targets
 
 
 def _class_column(values: Array, what: str) -> Array:
     """Return classes as one column."""
     if values.ndim > 1 and values.shape[1:] != (1,):
         raise ConfigError(
-            f"{what} are {_format_shape(values)}, but a classification has one class for each sample, "
+            f"{what} are {values.shape}, but a classification has one class for each sample, "
             f"({len(values)},); {_MASKS if values.ndim > 2 else _MULTI_LABEL}"
         )
-    if values.dtype.kind == "f":
-        to_finite_float32(to_tensor(values), what)
-        if not _is_integral(values):
-            odd = values.flat[int(np.argmax(values.ravel() != np.floor(values.ravel())))]
-            raise ConfigError(
-                f"{what} have {odd}, which is no class; give whole numbers or text, or data.task: regression"
-            )
-        values = values.astype(np.int64)
-    return values.reshape(-1)
+    return _whole_numbers(values, what).reshape(-1)
 
 
-def _encode_class_columns(
-    columns: Mapping[PartName, Array], what: Mapping[PartName, str], *, ignore: bool, scoring: bool
-) -> EncodedTargets:
-    ignored = {
-        part: column == IGNORE_INDEX if ignore and column.dtype.kind == "i" else np.zeros(len(column), np.bool_)
-        for part, column in columns.items()
-    }
-    known = np.unique(columns["train"][~ignored["train"]])
-    if scoring:
-        known = np.unique(np.concatenate([column[~ignored[part]] for part, column in columns.items()]))
-    elif len(known) < 2 and ignored["train"].any():
+def _whole_numbers(values: Array, what: str) -> Array:
+    """Convert classes that are given as floats to int64. Others pass through."""
+    if values.dtype.kind != "f":
+        return values
+    to_finite_float32(to_tensor(values), what)
+    fractions = values[values != np.floor(values)]
+    if len(fractions):
         raise ConfigError(
-            f"{what['train']} have {len(known)} class(es) beside {IGNORE_INDEX}, which is ignored; give two"
+            f"{what} have {fractions[0]!s}, which is no class; give whole numbers, or set data.task: regression"
         )
-    elif len(known) < 2:
-        raise ConfigError(f"{what['train']} are {known[0]!s} for every sample; give two classes or more")
-    parts: dict[PartName, Tensor] = {}
-    for part, column in columns.items():
-        if (column.dtype.kind == "U") != (known.dtype.kind == "U"):
-            raise ConfigError(f"{what[part]} are {column.dtype}, but those of 'train' {known.dtype}; give one kind")
-        if len(unknown := np.setdiff1d(column[~ignored[part]], known)):
-            raise ConfigError(
-                f"{what[part]} have the class {str(unknown[0])!r}, which does not occur in 'train'; leave its samples "
-                f"out, or give some of them to training"
-            )
-        parts[part] = torch.from_numpy(
-            np.where(ignored[part], IGNORE_INDEX, np.searchsorted(known, column)).astype(np.int64)
-        )
-    return EncodedTargets(parts, tuple(map(str, known)))
+    return values.astype(np.int64)
 
 
-def sequence_targets(values: Array, what: str) -> Tensor:
-    """Return the targets of sequences, int64 (N, T). Raises ConfigError if they are something else."""
-    if values.ndim != 2 or values.dtype.kind not in "iu":
+def _sequence_targets(values: Array, what: str) -> Array:
+    """Return the targets of sequences, (N, T). Raises ConfigError if they are something else."""
+    if values.ndim != 2 or values.dtype.kind == "U":
         raise ConfigError(
-            f"{what} are {values.dtype} {_format_shape(values)}, but a sequence has whole numbers "
+            f"{what} are {values.dtype} {values.shape}, but a sequence has whole numbers "
             f"(samples, positions); convert them"
         )
     if len(negative := values[(values < 0) & (values != IGNORE_INDEX)]):
@@ -178,11 +353,11 @@ def sequence_targets(values: Array, what: str) -> Tensor:
             f"{what} have {negative.min()}, but the classes of a sequence are numbers from 0 on; mark padding with "
             f"{IGNORE_INDEX}, which is ignored, and number the real classes from 0"
         )
-    return to_tensor(values).long()
+    return _whole_numbers(values, what)
 
 
-def regression_targets(values: Array, what: str, *, single: bool = False) -> Tensor:
-    """Return regression targets in their original units; scalars become (N, 1).
+def _regression_targets(values: Array, what: str, *, single: bool) -> Array:
+    """Return regression targets in their original units.
 
     All dtypes but float32 become float64, which preserves small differences between large numbers, such as years.
     With `single`, the values belong to one sample, which `what` names.
@@ -196,14 +371,9 @@ def regression_targets(values: Array, what: str, *, single: bool = False) -> Ten
         )
     given = to_tensor(values)
     to_finite_float32(given, what, single=single)
-    numbers = given if given.dtype == torch.float32 else given.double()
-    return numbers[:, None] if numbers.dim() == 1 else numbers
+    return (given if given.dtype == torch.float32 else given.double()).numpy()
 
 
 def _is_integral(values: Array) -> bool:
     with np.errstate(invalid="ignore"):
         return bool((values == np.floor(values)).all())
-
-
-def _format_shape(values: Array) -> str:
-    return f"({', '.join(map(str, values.shape))}{',' if values.ndim == 1 else ''})"

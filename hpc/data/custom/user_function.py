@@ -1,6 +1,7 @@
-"""The (input, target) pairs that a user's function returns: as two arrays, or by index."""
+"""The (input, target) pairs that a user's function returns as two arrays, which stay in memory."""
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from torch import Tensor
@@ -17,10 +18,7 @@ from structlearn.hpc.data.custom.arrays import (
     to_input_tensor,
 )
 from structlearn.hpc.data.custom.class_names import encode_classes
-from structlearn.hpc.data.custom.map_style_scan import read_map_style
-from structlearn.hpc.data.custom.masks import MaskCounts, MaskEncoding, fit_mask_encoding, to_masks
-from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task
-from structlearn.hpc.data.custom.user_dataset import MapStyleDataset
+from structlearn.hpc.data.custom.target_encoding import TargetEncoding, infer_task, largest_token
 from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import PriorTraining
@@ -37,54 +35,35 @@ def is_array_pair(result: Any) -> bool:
     return isinstance(result, tuple | list) and len(result) == 2 and all(map(is_array, result))
 
 
-def read_pairs(
-    config: CustomData, parts: Mapping[PartName, Any], name: str, seed: int, prior: PriorTraining
-) -> RawDataset:
-    """Return samples that are one array of inputs and one target. Raises NotAPairError for other samples."""
-    forms = {part: pair_or_dataset(each, f"{name} returned", part) for part, each in parts.items()}
-    pairs = {part: each for part, each in forms.items() if isinstance(each, tuple)}
-    objects = {part: each for part, each in forms.items() if not isinstance(each, tuple)}
-    if pairs and objects:
-        raise ConfigError(
-            f"{name} returned arrays for {next(iter(pairs))!r}, but an object for {next(iter(objects))!r}; "
-            f"{RETURN_ADVICE}"
-        )
-    if not pairs:
-        return read_map_style(config, objects, name, seed, prior)
+def read_arrays(config: CustomData, parts: Mapping[PartName, Any], name: str, prior: PriorTraining) -> RawDataset:
+    """Return the samples of parts that are an array of inputs and one of targets each."""
+    pairs = {part: pair_or_dataset(given, f"{name} returned", part) for part, given in parts.items()}
     order, order_notes = _inherited_order(column_names(pairs["train"][0]), prior.pretrained_metadata)
     found, targets, details = _convert_arrays(pairs, name, prior.evaluated or {"input_names": order})
-    task = infer_task(config.task, targets["train"], found["train"], f"the targets of {config.name}")
+    task = config.task
+    if task == "auto":
+        task = infer_task([targets["train"]], found["train"], f"the targets of {config.name}")
+    encoding = TargetEncoding(task, is_strict=True, input_axes=found["train"].dim())
+    targets = {part: encoding.check(given, f"{name}: the targets of {part!r}") for part, given in targets.items()}
     if task == "classification":
-        (encoded, labels), notes = encode_classes(parts, targets, name, prior, config)
-    elif task == "segmentation":
-        encoded, encoding = _encode_masks(targets, found["train"].dim(), name, prior)
-        labels, notes, details = encoding.labels, encoding.notes, details | encoding.to_metadata()
+        encoding, encoded = encode_classes(encoding, parts, targets, name, prior, config)
     else:
-        (encoded, labels), notes = encode_targets(task, targets, found, name, scoring=bool(prior.evaluated)), ()
-    if task == "multilabel":
-        labels = tuple(details.get("target_names", labels))
+        scans, size = {}, targets["train"].shape[1:]
+        for part, checked in targets.items():
+            if task == "segmentation" and checked.shape[1:] != size:
+                raise ConfigError(
+                    f"{name} returned masks of {checked.shape[1:]} for {part!r}, but {size} for 'train'; make them "
+                    f"alike"
+                )
+            scans[part] = replace(encoding.scan(checked, largest_token(found[part])), samples=len(checked))
+        names = tuple(details.get("target_names", ())) if task == "multilabel" else ()
+        encoding = encoding.fit(scans, names, name, prior)
+        encoded = {part: encoding.encode(checked, name) for part, checked in targets.items()}
     samples = {part: TensorSamples(found[part], encoded[part]) for part in found}
+    notes, details = encoding.notes + order_notes, {**details, **encoding.details}
     return RawDataset(
-        samples["train"], samples.get("valid"), samples.get("test"), labels, task, notes + order_notes, details
+        samples["train"], samples.get("valid"), samples.get("test"), encoding.labels, task, notes, details
     )
-
-
-def _encode_masks(
-    targets: Mapping[PartName, Array], input_axes: int, name: str, prior: PriorTraining
-) -> tuple[dict[PartName, Tensor], MaskEncoding]:
-    """Return the masks of each part as the loss takes them, and their encoding."""
-    masks = {part: to_masks(each, input_axes, f"{name}: the masks of {part!r}") for part, each in targets.items()}
-    for part, each in masks.items():
-        if each.shape[1:] != (size := masks["train"].shape[1:]):
-            raise ConfigError(
-                f"{name} returned masks of {each.shape[1:]} for {part!r}, but {size} for 'train'; make them alike"
-            )
-    counts = {
-        part: MaskCounts.join([MaskCounts.of_mask(mask, number) for number, mask in enumerate(each)])
-        for part, each in masks.items()
-    }
-    encoding = fit_mask_encoding(counts, name, prior.evaluated)
-    return {part: encoding.encode(each) for part, each in masks.items()}, encoding
 
 
 def _inherited_order(names: list[str], metadata: Mapping[str, Any]) -> tuple[list[str], tuple[str, ...]]:
@@ -114,7 +93,7 @@ def _convert_arrays(
     return found, targets, names | describe_inputs(found["train"])
 
 
-def pair_or_dataset(result: Any, returned: str, part: PartName) -> tuple[Any, Any] | MapStyleDataset:
+def pair_or_dataset(result: Any, returned: str, part: PartName) -> Any:
     """Return a part as a pair of arrays or as a map-style dataset. Raises ConfigError for anything else."""
     if isinstance(result, TensorDataset) and len(result.tensors) == 2:
         return result.tensors[0], result.tensors[1]
@@ -133,8 +112,7 @@ def pair_or_dataset(result: Any, returned: str, part: PartName) -> tuple[Any, An
         raise ConfigError(f"{returned} {type(result).__name__}{length} for {part!r}; {RETURN_ADVICE}{hint}")
     if not len(result):
         raise ConfigError(f"{returned} no samples for {part!r}; give some, or leave it out")
-    found: MapStyleDataset = result
-    return found
+    return result
 
 
 def _check_arrays(found: Mapping[PartName, Tensor], targets: Mapping[PartName, Array], name: str) -> None:

@@ -14,7 +14,6 @@ from structlearn.hpc.data.loading.batch_loader import BatchLoader
 from structlearn.hpc.data.loading.in_memory import InMemoryLoader
 from structlearn.hpc.data.loading.prefetching_loader import PrefetchingLoader
 from structlearn.hpc.data.loading.stream_loader import StreamLoader
-from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.tasks.batch_tree import iter_tensors
 
@@ -66,7 +65,7 @@ def build_loader(
         raise ConfigError(
             f"data.placement: device is for data in memory, and {dataset.name} gives samples one by one; leave it out"
         )
-    loader = StreamLoader if isinstance(dataset.train, StreamSamples) else PrefetchingLoader
+    loader = StreamLoader if dataset.train.is_stream else PrefetchingLoader
     return loader(
         dataset, config.batch_size, device, seed=seed, rank=rank, world_size=world_size, channels_last=channels_last,
         threads=(isinstance(config, ImageFolders | CustomData) and config.threads) or cores, ahead=config.prefetch,

@@ -1,20 +1,18 @@
 """From a list of samples to the batch that a task gets, on the host."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
-import torch
+import numpy as np
 from torch import Tensor
 
 from structlearn.hpc.config.user_code import describe_user_error
-from structlearn.hpc.data.custom.arrays import to_input_tensor
-from structlearn.hpc.data.custom.masks import MaskEncoding, to_masks
-from structlearn.hpc.data.dataset import Task
+from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy, to_input_tensor
+from structlearn.hpc.data.custom.target_encoding import TargetEncoding
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.trees.collate import CollateError, make_plain, stack_samples
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, label_key, map_tensors, split_batch
 
 
@@ -29,6 +27,20 @@ def sole_input(batch: Batch) -> Tensor | None:
     return found[0] if len(found) == 1 else None
 
 
+def with_targets(batch: Batch, targets: Tensor) -> Batch:
+    """Return a batch with other targets."""
+    return {**batch, label_key(batch): targets} if isinstance(batch, Mapping) else (*batch[:-1], targets)
+
+
+def given_targets(batch: Batch) -> Array | None:
+    """Return the targets of a collated batch if they are numbers or text."""
+    targets = split_batch(batch)[1]
+    if isinstance(targets, Tensor):
+        return np.asarray(readable_by_numpy(targets.to_dense()))
+    is_text = isinstance(targets, list) and targets and all(isinstance(target, str) for target in targets)
+    return np.array(targets) if is_text else None
+
+
 @dataclass(frozen=True, eq=False)
 class Batcher:
     """What all parts of a dataset share to make batches.
@@ -38,20 +50,16 @@ class Batcher:
         seed: the master seed.
         reader: the threads in which the user's code runs.
         collate: the user's function, or the name of a built-in one.
-        task: the kind of task. For a built-in one, targets get the dtype that its loss takes.
-        is_pair: whether batches are (inputs, targets) of a built-in task. They are converted as arrays would be.
-        mask_encoding: in a segmentation, the meaning of 255.
-        class_values: in a classification, the sorted targets that the classes stand for; None: their own numbers.
+        encoding: the task, and the form in which its loss takes the targets.
+        is_pair: whether batches are (inputs, targets) of a built-in task. Their inputs are converted as arrays are.
     """
 
     name: str
     seed: int
     reader: ReaderThreads
     collate: Callable[[list[Any]], Any] | Literal["stack", "pad"] = "stack"
-    task: Task = "custom"
+    encoding: TargetEncoding = field(default_factory=TargetEncoding)
     is_pair: bool = False
-    mask_encoding: MaskEncoding | None = None
-    class_values: Tensor | None = None
 
     def make_batch(self, samples: Sequence[Any], draw: int, what: str) -> Batch:
         """Collate samples, in a reader thread.
@@ -89,49 +97,31 @@ class Batcher:
 
     def convert(self, batch: Batch, what: str) -> Batch:
         """Return a collated batch in the form that the task takes. Raises ConfigError if it has no targets for it."""
-        if self.task == "custom":
+        if self.encoding.task == "custom":
             return batch
-        inputs, targets = split_batch(batch)
-        if not isinstance(targets, Tensor):
-            raise ConfigError(
-                f"{self.name}: {what} is {describe_tree(batch)}, but data.task: {self.task} needs a tensor of targets; "
-                f"give numbers under the key `labels`, or as the last entry of a tuple"
-            )
-        targets = self._convert_targets(targets, f"{self.name}: the targets in {what}")
-        if self.mask_encoding is not None and not self.is_pair:
-            targets = self.mask_encoding.encode(targets.numpy())
-        if isinstance(batch, Mapping):
-            return {**batch, label_key(batch): targets}
-        if not self.is_pair:
-            return (*batch[:-1], targets)
-        inputs = to_input_tensor(inputs, f"{self.name}: the inputs in {what}")
-        if self.task == "segmentation":
-            masks = to_masks(targets, inputs.dim(), f"{self.name}: the masks in {what}")
-            return inputs, self.mask_encoding.encode(masks) if self.mask_encoding else torch.from_numpy(masks)
-        return inputs, targets[:, None] if self.task == "regression" and targets.dim() == 1 else targets
+        targets = self.encoding.encode(self.checked_targets(batch, what), f"{self.name}: the targets in {what}")
+        if self.is_pair:
+            return to_input_tensor(batch[0], f"{self.name}: the inputs in {what}"), targets
+        return with_targets(batch, targets)
 
-    def _convert_targets(self, targets: Tensor, what: str) -> Tensor:
-        if self.task in {"regression", "multilabel"}:
-            return targets.float()
-        if targets.is_floating_point() and len(odd := targets[targets != targets.floor()]):
+    def checked_targets(self, batch: Batch, what: str) -> Array:
+        """Return the targets of a collated batch, not yet encoded. Raises ConfigError if they do not suit the task."""
+        targets = given_targets(batch)
+        if targets is None:
             raise ConfigError(
-                f"{what} have {odd[0].item():g}, which is no class; give whole numbers, or set another data.task"
+                f"{self.name}: {what} is {describe_tree(batch)}, but data.task: {self.encoding.task} needs a tensor "
+                f"of targets; give numbers under the key `labels`, or as the last entry of a tuple"
             )
-        single = self.task == "classification" and targets.shape[1:] == (1,)
-        return self.renumber((targets[:, 0] if single else targets).long(), what)
-
-    def renumber(self, targets: Tensor, what: str) -> Tensor:
-        """Return the class of each target. Raises ConfigError for one that is not in `class_values`."""
-        if self.class_values is None:
+        if targets.dtype.kind == "U" and not self.encoding.is_strict:
+            raise ConfigError(
+                f"{self.name}: the targets are text, such as {str(targets[0])[:30]!r}; number the classes from 0, in "
+                f"the dataset (Hugging Face: class_encode_column) or in data.collate"
+            )
+        if targets.dtype.kind in "biu":
+            targets = targets.astype(np.int64, copy=False)
+        if self.encoding.task == "custom":
             return targets
-        labelled = targets != IGNORE_INDEX
-        unknown = targets[labelled & ~torch.isin(targets, self.class_values)]
-        if len(unknown):
-            raise ConfigError(
-                f"{what} have {int(unknown[0])}, which is none of the model's {len(self.class_values):,} classes; "
-                f"leave its samples out, or number the classes from 0 and list them in the dataset's `classes`"
-            )
-        return torch.where(labelled, torch.searchsorted(self.class_values, targets.contiguous()), IGNORE_INDEX)
+        return self.encoding.check(targets, f"{self.name}: the targets in {what}")
 
 
 def _copy_containers(sample: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The classes of trees with one whole number as their target, where the dataset declares none.
+"""The classes of trees with one whole number or name as their target, where the dataset declares none.
 
 If the model gets its number of outputs from the data, these numbers are read as those of (input, target) pairs are:
 quantities need ``data.task``, and ids, years or -1 and 1 are renumbered from 0. A model with outputs of its own gets
@@ -7,11 +7,14 @@ them as they are, because its head or its loss gives them their meaning.
 
 import re
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 
 from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data.custom.arrays import Array
+from structlearn.hpc.data.custom.target_encoding import TargetScan, check_two_classes, without_ignored
+from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.integer_targets import are_mostly_distinct, quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining, legacy_reading_note
 from structlearn.hpc.data.stratified_sampling import Indices
@@ -24,46 +27,49 @@ _MAX_FIRST_CLASS: Final = 100
 """Thousands of samples of classes that are numbered from 0 include a smaller one."""
 
 
-class ScannedTargets(NamedTuple):
-    """The targets that were read before the run."""
-
-    train: Indices
-    """The targets of the training samples that were read."""
-    values: Indices
-    """The distinct targets of all parts."""
-    samples: int | None
-    """Number of training samples; None for a stream whose end was not reached."""
-    is_complete: bool
-    """Whether all samples of all parts were read."""
-    largest_token: int
-    """The largest int64 input of some samples; 0 without such inputs."""
-
-
 def number_classes(
-    scanned: ScannedTargets, config: CustomData, prior: PriorTraining, *, sizes_model: bool
-) -> tuple[Indices | None, tuple[str, ...]]:
+    scans: Mapping[PartName, TargetScan],
+    largest_token: int,
+    config: CustomData,
+    prior: PriorTraining,
+    *,
+    sizes_model: bool,
+) -> tuple[Array | None, tuple[str, ...]]:
     """Return the target that each class stands for, or None if targets are class numbers; and notes for the user.
 
+    Args:
+        scans: the targets of each part that were read before the run.
+        largest_token: the largest int64 input of some samples; 0 without such inputs.
+        config: the ``data`` section.
+        prior: the model's prior training.
+        sizes_model: whether the model gets its number of outputs from the data.
+
     Raises:
-        ConfigError: the targets may be quantities.
+        ConfigError: the targets may be quantities, or are all of one class.
     """
+    train, what = without_ignored(scans["train"].rows), f"the targets of {config.name}"
+    values = np.unique(np.concatenate([scan.values for scan in scans.values()]))
+    is_complete = all(scan.is_complete for scan in scans.values())
+    if config.encode_targets and is_complete and not prior.classes:
+        check_two_classes(values, scans["train"].rows, f"data: {what}")
+    if values.dtype.kind == "U":
+        return np.union1d(values, list(prior.classes)) if prior.classes else values, ()
     if prior.classes:
         return _trained_classes(list(prior.classes), prior.evaluated), ()
-    train, values = (targets[targets != IGNORE_INDEX] for targets in (scanned.train, scanned.values))
     if not sizes_model or not len(train):
         return None, ()
-    what = f"the targets of {config.name}"
     notes = quantity_notes(train, what) if config.task == "auto" else ()
-    if 0 <= values[0] <= values[-1] < 2 * scanned.largest_token:  # they may be tokens too, such as the next word
+    if 0 <= values[0] <= values[-1] < 2 * largest_token:  # they may be tokens too, such as the next word
         return None, notes
-    if config.task == "auto" and _may_be_quantities(train, scanned.samples):
+    if config.task == "auto" and _may_be_quantities(train, scans["train"].samples):
         fault = f"{what} are whole numbers from {train.min()} to {train.max()}, which may be classes or quantities"
         if not config.legacy_reader:
             raise ConfigError(f"data.task: {fault}; set data.task: classification, or regression")
         return None, (legacy_reading_note(f"{fault}, and are taken for {values[-1] + 1:,} classes"),)
-    is_numbered = values[0] == 0 and 2 * len(values) > values[-1] + 1
+    gaps = values[-1] + 1 - len(values)
+    is_numbered = values[0] == 0 and (gaps == 0 if config.encode_targets else gaps < len(values))
     # A negative target that training lacks marks a part without labels. A class that was not read needs its output.
-    can_renumber = train.min() < 0 or (values[0] >= 0 and scanned.is_complete)
+    can_renumber = train.min() < 0 or (values[0] >= 0 and is_complete)
     return values if can_renumber and not is_numbered and not config.legacy_reader else None, notes
 
 

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.lazy_samples import Samples
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.trees.batcher import Batcher
@@ -143,7 +144,7 @@ def _rng_states() -> tuple[Any, Any, Tensor]:
 
 
 @dataclass(frozen=True, eq=False)
-class StreamSamples:
+class StreamSamples(Samples):
     """The training samples of a stream.
 
     Attributes:
@@ -167,7 +168,9 @@ class StreamSamples:
     repeatable: bool = False
     head: list[Any] = field(default_factory=list)
     checksum: str = ""
-    strata: None = None
+
+    is_tree = True
+    is_stream = True
 
     def __len__(self) -> int:
         return self.length

@@ -8,7 +8,6 @@ import numpy as np
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.data import CustomData
-from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES
 from structlearn.hpc.data.dataset import PartName, RawDataset, Samples
 from structlearn.hpc.data.prior_training import legacy_reading_note
 from structlearn.hpc.data.stratified_sampling import Split
@@ -21,7 +20,7 @@ from structlearn.hpc.data.trees.stream_overlap import (
     shuffles_and_augments,
 )
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree
-from structlearn.hpc.data.trees.tree_samples import TreeSamples
+from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, TreeSamples
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.seeding import make_generator
 

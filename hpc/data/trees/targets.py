@@ -1,83 +1,154 @@
-"""What the targets of tree batches say about a dataset: the kind of task, the outputs, and each sample's class."""
+"""Read the targets of a user's datasets before the run, from as few samples as will do."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.custom.arrays import readable_by_numpy
+from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy, to_array, to_input_tensor
 from structlearn.hpc.data.custom.class_names import is_subset, stored_targets
-from structlearn.hpc.data.dataset import Task
+from structlearn.hpc.data.custom.target_encoding import TargetScan, largest_token
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.trees.batcher import is_tensor_pair
+from structlearn.hpc.data.trees.batcher import Batcher, sole_input
 from structlearn.hpc.data.trees.columns import Columns
+from structlearn.hpc.data.trees.pair_samples import PairSamples
+from structlearn.hpc.data.trees.stream import UserStream
+from structlearn.hpc.data.trees.stream_split import SCANNED_SAMPLES
 from structlearn.hpc.data.trees.tree_hash import split_sample
-from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, label_key, split_batch
+from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
+from structlearn.tasks.batch_tree import Batch, label_key, split_batch
 
-TARGET_AXES: Final[Mapping[Task, tuple[range, str]]] = {
-    "classification": (range(1, 2), "a class for each sample, (samples,)"),
-    "sequence": (range(2, 3), "a class at each position, (samples, positions)"),
-    "multilabel": (range(1, 3), "0 or 1 for each label, (samples, labels)"),
-    "segmentation": (range(2, 6), "a class for each pixel, (samples, height, width)"),
-}
-"""The number of axes that the targets of a task may have, and their description."""
+TRIAL_SAMPLES: Final = 32
+"""Samples of each part that are collated before the run."""
+MAX_SCANNED_SAMPLES: Final = 20_000
+SAMPLED_FOR_CLASSES: Final = 512
+"""Samples in which classes are looked for, if a dataset has too many, or too large targets, to read all."""
+
+Part = TreeSamples | UserStream
 
 
-def infer_tree_task(batches: Sequence[Batch], name: str) -> Task:
-    """Infer the task from some batches. Without a tensor of targets it is custom.
+def read_batches(part: Part, count: int, batch_size: int) -> Iterator[Batch]:
+    """Yield batches of `count` samples in all, in a reader thread: a stream's first ones, else evenly spaced ones."""
+    if isinstance(part, UserStream):
+        for number, samples in enumerate(part.chunks(count, size=batch_size)):
+            yield part.batcher.make_batch(samples, number, f"batch {number} of the stream {part.part!r}")
+    else:
+        index = evenly_spaced(len(part), count)
+        yield from map(part.read_batch, np.split(index, range(batch_size, len(index), batch_size)))
 
-    Raises:
-        ConfigError: the targets are text, or suit several tasks.
+
+def scan_trees(part: Part, trials: list[Batch], batcher: Batcher, batch_size: int, *, has_names: bool) -> TargetScan:
+    """Find the classes of a part.
+
+    Args:
+        part: the samples, whose batcher converts nothing.
+        trials: the batches of `TRIAL_SAMPLES` of them.
+        batcher: checks the targets.
+        batch_size: samples per batch.
+        has_names: whether the dataset declares its classes, so that no samples need be read for them.
     """
-    inputs, targets = split_batch(batches[0])
-    if isinstance(targets, list) and targets and isinstance(targets[0], str):
-        raise ConfigError(
-            f"{name}: the targets are text, such as {targets[0][:30]!r}; number the classes from 0, in the dataset "
-            f"(Hugging Face: class_encode_column) or in data.collate"
-        )
-    if not isinstance(targets, Tensor) or not targets.dim():
-        return "custom"
-    values = torch.cat([split_batch(each)[1].flatten() for each in batches])
-    binary = bool(((values == 0) | (values == 1) | (values == IGNORE_INDEX)).all())
-    widths = {split_batch(each)[1].shape[1:] for each in batches}
-    if targets.is_floating_point():
-        if not binary:
-            return "regression"
-        if not is_tensor_pair(batches[0]):  # as transformers decides; the model may bring its own loss
-            return "multilabel" if targets.dim() == 2 and targets.shape[1] > 1 else "regression"
-    elif widths <= {(), (1,)}:
-        return "classification"
-    elif targets.dim() > 2:
-        return "segmentation"
-    elif not binary or len(widths) > 1 or any(each.shape[:2] == targets.shape for each in iter_tensors(inputs)):
-        return "sequence"
-    raise ConfigError(
-        f"data.task: the targets of {name.removeprefix('data.name: ')} are zeros and ones ({describe_tree(targets)}), "
-        f"which suit several tasks; set data.task: {'multilabel, sequence' if targets.dim() > 1 else 'classification'}"
-        f" or regression"
-    )
+    encoding, what = batcher.encoding, f"a batch of {part.part!r}"
+
+    def scan_batch(batch: Batch) -> TargetScan:
+        targets = batcher.checked_targets(batch, what)
+        inputs = sole_input(batch) if encoding.is_strict else split_batch(batch)[0]
+        if batcher.is_pair:
+            inputs = to_input_tensor(inputs, f"{batcher.name}: the inputs in {what}")
+        if isinstance(inputs, Tensor) and inputs.shape == targets.shape:
+            return encoding.scan(targets, largest_token(inputs))
+        return encoding.scan(targets)
+
+    scans = list(map(scan_batch, trials))
+    if encoding.task in {"regression", "multilabel"}:
+        return scans[0]
+    tried, single = TargetScan.join(scans), batcher.checked_targets(trials[0], what).ndim == 1
+    if single and isinstance(part, TreeSamples):
+        stored = _stored_classes(part.dataset)
+        if stored is not None and np.array_equal(stored[evenly_spaced(len(part), TRIAL_SAMPLES)], tried.rows):
+            return replace(encoding.scan(stored, tried.largest_token), samples=len(part))
+    if has_names:
+        return tried
+    count = _samples_to_scan(part, single=single, needs_all=batcher.is_pair or tried.rows.dtype.kind == "U")
+    scan = batcher.reader.call(lambda: TargetScan.join(list(map(scan_batch, read_batches(part, count, batch_size)))))
+    # The trial samples may have classes that the others lack.
+    scan = replace(TargetScan.join([scan, tried]), rows=scan.rows, masks=scan.masks)
+    if isinstance(part, UserStream):
+        return replace(scan, samples=len(scan.rows)) if len(scan.rows) < count else scan
+    if count < len(part):
+        return replace(scan, samples=len(part))
+    return replace(scan, samples=max(len(part), len(scan.rows)))  # a collate function may make several rows of one
 
 
-def declared_classes(dataset: Any, targets: Tensor) -> tuple[str, ...]:
+def _samples_to_scan(part: Part, *, single: bool, needs_all: bool) -> int:
+    """Return how many samples are read for their classes. Pairs need the exact number, and each name needs its own."""
+    if isinstance(part, UserStream):
+        return SCANNED_SAMPLES if single or needs_all else SAMPLED_FOR_CLASSES
+    if needs_all or ((single or part.in_memory) and len(part) <= MAX_SCANNED_SAMPLES):
+        return len(part)
+    return SAMPLED_FOR_CLASSES
+
+
+def scan_pairs(part: PairSamples) -> TargetScan:
+    """Read all labels, tokens or masks of pairs. Tokens and masks are summarized one sample at a time."""
+    encoding = part.batcher.encoding
+
+    def scan_sample(number: int, inputs: Tensor, target: Any) -> TargetScan:
+        return encoding.scan(part.checked_target(number, target), largest_token(inputs))
+
+    targets = None
+    if encoding.task == "multilabel":
+        targets = pair_targets(part)
+    elif encoding.task == "sequence":
+        targets = _stored_pair_targets(part)
+    if targets is None:
+        scan = TargetScan.join(part.map_pairs(scan_sample))
+    else:
+        scan = encoding.scan(encoding.check(targets, f"{part.batcher.name}: the targets of {part.part!r}"))
+    return replace(scan, samples=len(part))
+
+
+def pair_targets(part: PairSamples) -> Array:
+    """Return the targets of all pairs as they are given."""
+    stored = _stored_pair_targets(part)
+    if stored is not None:
+        return stored
+    targets = part.map_pairs(lambda _number, _inputs, target: np.asarray(readable_by_numpy(target)))
+    return to_array(targets, f"{part.batcher.name}: the targets of {part.part!r}")
+
+
+def _stored_pair_targets(part: PairSamples) -> Array | None:
+    """Return the dataset's attribute ``targets`` if it has those of the first and the last sample."""
+    stored = stored_targets(part.dataset)
+    if stored is None or len(stored) != len(part):
+        return None
+    targets = to_array(stored, f"{part.batcher.name}: the targets of {part.part!r}")
+    for number in (0, len(part) - 1):
+        inputs, target = part.reader.call(partial(part.read_pair, number))
+        has_tokens = targets.ndim > 1 and inputs.dtype == torch.int64  # the largest token may be an input
+        if has_tokens or not np.array_equal(targets[number], readable_by_numpy(target)):
+            return None
+    return targets
+
+
+def declared_classes(dataset: Any, *, single: bool) -> tuple[str, ...]:
     """Return the names in a Hugging Face ``ClassLabel``, or in the attribute ``classes``; empty without either."""
     while is_subset(dataset):
         dataset = dataset.dataset
     features = getattr(dataset, "features", None)
     if isinstance(features, Mapping) and (key := label_key(features)):
-        feature = features[key] if targets.dim() == 1 else getattr(features[key], "feature", None)
+        feature = features[key] if single else getattr(features[key], "feature", None)
         if names := getattr(feature, "names", None):
             return tuple(map(str, names))
     classes = getattr(dataset, "classes", None)
     return tuple(map(str, classes)) if isinstance(classes, Iterable) else ()
 
 
-def stored_classes(dataset: Any) -> Indices | None:
+def _stored_classes(dataset: Any) -> Indices | None:
     """Return the class of each sample if it can be had without decoding the samples; else None.
 
     A transform or a collate function may still change them, so the caller compares them with a batch.
@@ -85,7 +156,7 @@ def stored_classes(dataset: Any) -> Indices | None:
     column = None
     with suppress(KeyError, TypeError, ValueError):  # they are read with the samples instead
         if is_subset(dataset):
-            inner = stored_classes(dataset.dataset)
+            inner = _stored_classes(dataset.dataset)
             column = None if inner is None else inner[np.asarray(dataset.indices)]
         elif isinstance(dataset, Columns):
             column = split_batch(dataset.tree)[1] if isinstance(dataset.tree, dict | tuple) else None
@@ -100,41 +171,3 @@ def stored_classes(dataset: Any) -> Indices | None:
         if classes.dtype.kind in "biu" and classes.shape == (len(dataset),):
             return classes.astype(np.int64)
     return None
-
-
-@dataclass
-class ClassScan:
-    """The class numbers that occur in some targets.
-
-    Attributes:
-        values: the distinct numbers.
-        largest_token: the largest input of (inputs, targets) pairs of tokens.
-        targets: in a classification, the target of each sample that was read.
-        samples: the number of samples, read or not; None for a stream whose end was not reached.
-    """
-
-    values: Indices = field(default_factory=lambda: np.empty(0, np.int64))
-    largest_token: int = -1
-    targets: Indices = field(default_factory=lambda: np.empty(0, np.int64))
-    samples: int | None = None
-
-    def add(self, classes: Indices) -> None:
-        """Add class numbers."""
-        self.values = np.union1d(self.values, classes)
-
-    def add_batches(self, batches: Iterable[Batch]) -> Iterator[Indices]:
-        """Add the targets of batches, and yield those of each."""
-        for batch in batches:
-            inputs, targets = split_batch(batch)
-            if isinstance(inputs, Tensor) and inputs.dtype == torch.int64 and inputs.shape == targets.shape:
-                self.largest_token = max(self.largest_token, int(inputs.max()))
-            self.add(classes := targets.long().numpy())
-            yield classes
-
-    def check_not_negative(self, what: str) -> None:
-        """Raise ConfigError if a number is negative, except for -100."""
-        if len(negative := self.values[(self.values < 0) & (self.values != IGNORE_INDEX)]):
-            raise ConfigError(
-                f"{what} have {negative[0]}, but classes are numbered from 0; mark what has no label with "
-                f"{IGNORE_INDEX}, and leave out a part without labels. For quantities, set data.task: regression"
-            )

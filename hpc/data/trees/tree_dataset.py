@@ -1,8 +1,8 @@
-"""Read custom data whose batches are trees: try some batches of each part, and find the task and the outputs."""
+"""Read a user's datasets and streams: try some samples of each part, and find the task and the outputs."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 import numpy as np
@@ -11,31 +11,42 @@ from torch import Tensor
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.user_code import load_user_object
-from structlearn.hpc.data.custom.masks import WHITE, MaskCounts, fit_mask_encoding
+from structlearn.hpc.data.custom.arrays import Array, check_parts_match, readable_by_numpy, to_array, to_input_tensor
+from structlearn.hpc.data.custom.class_names import encode_classes
+from structlearn.hpc.data.custom.target_encoding import (
+    TargetEncoding,
+    TargetScan,
+    count_classes,
+    infer_task,
+    largest_token,
+    numbered_labels,
+)
 from structlearn.hpc.data.dataset import PartName, RawDataset, Task
+from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.trees.batcher import Batcher, is_tensor_pair
-from structlearn.hpc.data.trees.class_numbering import RENUMBERED_KEY, ScannedTargets, number_classes
+from structlearn.hpc.data.trees.batcher import Batcher, given_targets, sole_input
+from structlearn.hpc.data.trees.class_numbering import RENUMBERED_KEY, number_classes
+from structlearn.hpc.data.trees.pair_samples import PairSamples
 from structlearn.hpc.data.trees.stream import StreamSamples, UserStream, is_stream
-from structlearn.hpc.data.trees.stream_split import SCANNED_SAMPLES, ReadLimits, read_evaluation_stream
-from structlearn.hpc.data.trees.targets import TARGET_AXES, ClassScan, declared_classes, infer_tree_task, stored_classes
-from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
+from structlearn.hpc.data.trees.stream_split import ReadLimits, read_evaluation_stream
+from structlearn.hpc.data.trees.targets import (
+    TRIAL_SAMPLES,
+    Part,
+    declared_classes,
+    pair_targets,
+    read_batches,
+    scan_pairs,
+    scan_trees,
+)
+from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, TreeSamples
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 
-TRIAL_SAMPLES: Final = 32
-"""Samples of each part that are collated before the run."""
-MAX_SCANNED_SAMPLES: Final = 20_000
-SAMPLED_FOR_CLASSES: Final = 512
-"""Samples in which classes are looked for, if a dataset has too many, or too large targets, to read all."""
-
 MAX_CLASSES: Final = 2_000_000
 """Limit on class numbers. Larger numbers are identifiers or quantities."""
-
-_Part = TreeSamples | UserStream
 
 
 def read_trees(
@@ -59,26 +70,83 @@ def read_trees(
     batcher = Batcher(name, seed, ReaderThreads(name, config.threads, limits.deadline_s), load_collate(config))
     parts, notes = _open_parts(datasets, batcher, limits)
     trials = {part: _call_for_batches(each, TRIAL_SAMPLES, config.batch_size) for part, each in parts.items()}
-    task = config.task if config.task != "auto" else infer_tree_task(trials["train"], name)
-    batcher = replace(batcher, task=task, is_pair=task != "custom" and is_tensor_pair(trials["train"][0]))
-    trials = {part: [batcher.convert(each, f"a batch of {part!r}") for each in some] for part, some in trials.items()}
+    batcher = _with_task(batcher, trials["train"], config)
     _check_batches(trials, batcher, config)
-    parts = {part: replace(each, batcher=batcher) for part, each in parts.items()}
-    targets = split_batch(trials["train"][0])[1]
-    labels, details = tuple[str, ...](), dict[str, Any]()
-    if isinstance(targets, Tensor) and targets.dim():
-        labels = _shared_classes(datasets, targets, name, task)
-        if targets.is_floating_point():
-            width = targets.shape[-1] if targets.dim() > 1 else 1
-            labels = labels if task == "multilabel" and len(labels) == width else tuple(map(str, range(width)))
+    encoding, scans = _fit_encoding(datasets, parts, trials, batcher, config, prior, limits)
+    batcher = replace(batcher, encoding=encoding)
+    for part, opened in parts.items():
+        if encoding.task == "classification" and isinstance(opened, TreeSamples) and scans[part].is_complete:
+            classes = encoding.encode(scans[part].rows, f"{name}: the targets of {part!r}")
+            parts[part] = replace(opened, batcher=batcher, classes=classes.numpy())
         else:
-            parts, labels, more, details = _find_classes(parts, trials, labels, config, prior, limits)
-            notes += more
+            parts[part] = replace(opened, batcher=batcher)
     train, valid, test = parts["train"], parts.get("valid"), parts.get("test")
     assert not isinstance(valid, UserStream)
     assert not isinstance(test, UserStream)
     samples = StreamSamples(train, 1) if isinstance(train, UserStream) else train  # the split finds its length
-    return RawDataset(samples, valid, test, labels, task, notes, details)
+    return RawDataset(samples, valid, test, encoding.labels, encoding.task, notes + encoding.notes, encoding.details)
+
+
+def read_pairs(
+    config: CustomData, datasets: Mapping[PartName, Any], name: str, seed: int, prior: PriorTraining, limits: ReadLimits
+) -> RawDataset:
+    """Wrap a user's map-style datasets of (input, target) pairs. The arguments are those of :func:`read_trees`.
+
+    Except in a regression all samples are read once, to find the classes. A single-label or multi-label classification
+    avoids this if the dataset has a ``targets`` attribute.
+
+    Raises:
+        NotAPairError: a sample is something else.
+        RunError: a sample cannot be read, or the targets suit no task.
+    """
+    batcher = Batcher(name, seed, ReaderThreads(name, config.threads, limits.deadline_s), is_pair=True)
+    parts = {part: PairSamples.of(dataset, part, batcher) for part, dataset in datasets.items()}
+    numbers = range(min(FINGERPRINT_SAMPLES, len(parts["train"])))
+    first = batcher.reader.call(lambda: list(map(parts["train"].read_pair, numbers)))
+    check_parts_match(batcher.reader.call(lambda: {part: parts[part].read_pair(0)[0] for part in parts}), name)
+    all_targets = cache(lambda part: pair_targets(parts[part]))
+    task, inputs = config.task, first[0][0]
+    if task != "segmentation":  # only masks may differ in size
+        some = to_array([np.asarray(readable_by_numpy(target)) for _, target in first], f"{name}: the first targets")
+    if task == "auto":
+        # Whether integers are classes shows only in all of them. Tokens and masks are too many to hold.
+        by_position = some.ndim > 2 or (inputs.dtype == torch.int64 and some.size > len(some))
+        decisive = some if some.dtype.kind == "f" or by_position else all_targets("train")
+        task = infer_task([decisive], inputs, f"the targets of {config.name}")
+
+    encoding = TargetEncoding(task, is_strict=True, input_axes=inputs.dim())
+    parts = _with_encoding(parts, encoding)
+    if task == "classification":
+        given = {part: encoding.check(all_targets(part), f"{name}: the targets of {part!r}") for part in parts}
+        encoding, classes = encode_classes(encoding, datasets, given, name, prior, config)
+        for part, samples in _with_encoding(parts, encoding).items():
+            unmatched = _legacy_classes(given, part, classes[part])
+            parts[part] = replace(samples, classes=classes[part].numpy(), unmatched=unmatched)
+    elif task == "regression":
+        checked = np.concatenate([parts["train"].checked_target(number, some[number]) for number in numbers])
+        encoding = encoding.fit({"train": encoding.scan(checked)}, (), name, prior)
+        parts = _with_encoding(parts, encoding)
+    else:
+        scans = {part: scan_pairs(samples) for part, samples in parts.items()}
+        names = declared_classes(datasets["train"], single=False) if task == "multilabel" else ()
+        encoding = encoding.fit(scans, names if len(set(names)) == len(names) else (), name, prior)
+        parts = {part: samples.with_scan(scans[part]) for part, samples in _with_encoding(parts, encoding).items()}
+    details = {**describe_inputs(torch.cat([values.flatten() for values, _ in first])), **encoding.details}
+    valid, test = parts.get("valid"), parts.get("test")
+    return RawDataset(parts["train"], valid, test, encoding.labels, task, encoding.notes, details)
+
+
+def _with_encoding(parts: Mapping[PartName, PairSamples], encoding: TargetEncoding) -> dict[PartName, PairSamples]:
+    batcher = replace(parts["train"].batcher, encoding=encoding)
+    return {part: replace(samples, batcher=batcher) for part, samples in parts.items()}
+
+
+def _legacy_classes(targets: Mapping[PartName, Array], part: PartName, classes: Tensor) -> Indices | None:
+    """Return the classes of a part as earlier versions numbered them, so that their runs recognize their samples."""
+    train = targets["train"]
+    if train.dtype.kind == "U" or (classes == IGNORE_INDEX).any() or (train == IGNORE_INDEX).any():
+        return None
+    return np.searchsorted(np.unique(train), targets[part]).astype(np.int64)
 
 
 def training_batches_on_host(train: TreeSamples | StreamSamples, count: int, batch_size: int) -> list[Batch]:
@@ -113,9 +181,9 @@ def load_collate(config: CustomData) -> Any:
 
 def _open_parts(
     datasets: Mapping[PartName, Any], batcher: Batcher, limits: ReadLimits
-) -> tuple[dict[PartName, _Part], tuple[str, ...]]:
+) -> tuple[dict[PartName, Part], tuple[str, ...]]:
     """Wrap each dataset. Streams for validation and test are read into memory."""
-    parts: dict[PartName, _Part] = {
+    parts: dict[PartName, Part] = {
         part: UserStream(each, part, batcher) if is_stream(each) else TreeSamples.of(each, part, batcher)
         for part, each in datasets.items()
     }
@@ -129,7 +197,7 @@ def _open_parts(
     return parts, notes
 
 
-def _try_first_sample(part: _Part) -> None:
+def _try_first_sample(part: Part) -> None:
     name = part.batcher.name
     samples = next(part.chunks(1)) if isinstance(part, UserStream) else part.read_samples(np.zeros(1, np.int64))
     if isinstance(part.batcher.collate, str) and isinstance(samples[0], int | float | str | None):
@@ -141,53 +209,54 @@ def _try_first_sample(part: _Part) -> None:
         part.batcher.make_batch(samples * 2, 0, f"a batch of {part.part!r}")
 
 
-def _read_batches(part: _Part, count: int, batch_size: int) -> Iterator[Batch]:
-    """Yield batches of `count` samples in all, in a reader thread: a stream's first ones, else evenly spaced ones."""
-    if isinstance(part, UserStream):
-        for number, samples in enumerate(part.chunks(count, size=batch_size)):
-            yield part.batcher.make_batch(samples, number, f"batch {number} of the stream {part.part!r}")
-    else:
-        index = evenly_spaced(len(part), count)
-        yield from map(part.read_batch, np.split(index, range(batch_size, len(index), batch_size)))
+def _call_for_batches(part: Part, count: int, batch_size: int) -> list[Batch]:
+    return part.batcher.reader.call(lambda: list(read_batches(part, count, batch_size)))
 
 
-def _call_for_batches(part: _Part, count: int, batch_size: int) -> list[Batch]:
-    return part.batcher.reader.call(lambda: list(_read_batches(part, count, batch_size)))
+def _with_task(batcher: Batcher, trials: list[Batch], config: CustomData) -> Batcher:
+    """Return a batcher for the configured task, or for that of some batches. Without targets it is custom."""
+    task, inputs = config.task, split_batch(trials[0])[0]
+    if task == "auto":
+        targets = [found for found in map(given_targets, trials) if found is not None and found.ndim]
+        task = infer_task(targets, inputs, f"the targets of {config.name}", guesses=True) if targets else "custom"
+    if task == "custom":
+        return batcher
+    is_pair = isinstance(inputs, Tensor)
+    shaped_for = sole_input(trials[0]) if is_pair or config.encode_targets else None
+    axes = None if shaped_for is None else max(2, shaped_for.dim())
+    return replace(batcher, encoding=TargetEncoding(task, config.encode_targets, axes), is_pair=is_pair)
 
 
 def _check_batches(trials: Mapping[PartName, list[Batch]], batcher: Batcher, config: CustomData) -> None:
     """Raise ConfigError unless all parts give batches of one form, which suits the task."""
-    name, task, first = batcher.name, batcher.task, trials["train"][0]
-    inputs, targets = split_batch(first)
+    name, task, first = batcher.name, batcher.encoding.task, trials["train"][0]
+    inputs = split_batch(first)[0]
     if next(iter_tensors(first if task == "custom" else inputs), None) is None:
         raise ConfigError(
             f"{name}: a batch is {describe_tree(first)}, without a tensor of inputs; make tensors of the samples (for "
             f'text: tokenize it) in the dataset, or in data.collate: "module:function"'
         )
     for part, batches in trials.items():
-        if _form(batches[0]) != _form(first):
+        if _form(batches[0], task) != _form(first, task):
             raise ConfigError(
                 f"{name}: a batch of {part!r} is {describe_tree(batches[0])}, but one of 'train' "
                 f"{describe_tree(first)}; make them alike"
             )
-    if task in TARGET_AXES and targets.dim() not in TARGET_AXES[task][0]:
-        raise ConfigError(
-            f"{name}: the targets of a batch are {describe_tree(targets)}, but data.task: {task} needs "
-            f"{TARGET_AXES[task][1]}; convert them, or set another data.task"
-        )
     padded = task == "regression" and config.collate == "pad"
-    if padded and any((split_batch(each)[1] == IGNORE_INDEX).any() for each in trials["train"]):
+    if padded and any(IGNORE_INDEX in batcher.checked_targets(batch, "a batch") for batch in trials["train"]):
         raise ConfigError(
             f"data.collate: pad fills the targets with {IGNORE_INDEX}, which a regression takes for a number; give "
             f'them one size, or mask them in a task of your own (task: {{name: "module:Class"}})'
         )
 
 
-def _shared_classes(datasets: Mapping[PartName, Any], targets: Tensor, name: str, task: Task) -> tuple[str, ...]:
+def _shared_classes(datasets: Mapping[PartName, Any], name: str, task: Task, *, single: bool) -> tuple[str, ...]:
     """Return the names of the training classes. Raises ConfigError if another part gives a number another name."""
-    names = declared_classes(datasets["train"], targets)
-    for part, dataset in datasets.items() if task != "custom" else ():
-        for number, (ours, theirs) in enumerate(zip(names, declared_classes(dataset, targets), strict=False)):
+    names = declared_classes(datasets["train"], single=single)
+    if task == "custom":
+        return names
+    for part, dataset in datasets.items():
+        for number, (ours, theirs) in enumerate(zip(names, declared_classes(dataset, single=single), strict=False)):
             if ours != theirs:
                 raise ConfigError(
                     f"{name}: class {number} is {ours!r} in 'train', but {theirs!r} in {part!r}; number the classes "
@@ -196,128 +265,75 @@ def _shared_classes(datasets: Mapping[PartName, Any], targets: Tensor, name: str
     return names
 
 
-def _form(batch: Batch) -> Any:
+def _form(batch: Batch, task: Task) -> Any:
     """Return what batches of all parts have in common: the keys of their tensors, or their number of entries."""
     if isinstance(batch, dict):
         return {key for key, value in batch.items() if isinstance(value, Tensor)}
-    return len(batch) if isinstance(batch, tuple) else None
+    if isinstance(batch, list) and task == "custom":  # perhaps an entry for each sample
+        return None
+    return len(batch) if isinstance(batch, tuple | list) else None
 
 
-def _find_classes(
-    parts: Mapping[PartName, _Part],
+def _fit_encoding(
+    datasets: Mapping[PartName, Any],
+    parts: Mapping[PartName, Part],
     trials: Mapping[PartName, list[Batch]],
-    names: tuple[str, ...],
+    batcher: Batcher,
     config: CustomData,
     prior: PriorTraining,
     limits: ReadLimits,
-) -> tuple[dict[PartName, _Part], tuple[str, ...], tuple[str, ...], dict[str, Any]]:
-    """Return the parts with each sample's class where that is known, the names of the outputs, notes and metadata."""
-    batcher = parts["train"].batcher
-    task: Task = batcher.task
-    found, scans, notes = _scan_parts(parts, trials, config.batch_size, has_names=bool(names))
+) -> tuple[TargetEncoding, dict[PartName, TargetScan]]:
+    """Return the batcher's encoding with the model's outputs, and the targets that were read for it."""
+    encoding, name, task, first = batcher.encoding, batcher.name, batcher.encoding.task, trials["train"][0]
+    if task == "custom":
+        given = split_batch(first)[1]
+        if not isinstance(given, Tensor) or not given.dim():
+            return encoding, {}
+        if given.is_floating_point():
+            return replace(encoding, labels=numbered_labels(given.shape[-1] if given.dim() > 1 else 1)), {}
+    targets = batcher.checked_targets(first, "a batch of 'train'")
+    single = targets.ndim == 1
+    names = () if targets.dtype.kind == "U" else _shared_classes(datasets, name, task, single=single)
+    scans = {
+        part: scan_trees(parts[part], trials[part], batcher, config.batch_size, has_names=bool(names)) for part in parts
+    }
+    count_is_guessed = len(scans["train"].values) and not scans["train"].is_complete and not names
+    if count_is_guessed and task != "custom" and (single or batcher.is_pair):
+        encoding = replace(encoding, notes=(_partial_scan_note(scans["train"]),))
     if task == "classification" and not names:
-        scanned = _scanned_targets(scans, trials["train"])
-        values, doubts = number_classes(scanned, config, prior, sizes_model=limits.sizes_model)
-        notes += doubts
+        inputs = iter_tensors([split_batch(batch)[0] for batch in trials["train"]])
+        if batcher.is_pair:
+            inputs = (to_input_tensor(tensor, name) for tensor in inputs)
+        token = max((largest_token(tensor) for tensor in inputs if tensor.dim() > 1), default=0)
+        values, doubts = number_classes(scans, token, config, prior, sizes_model=limits.sizes_model)
+        encoding = replace(encoding, notes=encoding.notes + doubts)
         if values is not None:
-            batcher = replace(batcher, class_values=torch.from_numpy(values))
-            found = {part: _renumbered(each, batcher) for part, each in found.items()}
-            return found, tuple(map(str, values)), tuple(notes), {RENUMBERED_KEY: True}
+            return replace(encoding.with_classes(values), details={RENUMBERED_KEY: True}), scans
     if task != "custom":
-        for part, scan in scans.items():
-            scan.check_not_negative(f"{batcher.name}: the targets of {part!r}")
-    details = {}
-    count = 1 + max(max(int(each.values.max(initial=-1)), each.largest_token) for each in scans.values())
-    if task == "segmentation" and len(names) <= WHITE:
-        tables = {part: MaskCounts(each.values * 0, each.values, each.values * 0 + 1) for part, each in scans.items()}
-        encoding = fit_mask_encoding(tables, batcher.name, prior.evaluated)
-        found = {part: replace(each, batcher=replace(batcher, mask_encoding=encoding)) for part, each in found.items()}
-        count, details, notes = encoding.classes, encoding.to_metadata(), [*notes, *encoding.notes]
-    if count > MAX_CLASSES:
-        if task != "custom":
+        _check_class_numbers(scans, name)
+    elif count_classes(scans) > MAX_CLASSES:
+        return replace(encoding, labels=names), scans
+    return encoding.fit(scans, names, name, prior), scans
+
+
+def _partial_scan_note(scan: TargetScan) -> str:
+    start = f"data: the classes were looked for in {len(scan.rows):,} samples only; if there are more than"
+    if scan.values.dtype.kind == "U":
+        return f"{start} {len(scan.values)}, number them from 0 and list them in the dataset's attribute `classes`"
+    return f"{start} {scan.values[-1] + 1}, list them in the dataset's attribute `classes`"
+
+
+def _check_class_numbers(scans: Mapping[PartName, TargetScan], name: str) -> None:
+    """Raise ConfigError if targets that keep their numbers are negative, or too large to have an output each."""
+    for part, scan in scans.items():
+        if len(scan.values) and scan.values[0] < 0:
             raise ConfigError(
-                f"{batcher.name}: the targets have {count - 1}, but classes are numbered from 0 to at most "
-                f"{MAX_CLASSES - 1:,}; renumber them, or set data.task: regression"
+                f"{name}: the targets of {part!r} have {scan.values[0]}, but classes are numbered from 0; mark what "
+                f"has no label with {IGNORE_INDEX}, and leave out a part without labels. For quantities, set "
+                f"data.task: regression"
             )
-        count = 0
-    return found, names if len(names) >= count else tuple(map(str, range(count))), tuple(notes), details
-
-
-def _scan_parts(
-    parts: Mapping[PartName, _Part], trials: Mapping[PartName, list[Batch]], batch_size: int, *, has_names: bool
-) -> tuple[dict[PartName, _Part], dict[PartName, ClassScan], list[str]]:
-    """Return the parts with each sample's class where that is known, the targets that each has, and notes."""
-    batcher, found, scans, notes = parts["train"].batcher, dict(parts), dict[PartName, ClassScan](), list[str]()
-    for part, each in parts.items():
-        scans[part] = scan = ClassScan()
-        tried = list(scan.add_batches(trials[part]))
-        single = tried[0].ndim == 1
-        classes = _verified_classes(each, np.concatenate(tried)) if single else None
-        if classes is None and not has_names:
-            classes, count = _scan_classes(each, scan, batch_size, single=single)
-            if count and part == "train" and batcher.task != "custom" and (single or batcher.is_pair):
-                notes.append(
-                    f"data: the classes were looked for in {count:,} samples only; if there are more than "
-                    f"{scan.values.max() + 1}, list them in the dataset's attribute `classes`"
-                )
-        if classes is not None and isinstance(each, TreeSamples):
-            scan.add(classes)
-            scan.targets, scan.samples = classes, len(classes)
-            found[part] = replace(each, classes=classes if batcher.task == "classification" else None)
-    return found, scans, notes
-
-
-def _scanned_targets(scans: Mapping[PartName, ClassScan], trials: list[Batch]) -> ScannedTargets:
-    inputs = iter_tensors([split_batch(batch)[0] for batch in trials])
-    return ScannedTargets(
-        train=scans["train"].targets,
-        values=np.unique(np.concatenate([scan.values for scan in scans.values()])),
-        samples=scans["train"].samples,
-        is_complete=all(len(scan.targets) == scan.samples for scan in scans.values()),
-        largest_token=max(
-            (
-                int(tensor.max())
-                for tensor in inputs
-                if tensor.dtype == torch.int64 and tensor.dim() > 1 and tensor.numel()
-            ),
-            default=0,
-        ),
-    )
-
-
-def _renumbered(part: _Part, batcher: Batcher) -> _Part:
-    """Return a part with a batcher that renumbers its classes."""
-    if isinstance(part, UserStream) or part.classes is None:
-        return replace(part, batcher=batcher)
-    classes = batcher.renumber(torch.from_numpy(part.classes), f"{batcher.name}: the targets of {part.part!r}")
-    return replace(part, batcher=batcher, classes=classes.numpy())
-
-
-def _verified_classes(part: _Part, tried: Indices) -> Indices | None:
-    """Return the stored classes of a part if they are those of its trial batches."""
-    if isinstance(part, UserStream) or (classes := stored_classes(part.dataset)) is None:
-        return None
-    return classes if np.array_equal(classes[evenly_spaced(len(part), TRIAL_SAMPLES)], tried) else None
-
-
-def _scan_classes(part: _Part, scan: ClassScan, batch_size: int, *, single: bool) -> tuple[Indices | None, int]:
-    """Read samples for their classes.
-
-    Returns:
-        Each sample's class if there is one and all were read; and the number of samples read, or 0 if these are all.
-    """
-    if isinstance(part, UserStream):
-        count = SCANNED_SAMPLES if single or part.batcher.is_pair else SAMPLED_FOR_CLASSES
-    elif part.batcher.is_pair or ((single or part.in_memory) and len(part) <= MAX_SCANNED_SAMPLES):
-        count = len(part)  # a built-in model needs the exact number
-    else:
-        count = SAMPLED_FOR_CLASSES
-    batches = scan.add_batches(_read_batches(part, count, batch_size))
-    read = part.batcher.reader.call(lambda: [each if single else np.zeros(len(each), np.int64) for each in batches])
-    scan.targets = np.concatenate(read)
-    samples = len(scan.targets)
-    if isinstance(part, UserStream):
-        scan.samples = samples if samples < count else None
-        return None, samples * (samples == count)
-    scan.samples = len(part)
-    return (scan.targets if single else None, 0) if count >= len(part) else (None, count)
+    if count_classes(scans) > MAX_CLASSES:
+        raise ConfigError(
+            f"{name}: the targets have {count_classes(scans) - 1}, but classes are numbered from 0 to at most "
+            f"{MAX_CLASSES - 1:,}; renumber them, or set data.task: regression"
+        )

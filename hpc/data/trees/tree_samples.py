@@ -1,5 +1,6 @@
 """Samples of any structure that are read by index: from a map-style dataset, a list, or columns."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Self
@@ -9,23 +10,27 @@ from torch import Tensor
 from torch.utils.data import Subset
 
 from structlearn.hpc.config.user_code import describe_user_error
-from structlearn.hpc.data.custom.map_style import FINGERPRINT_SAMPLES, MAX_HASHED_SAMPLES
+from structlearn.hpc.data.custom.class_names import is_subset
 from structlearn.hpc.data.dataset import PartName
-from structlearn.hpc.data.lazy_samples import BatchFormat
+from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples
 from structlearn.hpc.data.reading.prefetch import PendingBatch, start_reading
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.sample_hashing import Keys, splitmix64
+from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.trees.batcher import Batcher, sole_input
+from structlearn.hpc.data.trees.batcher import Batcher, sole_input, with_targets
 from structlearn.hpc.data.trees.columns import Columns
 from structlearn.hpc.data.trees.stream import UserStream
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree, split_sample
 from structlearn.hpc.runtime.errors import RunError
-from structlearn.tasks.batch_tree import Batch, map_tensors
+from structlearn.tasks.batch_tree import Batch, map_tensors, split_batch
 from structlearn.torch_utils.seeding import per_sample_uniforms
 
+FINGERPRINT_SAMPLES: Final = 16
+"""Samples of each part that are compared between ranks, and with those of the run that is resumed."""
+MAX_HASHED_SAMPLES: Final = 20_000
 MAX_HASHED_BYTES: Final = 1 << 26
-"""Limit on a dataset that is read once to hash its inputs. Samples of larger ones are recognized by index."""
+"""Limits on a dataset that is read once to hash its inputs. Samples of larger ones are recognized by index."""
 _CHUNK: Final = 256
 
 
@@ -36,7 +41,7 @@ def evenly_spaced(samples: int, count: int) -> Indices:
 
 
 @dataclass(frozen=True, eq=False)
-class TreeSamples:
+class TreeSamples(LazySamples):
     """A subset of a dataset whose batches are trees.
 
     Attributes:
@@ -56,6 +61,8 @@ class TreeSamples:
     classes: Indices | None = None
     checksum: str = ""
     stream: UserStream | None = None
+
+    is_tree = True
 
     @classmethod
     def of(cls, dataset: Any, part: PartName, batcher: Batcher, checksum: str = "") -> Self:
@@ -81,9 +88,14 @@ class TreeSamples:
         return self.batcher.reader
 
     @property
-    def shards_by_batch(self) -> bool:
-        """Whether ranks evaluate whole batches."""
-        return True
+    def user_dataset(self) -> Any:
+        """The object that the user's function returned."""
+        return self.dataset
+
+    def draws_at_random(self) -> bool:
+        """Return whether the first sample depends on the random generators."""
+        first = np.zeros(1, np.int64)
+        return self.reader.call(lambda: hash_tree(self.read_samples(first)) != hash_tree(self.read_samples(first, 0)))
 
     def select(self, index: Tensor) -> Self:
         """Return the samples with these indices."""
@@ -122,7 +134,9 @@ class TreeSamples:
         return start_reading(partial(self.read_batch, index, epoch), threads, to.device)
 
     def finish_batch(self, read: Batch, to: BatchFormat, *, training: bool) -> Batch:
-        """Normalize the inputs of a batch on its device, and give its images their memory format."""
+        """Scale the inputs and targets of a batch on its device, and give its images their memory format."""
+        if self.batcher.encoding.task == "regression":
+            read = with_targets(read, loss_targets(split_batch(read)[1], to.scaler))
         if to.normalizes:
             inputs = sole_input(read)
             read = map_tensors(lambda tensor: (tensor - to.mean).div_(to.std) if tensor is inputs else tensor, read)
@@ -147,22 +161,31 @@ class TreeSamples:
         if self.in_memory:
             return [self.dataset[each] for each in chosen.tolist()]
         base, rows = _unwrap_subsets(self.dataset, chosen)
-        draws, samples = self._draws(chosen, epoch), list[Any]()
-        at_once = callable(getattr(base, "__getitems__", None))
+        draws = [draw for draw, _ in self._draws(chosen, epoch)]
+        if callable(getattr(base, "__getitems__", None)):
+            return list(self._fetch(base.__getitems__, rows.tolist(), draws[0], chosen[0]))
+        return list(map(partial(self._fetch, base.__getitem__), rows.tolist(), draws, chosen.tolist()))
+
+    def describe(self, number: int) -> str:
+        """Return the name of a sample of the dataset, for errors."""
+        dataset, index = self.dataset, number
+        while is_subset(dataset) and len(dataset.indices) == len(dataset):
+            dataset, index = dataset.dataset, int(dataset.indices[index])
+        whole = f" (index {index} in the dataset of its Subset)" if index != number else ""
+        return f"sample {number} of {self.part!r}{whole}"
+
+    def _fetch(self, read: Callable[[Any], Any], rows: int | list[int], draw: int, number: int) -> Any:
+        """Call the user's dataset with the seed `draw`. An error names the sample `number`."""
         try:
-            if at_once:
-                with reader.seeded(draws[0][0]):
-                    return list(base.__getitems__(rows.tolist()))
-            for row, (draw, _) in zip(rows.tolist(), draws, strict=True):
-                with reader.seeded(draw):
-                    samples.append(base[row])
-                reader.report_progress()
+            with self.reader.seeded(draw):
+                found = list(read(rows)) if isinstance(rows, list) else read(rows)
         except Exception as error:
-            which = f"the batch that begins with sample {chosen[0]}" if at_once else f"sample {chosen[len(samples)]}"
+            batch = "the batch that begins with " if isinstance(rows, list) else ""
             raise RunError(
-                f"{self.batcher.name}: {which} of {self.part!r} cannot be read: {describe_user_error(error)}"
+                f"{self.batcher.name}: {batch}{self.describe(number)} cannot be read: {describe_user_error(error)}"
             ) from error
-        return samples
+        self.reader.report_progress()
+        return found
 
     def _draws(self, chosen: Indices, epoch: int | None) -> list[list[int]]:
         """Return two seeds for each sample: to read it, and to collate a batch that begins with it."""

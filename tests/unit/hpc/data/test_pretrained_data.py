@@ -17,8 +17,8 @@ from torch.utils.data import Dataset, random_split
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.data.custom import map_style
 from structlearn.hpc.data.sample_hashing import hash_rows
+from structlearn.hpc.data.trees import pair_samples
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
@@ -79,8 +79,8 @@ def split_of(run):
     """The first input of each sample, by part."""
     trained = TrainedModel(Path(run))
     dataset = trained.data(trained.config.data)
-    parts = (part if hasattr(part, "inputs") else part.read_evenly_spaced(10**6) for part in dataset.parts().values())
-    train, valid, test = (set(part.inputs.flatten(1)[:, 0].tolist()) for part in parts)
+    parts = (part.read_examples(10**6)[0] for part in dataset.parts().values())
+    train, valid, test = (set(inputs.flatten(1)[:, 0].tolist()) for inputs in parts)
     return SimpleNamespace(train=train, valid=valid, test=test, held=valid | test)
 
 
@@ -293,7 +293,7 @@ class Numbered(Dataset):
 @pytest.mark.parametrize("large", [False, True])
 @pytest.mark.parametrize("function", ["parts", "whole"])
 def test_a_dataset_that_splits_itself_at_random(function, large, fit, monkeypatch):
-    monkeypatch.setattr(map_style, "MAX_HASHED_SAMPLES", 10 if large else 1000)
+    monkeypatch.setattr(pair_samples, "MAX_HASHED_SAMPLES", 10 if large else 1000)
     sys.modules["custom"].parts = lambda: dict(zip(("train", "test"), random_split(Numbered(), [150, 50]), strict=True))
     sys.modules["custom"].whole = Numbered
     fit("first", {"name": "custom:parts"})

@@ -14,7 +14,10 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import structlearn
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import resolve_config, resolve_for_resume
-from structlearn.hpc.data.custom.target_encoding import encode_targets, infer_task
+from structlearn.hpc.config.sections.data import CustomData
+from structlearn.hpc.data.custom.target_encoding import TargetEncoding, infer_task
+from structlearn.hpc.data.custom.user_function import read_arrays
+from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
@@ -240,20 +243,22 @@ def test_targets_are_standardized_only_for_losses_that_mean_the_same_then(loss, 
 
 
 def test_minus_100_is_a_class_only_in_runs_that_have_it():
-    targets = {"train": np.array([7, -100, 3, 7])}
-    ignoring, kept = (encode_targets("classification", targets, {}, "f", known) for known in ((), ("-100", "3", "7")))
-    assert (ignoring.labels, ignoring.parts["train"].tolist()) == (("3", "7"), [1, -100, 0, 1])
-    assert (kept.labels, kept.parts["train"].tolist()) == (("-100", "3", "7"), [2, 0, 1, 2])
+    config, parts = CustomData(name="m:f", task="classification"), {"train": (np.ones(4), np.array([7, -100, 3, 7]))}
+    ignoring, kept = (
+        read_arrays(config, parts, "f", PriorTraining(classes=known)) for known in ((), ("-100", "3", "7"))
+    )
+    assert (ignoring.labels, ignoring.train.targets.tolist()) == (("3", "7"), [1, -100, 0, 1])
+    assert (kept.labels, kept.train.targets.tolist()) == (("-100", "3", "7"), [2, 0, 1, 2])
 
 
 def test_refusals_name_the_way_for_padding_and_for_multi_label_targets():
     labels = np.array([[0, 1, 1], [1, 0, 0]])
     with pytest.raises(ConfigError, match="mark padding with -100"):
-        encode_targets("sequence", {"train": -labels}, {}, "f")
+        TargetEncoding("sequence", is_strict=True).check(-labels, "f")
     with pytest.raises(ConfigError, match=r"multi-label.*BCEWithLogitsLoss"):
-        encode_targets("classification", {"train": labels}, {}, "f")
+        TargetEncoding("classification").check(labels, "f")
     with pytest.raises(ConfigError, match=r"multi-label.*BCEWithLogitsLoss"):
-        infer_task("auto", labels, torch.zeros(2, 5), "f")
+        infer_task([labels], torch.zeros(2, 5), "f")
 
 
 # --- whole runs ------------------------------------------------------------------------------------------

@@ -133,8 +133,9 @@ def test_what_an_object_draws_follows_from_seed_epoch_and_sample(load_custom: Lo
 
 
 def test_torchs_numbers_repeat_with_several_threads(load_custom: Loaded) -> None:
-    made = load_custom(Samples(lambda number: (torch.rand(3), number % 2)))
-    for (x, _), (u, _) in zip(batches(made), batches(made, threads=4), strict=True):
+    samples = Samples(lambda number: (torch.rand(3), number % 2))
+    made, threaded = load_custom(samples), load_custom(samples, threads=4)
+    for (x, _), (u, _) in zip(batches(made), batches(threaded, threads=4), strict=True):
         assert torch.equal(x, u)
 
 
@@ -177,6 +178,6 @@ def test_samples_of_two_sizes_in_a_batch_are_named(load_custom: Loaded) -> None:
     late = load_custom(
         Samples(lambda i: (torch.arange(i, i + 4), torch.arange(4) + (i == 3))), task="sequence", test=0.0
     )
-    late.train.origin.samples.one = lambda _: (torch.arange(4), torch.arange(4) + 99)  # type: ignore[union-attr]
+    late.train.dataset.one = lambda _: (torch.arange(4), torch.arange(4) + 99)  # type: ignore[union-attr]
     with pytest.raises(RunError, match="its targets have 102, but before the run the largest was 62"):
         batches(late)

@@ -160,7 +160,8 @@ def test_labels_are_named_by_columns_or_classes(load_custom: Loaded) -> None:
         ("multilabel", np.where(FLAGS, np.nan, 0), "mark a label that is unknown with -100"),
         ("multilabel", MASKS, "a row with 0 or 1 for each label"),
         ("multilabel", FLAGS * 0, "are all 0"),
-        ("auto", MASKS, "set data.task: segmentation"),
+        ("auto", MASKS * 50, "set data.task: segmentation"),
+        ("auto", MASKS[:, None], "set data.task: segmentation"),
         ("auto", FLAGS, "set data.task: multilabel"),
     ],
 )

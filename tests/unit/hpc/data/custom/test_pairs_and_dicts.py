@@ -6,12 +6,14 @@ import torch
 from devices import DEVICE
 from torch import nn
 
+from structlearn import evaluate, predict
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data import build_loader, load_dataset
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run import train_run
 from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.trained.export_model import load_exportable
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.tasks.batch_tree import split_batch
 
@@ -52,14 +54,6 @@ REFUSED = {
     "gray levels": (IMAGES, np.array([0, 128, 255])[MASKS], "segmentation", "look like gray levels"),
     "padding": (TOKENS, TOKENS - 1, "auto", "mark padding with -100"),
 }
-
-
-def cases(table, differing):
-    differs = pytest.mark.xfail(strict=True, reason="pairs and dicts have a reader each")
-    return [pytest.param(kind, marks=[differs] if kind in differing else []) for kind in table]
-
-
-DIFFERING = {"names", "gap", "prices", "floats", "vectors", "masks", "tags"}
 
 
 class Samples:
@@ -106,13 +100,13 @@ def train(config):
         assert train_run(config, SingleProcess(), stop, progress="none") == 0
 
 
-@pytest.mark.parametrize("kind", cases(KINDS, DIFFERING))
+@pytest.mark.parametrize("kind", KINDS)
 def test_task_and_encoding_are_the_same(configure, kind):
     pairs, dicts = (encoding_of(configure(form, *KINDS[kind])) for form in FORMS)
     assert pairs == dicts
 
 
-@pytest.mark.parametrize("kind", cases(REFUSED, {"one class", "text", "nan", "counts", "padding"}))
+@pytest.mark.parametrize("kind", REFUSED)
 def test_refusals_are_the_same(configure, kind):
     *samples, message = REFUSED[kind]
     for form in FORMS:
@@ -120,9 +114,39 @@ def test_refusals_are_the_same(configure, kind):
             load_dataset(configure(form, *samples).data, 0)
 
 
-@pytest.mark.parametrize("kind", cases(KINDS, DIFFERING))
+@pytest.mark.parametrize("kind", KINDS)
 def test_trained_weights_are_the_same(configure, tmp_path, kind):
     for form in FORMS:
         train(configure(form, *KINDS[kind]))
     pairs, dicts = (TrainedModel(tmp_path / form).model.state_dict() for form in FORMS)
     torch.testing.assert_close(pairs, dicts, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("kind", ["names", "gap", "prices"])
+def test_predictions_scores_and_exports_are_the_same(configure, user_module, tmp_path, kind):
+    inputs, targets, _ = KINDS[kind]
+    found = []
+    for form in FORMS:
+        train(configure(form, *KINDS[kind]))
+        user_module.other = lambda form=form: Samples(form, -inputs[2::3], targets[2::3])  # of one class
+        new = inputs if form == "pairs" else list(Samples(form, inputs, targets))
+        scores = [evaluate(tmp_path / form, data)["test_loss"] for data in (None, {"name": "mine:other"})]
+        exported = load_exportable(tmp_path / form).model(torch.from_numpy(inputs).cpu()).tolist()
+        found.append((predict(tmp_path / form), predict(tmp_path / form, new), scores, exported))
+    np.testing.assert_equal(*found)
+
+
+@pytest.mark.parametrize("kind", ["gap", "prices"])
+@pytest.mark.parametrize(
+    "keys", [{"defaults_version": 7}, {"model": {"name": "mine:pixels"}}, {"loss": {"name": "torch.nn:HuberLoss"}}]
+)
+def test_dicts_keep_their_targets_in_a_begun_run_and_for_a_loss_of_the_user(configure, kind, keys):
+    found = encoding_of(configure("dicts", *KINDS[kind], **keys))
+    assert set(found["values"]) <= set(KINDS[kind][1].tolist())
+
+
+@pytest.mark.parametrize(("targets", "task"), [(PRICES * 1.0, "regression"), (FLAGS * 1.0, "multilabel")])
+def test_whole_floats_need_a_task_in_pairs_and_follow_transformers_in_dicts(configure, targets, task):
+    assert encoding_of(configure("dicts", ROWS, targets, "auto"))["task"] == task
+    with pytest.raises(ConfigError, match=r"set data\.task"):
+        encoding_of(configure("pairs", ROWS, targets, "auto"))

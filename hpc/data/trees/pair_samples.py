@@ -1,0 +1,236 @@
+"""Trees with two leaves: (input, target) pairs by index, of a built-in task and without ``data.collate``.
+
+Their batches equal those of the same samples in two arrays, so a run treats them as it treats built-in data. Stored
+runs rely on their hashes and seeds, which differ from those of other trees.
+"""
+
+import zlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final, Self, TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import Subset
+
+from structlearn.hpc.data.custom.arrays import Array, image_to_array, to_array, to_input_tensor
+from structlearn.hpc.data.custom.masks import MaskCounts
+from structlearn.hpc.data.custom.target_encoding import TargetScan
+from structlearn.hpc.data.lazy_samples import InputConverter, LazySamples
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
+from structlearn.hpc.data.sample_hashing import Keys, hash_rows, splitmix64
+from structlearn.hpc.data.standardization import loss_targets
+from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, MAX_HASHED_SAMPLES, TreeSamples
+from structlearn.hpc.runtime.errors import RunError
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.tasks.batch_tree import describe_tree
+
+T = TypeVar("T")
+MAX_HASHED_VALUES: Final = 1 << 26
+"""Limit on a dataset that is read once to hash its inputs."""
+_SAMPLES_PER_TASK: Final = 64
+
+
+class NotAPairError(RunError):
+    """A sample is not an input and its target. Such a dataset is read like any other tree."""
+
+
+@dataclass(frozen=True, eq=False)
+class PairSamples(TreeSamples):
+    """A subset of a dataset of pairs.
+
+    Attributes:
+        labelled: the fraction of each sample's tokens, labels or pixels that are not ignored, (N,); else None.
+        flags: the multi-label targets, (N, K); else None.
+        pixels: the classes in each mask of a segmentation; else None.
+        unmatched: the classes before they were matched by name, which the fingerprint covers; None: `classes`.
+        convert: converts inputs to the form that a trained model takes; None: no conversion.
+    """
+
+    labelled: Array | None = None
+    flags: Tensor | None = None
+    pixels: MaskCounts | None = None
+    unmatched: Indices | None = None
+    convert: InputConverter | None = None
+
+    is_tree = False
+    finish_batch = LazySamples.finish_batch
+
+    @property
+    def in_memory(self) -> bool:
+        """False even for a list, whose samples are converted as they are read."""
+        return False
+
+    def with_scan(self, scan: TargetScan) -> Self:
+        """Return the samples with what a scan of all of them has found."""
+        encoding = self.batcher.encoding
+        if encoding.task == "multilabel":
+            return replace(self, flags=torch.from_numpy(scan.rows), labelled=(scan.rows != IGNORE_INDEX).mean(1))
+        if encoding.task == "segmentation":
+            pixels = MaskCounts.join(scan.masks)
+            pixels = pixels._replace(values=encoding.encode(pixels.values, self.batcher.name).numpy())
+            return replace(self, pixels=pixels, labelled=pixels.labelled_fractions())
+        return replace(self, labelled=scan.rows) if encoding.task == "sequence" else self
+
+    def known_targets(self) -> Tensor | None:
+        """Return the classes or the multi-label targets."""
+        return super().known_targets() if self.flags is None else self.flags[self.indices]
+
+    def class_counts(self) -> Indices | None:
+        """Return the number of samples or pixels of each class."""
+        return super().class_counts() if self.pixels is None else self.pixels.select(self.indices).class_counts()
+
+    def target_count(self) -> int | None:
+        """Return the number of classes, labels or pixels of all samples, the ignored ones included."""
+        return super().target_count() if self.pixels is None else int(self.pixels.select(self.indices).pixels.sum())
+
+    def labelled_fraction(self) -> float:
+        """Return the fraction of the targets that are not ignored."""
+        if self.labelled is None or not len(self):
+            return super().labelled_fraction()
+        return float(self.labelled[self.indices].mean())
+
+    def fingerprint(self) -> str:
+        """Return a string that changes with the selection of samples, and with the values of a few of them."""
+        digest = zlib.crc32(self.indices.astype("<i8").tobytes())
+        if len(self):
+            hashed = self if self.unmatched is None else replace(self, classes=self.unmatched)
+            for values in hashed.read_examples(FINGERPRINT_SAMPLES):
+                digest = zlib.crc32(loss_targets(values).contiguous().view(-1).view(torch.uint8).numpy().data, digest)
+        return f"{len(self.dataset)} {digest:08x}"
+
+    def sample_keys(self) -> Keys:
+        """Return a hash of each sample's input or, if the dataset is large, of its index."""
+
+        def read_keys() -> Keys:
+            base, index = self.dataset, self.indices
+            while isinstance(base, Subset):
+                index = np.asarray(base.indices)[index]
+                base = base.dataset
+            first = replace(self, dataset=base, convert=None).read_pair(0)[0]
+            if len(base) > MAX_HASHED_SAMPLES or len(base) * first.numel() > MAX_HASHED_VALUES:
+                return splitmix64(index.astype(np.uint64) + hash_rows(first))
+            chunks = np.array_split(self.indices, -(-len(self) // 256))
+            inputs = ([self.read_pair(number)[0] for number in chunk.tolist()] for chunk in chunks)
+            return np.concatenate(list(map(_hash_inputs, inputs)))
+
+        with seeded_global_rngs(0):
+            return self.reader.call(read_keys)
+
+    def read_examples(self, count: int) -> tuple[Tensor, Tensor]:
+        """Read up to `count` evenly spaced samples, as in evaluation."""
+        index = np.linspace(0, len(self) - 1, min(count, len(self))).astype(np.int64)
+        with seeded_global_rngs(0):
+            return self.reader.call(lambda: self.read_batch(index))
+
+    def with_converted_inputs(self, converter_for: Callable[[Tensor], InputConverter]) -> Self:
+        """Return the same samples, converted by the function that suits the values of the first ones."""
+        with seeded_global_rngs(0):
+            first = self.reader.call(lambda: self.read_samples(np.arange(min(FINGERPRINT_SAMPLES, len(self)))))
+        return replace(self, convert=converter_for(torch.cat([inputs.flatten() for inputs, _ in first])))
+
+    def read_pair(self, number: int, draw: int = 0) -> tuple[Tensor, Any]:
+        """Return a sample of the dataset: its input as a batch of one, and its target as it is given.
+
+        Raises:
+            RunError: the dataset raises an error, or does not return an (input, target) pair.
+        """
+        sample = self._fetch(self.dataset.__getitem__, number, draw, number)
+        what = f"{self.batcher.name}: {self.describe(number)}"
+        if not _is_pair(sample):
+            raise NotAPairError(
+                f"{what} is of type {type(sample).__name__}; return an input and its target: (input, target)"
+            )
+        inputs = to_input_tensor(_add_batch_axis(sample[0]), f"{what}: its inputs", single=True)
+        return inputs if self.convert is None else self.convert(inputs), sample[1]
+
+    def map_pairs(self, function: Callable[[int, Tensor, Any], T]) -> list[T]:
+        """Read the whole dataset in all threads, and return a function of each sample's index, input and target."""
+
+        def read(start: int) -> list[T]:
+            numbers = range(start, min(start + _SAMPLES_PER_TASK, len(self.dataset)))
+            return [function(number, *self.read_pair(number)) for number in numbers]
+
+        tasks = [self.reader.submit(partial(read, start)) for start in range(0, len(self.dataset), _SAMPLES_PER_TASK)]
+        try:
+            return [value for task in tasks for value in self.reader.result(task)]
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    def checked_target(self, number: int, target: Any) -> Array:
+        """Return a sample's target as a batch of one, not yet encoded."""
+        encoding, what = self.batcher.encoding, f"{self.batcher.name}: {self.describe(number)}: its targets"
+        if encoding.task == "segmentation" and hasattr(target, "getbands"):  # the palette indices are the classes
+            target = np.asarray(target)
+        return encoding.check(to_array(_add_batch_axis(target), what), what, single=True)
+
+    def read_samples(self, index: Indices, epoch: int | None = None) -> list[tuple[Tensor, Any]]:
+        """Read samples as :meth:`read_pair` does. Each has its own seed, even if the dataset has ``__getitems__``."""
+        chosen = self.indices[index]
+        return list(map(self.read_pair, chosen.tolist(), [draw for draw, _ in self._draws(chosen, epoch)]))
+
+    def read_batch(self, index: Indices, epoch: int | None = None) -> tuple[Tensor, Tensor]:
+        """Read and stack samples, in a reader thread. Raises RunError if they differ in shape or dtype."""
+        chosen = self.indices[index]
+        samples = self.read_samples(index, epoch)
+        inputs = self._stack([inputs for inputs, _ in samples], "inputs", chosen)
+        if self.classes is not None:
+            return inputs, torch.from_numpy(self.classes[chosen])
+        targets = list(map(self._encode_target, chosen.tolist(), [target for _, target in samples]))
+        return inputs, self._stack(targets, "targets", chosen)
+
+    def _encode_target(self, number: int, target: Any) -> Tensor:
+        encoding = self.batcher.encoding
+        encoded = encoding.encode(self.checked_target(number, target), self.batcher.name)
+        if encoding.task == "regression":
+            return encoded.double()  # samples may differ in type
+        if encoding.task != "multilabel" and int(encoded.max()) >= len(encoding.labels):
+            raise RunError(
+                f"{self.batcher.name}: {self.describe(number)}: its targets have {int(encoded.max())}, but before the "
+                f"run the largest was {len(encoding.labels) - 1}"
+            )
+        return encoded
+
+    def _stack(self, values: list[Tensor], kind: str, chosen: Indices) -> Tensor:
+        first = values[0]
+        for number, value in zip(chosen, values, strict=True):
+            if value.shape != first.shape or value.dtype != first.dtype:
+                raise RunError(
+                    f"{self.batcher.name}: sample {chosen[0]} has {kind} {describe_tree(first[0])}, but sample "
+                    f"{number} has {kind} {describe_tree(value[0])}, in one batch of {self.part!r}; give all samples "
+                    f"one size and type, or set data.collate: pad"
+                )
+        return torch.cat(values).contiguous()
+
+
+def _hash_inputs(inputs: list[Tensor]) -> Keys:
+    """Return the keys of batches of one, which may differ in shape."""
+    if all(values.shape == inputs[0].shape for values in inputs):
+        return hash_rows(torch.cat(inputs))
+    return np.concatenate([hash_rows(values) for values in inputs])
+
+
+def _is_pair(sample: Any) -> bool:
+    """Return whether a sample is an array of inputs and a target, which may be text."""
+    if not isinstance(sample, tuple | list) or len(sample) != 2:
+        return False
+    for value, kinds in zip(sample, ("biuf", "biufU"), strict=True):
+        try:
+            if isinstance(value, Mapping) or (
+                isinstance(value, tuple | list | str | None) and np.asarray(value).dtype.kind not in kinds
+            ):
+                return False
+        except ValueError:  # entries of several shapes
+            return False
+    return True
+
+
+def _add_batch_axis(value: Any) -> Any:
+    """Add a leading batch axis to a value. A PIL image becomes (1, channels, height, width)."""
+    if hasattr(value, "getbands"):
+        return image_to_array(value)[None]
+    return value[None] if isinstance(value, Tensor | np.ndarray) else [value]
