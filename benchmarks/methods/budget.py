@@ -26,7 +26,7 @@ from torch import Tensor, nn
 import structlearn
 from benchmarks.measure import format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn import methods, models
-from structlearn.budget.taylor import GATHER_EVERY
+from structlearn.budget.importance import GATHER_EVERY
 
 LATENCY_BUDGET = 0.4
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from torch import nn
 
 from structlearn.rebuild.transformers_models import is_transformers_model
-from structlearn.structure.cut_copies import deep_copy
+from structlearn.structure.surgery import deep_copy
 
 ADAPTER_FILE: Final = "adapter_model.safetensors"
 ADAPTER_CONFIG_FILE: Final = "adapter_config.json"

@@ -3,13 +3,13 @@
 | module | question |
 |---|---|
 | ``cut_schedule.py`` | after which steps are units removed? |
-| ``taylor.py`` | how much does the loss depend on each unit? |
+| ``importance.py`` | how much does the loss depend on each unit? |
 | ``cost_model.py`` | about how large is the model with given widths? |
 | ``measures.py``, ``latency.py`` | how large is it really? |
 | ``allocation.py`` | which widths keep the most importance at a given size? |
 | ``shapes.py`` | which blocks go, and which widths must stay in proportion? |
 | ``size_limit.py`` | which units stay, so that the measured size meets the budget? |
-| ``strength_control.py`` | how strong must a penalty be, for the model to shrink in time? |
+| ``target_pruner.py`` | how strong must a penalty be, for the model to shrink in time? |
 
 :class:`StepPruner` ties these together for any criterion, and :class:`BudgetPruner` uses the importance.
 :class:`TargetPruner` uses the penalty and the scores of another method.

@@ -1,20 +1,24 @@
-"""`TargetPruner`: takes a method with a penalty to a given size, by steering the penalty's strength."""
+"""`TargetPruner`: takes a method with a penalty to a given size, by steering the penalty's strength.
+
+A feedback controller sets the strength, so that the model shrinks to that size in time.
+"""
 
 from __future__ import annotations
 
 from dataclasses import asdict
-from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from functools import cached_property
+from math import inf, log
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
 import torch
 
 from structlearn.budget.allocation import PREFERRED_MULTIPLE
 from structlearn.budget.cost_model import widths_of
+from structlearn.budget.cut_schedule import MIN_INTERVAL, CutSchedule
+from structlearn.budget.importance import MEMORY, TaylorImportance
 from structlearn.budget.size_limit import keep_best
 from structlearn.budget.step_pruner import StepPruner
-from structlearn.budget.strength_control import Reading, SteeringSchedule, allowed_excess, strength_factor
-from structlearn.budget.taylor import MEMORY, TaylorImportance
 from structlearn.penalties.penalty import existing_gradients
 from structlearn.pruning.cut_decision import Decision, absorption_shifts
 from structlearn.structure import Plan
@@ -26,13 +30,28 @@ if TYPE_CHECKING:
     from torch import Tensor
     from torch.optim import Optimizer
 
-    from structlearn.budget.cut_schedule import CutSchedule
     from structlearn.budget.size_limit import SizeLimit
     from structlearn.pruning import Verdict
-    from structlearn.pruning.penalty_pruner import StrengthPruner
+    from structlearn.pruning.pruner import StrengthPruner
     from structlearn.structure import Cut
     from structlearn.torch_utils.example_inputs import Example
 
+
+PENALTY_SHARE: Final = 0.5
+"""The fraction of the steps after which the size is reached by default. A penalty needs time to take effect."""
+EVEN_UPDATES: Final = 40
+"""The number of evenly spaced updates, if there are enough steps."""
+RANGE: Final = 1e3
+"""The factor by which half of the updates together can raise the strength."""
+MAX_DECREASE: Final = 4.0
+"""One update divides the strength by at most this, or by the factor by which it can raise it."""
+MAX_FADING: Final = 4.0
+"""The summed scores of a set may fall as fast as this power of the remaining steps. Scores fall long before any unit is
+negligible, so this keeps all of them from collapsing at once."""
+LEAD: Final = 1.5
+"""The controller asks for this times the rate that would just suffice, because the last units are the hardest."""
+FORCED_SHARE: Final = 0.5
+"""In this last fraction of the pruning steps, a model that is far behind is cut whatever its scores are."""
 NEGLIGIBLE: Final = 0.1
 """A unit is negligible if its score is below this fraction of the mean of the others in its set. With subgradients,
 and so with Adam, scores hover above a method's threshold."""
@@ -42,11 +61,64 @@ NOTABLY_FORCED: Final = 1.5
 """The user is told if forced cuts have divided the size by more than this."""
 
 
+class SteeringSchedule(CutSchedule):
+    """Evenly spaced updates of the strength, and more at the start, before a strength that is too high does harm."""
+
+    @cached_property
+    def cuts(self) -> list[int]:
+        """The steps after which the strength is updated and units may be removed."""
+        count = max(1, min(EVEN_UPDATES, self.until_step // MIN_INTERVAL))
+        even = [round(self.until_step * number / count) for number in range(1, count + 1)]
+        return [2**power for power in range(even[0].bit_length() - 1)] + even
+
+
+class Reading(NamedTuple):
+    """What the controller sees of the model at one update, as plain data."""
+
+    step: int
+    excess: float
+    """The size without the negligible units, over the target."""
+    totals: list[float]
+    """For each set, the sum of its units' scores."""
+
+
+def strength_factor(before: Reading, now: Reading, schedule: CutSchedule) -> float:
+    """Return the factor on the strength: above 1 if the model shrinks too slowly to reach its size, else below.
+
+    The controller compares rates and not sizes, because units keep shrinking for a while after the strength has fallen.
+
+    Args:
+        before: The reading of the last update.
+        now: The present one, before the last step of the schedule and with an excess above 1.
+        schedule: The updates.
+    """
+    if now.step <= before.step:  # a resumed run has fewer steps in an epoch
+        return 1.0
+    elapsed = (now.step - before.step) / (schedule.until_step - now.step)
+    shrinking = log(before.excess / now.excess) / (LEAD * elapsed * log(now.excess))
+    totals = zip(before.totals, now.totals, strict=True)
+    fading = max((log(old / new) for old, new in totals if old > 0 and new > 0), default=0.0) / (elapsed * MAX_FADING)
+    most = float(RANGE ** (2 / len(schedule.cuts)))
+    by_size = float(most ** min(1.0, max(-1.0, 1 - shrinking)))
+    return min(by_size, 1 / min(fading, max(most, MAX_DECREASE))) if fading > 0 else by_size
+
+
+def allowed_excess(initial: float, step: int, schedule: CutSchedule) -> float:
+    """Return the largest size after a step, over the target. Many small forced cuts do less harm than a last big one.
+
+    Args:
+        initial: The size of the uncut model, over the target.
+        step: The step.
+        schedule: The updates.
+    """
+    return float(initial ** ((1 - step / schedule.until_step) / FORCED_SHARE))
+
+
 class TargetPruner(StepPruner):
     """Runs a method's penalty until the model has a given size, and steers its strength to get there in time.
 
     At each step of the schedule, the units that the penalty has made negligible are removed, and the strength is
-    updated (:mod:`structlearn.budget.strength_control`). A model that is far behind also loses its units with the
+    updated (:func:`strength_factor`). A model that is far behind also loses its units with the
     lowest scores. Once the units that are not negligible fit the size, or time is up, a last cut meets it. Fine-tuning
     follows, without the penalty.
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from structlearn.kernel.input_checks import Values, as_finite_tensor
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, masked_weight
 from structlearn.torch_utils.model_copy import copy_model
-from structlearn.torch_utils.second_derivatives import twice_differentiable
+from structlearn.torch_utils.unfused_kernels import twice_differentiable
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager

@@ -14,7 +14,7 @@ from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice
 from structlearn.inspection.fx_graph import last_layer
 from structlearn.maxmin.functional_activations import forward_rejecting_functionals
-from structlearn.maxmin.new_channel_tracing import widen_for_maxmin
+from structlearn.maxmin.layer_widening import widen_for_maxmin
 from structlearn.maxmin.parameter_matching import match_parameter_count
 from structlearn.models.activations import MaxMin, gain_of
 from structlearn.structure import Structure

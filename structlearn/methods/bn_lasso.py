@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.optim import Optimizer
 
-    from structlearn.pruning.penalty_pruner import StrengthPruner
+    from structlearn.pruning.pruner import StrengthPruner
     from structlearn.structure import Structure
 
 

@@ -12,7 +12,7 @@ from structlearn.methods.unit_pruning import UnitPruning, units_field
 if TYPE_CHECKING:
     from torch.optim import Optimizer
 
-    from structlearn.pruning.penalty_pruner import StrengthPruner
+    from structlearn.pruning.pruner import StrengthPruner
     from structlearn.structure import Structure
 
 

@@ -18,8 +18,7 @@ if TYPE_CHECKING:
 
     from torch.optim import Optimizer
 
-    from structlearn.pruning.penalty_pruner import StrengthPruner
-    from structlearn.pruning.pruner import BasePruner
+    from structlearn.pruning.pruner import BasePruner, StrengthPruner
     from structlearn.structure import Structure
 
 MIN_LR = 1e-7
@@ -160,8 +159,7 @@ class UnitPruning(UnitRemoval):
         pruner = self._pruner(structure, setting, optimizer)
         if self.target is None:
             return pruner
-        from structlearn.budget.strength_control import PENALTY_SHARE
-        from structlearn.budget.target_pruner import TargetPruner
+        from structlearn.budget.target_pruner import PENALTY_SHARE, TargetPruner
 
         limit, schedule = self.target.limit_and_schedule(structure, setting)
         if self.target.until_step is None:

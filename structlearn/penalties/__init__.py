@@ -13,12 +13,12 @@ They are from Wolinski 2020, sections 3.4.1, 3.5.3 and 4.5. One line makes a pen
 tensors.
 """
 
-from structlearn.penalties.group_lasso import GroupLasso as GroupLasso
-from structlearn.penalties.group_lasso import SparseGroupLasso as SparseGroupLasso
-from structlearn.penalties.l1_l2 import L1 as L1
-from structlearn.penalties.l1_l2 import L2 as L2
 from structlearn.penalties.network_penalty import NetworkPenalty as NetworkPenalty
 from structlearn.penalties.network_penalty import penalise as penalise
+from structlearn.penalties.penalty import L1 as L1
+from structlearn.penalties.penalty import L2 as L2
+from structlearn.penalties.penalty import GroupLasso as GroupLasso
 from structlearn.penalties.penalty import Penalty as Penalty
+from structlearn.penalties.penalty import SparseGroupLasso as SparseGroupLasso
 from structlearn.penalties.weight_groups import Entries as Entries
 from structlearn.penalties.weight_groups import Groups as Groups

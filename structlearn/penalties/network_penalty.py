@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_positive
 from structlearn.interfaces.step_hook import StepHook
-from structlearn.penalties.group_lasso import GroupLasso, SparseGroupLasso
-from structlearn.penalties.l1_l2 import L1, L2
 from structlearn.penalties.layer_factors import FACTOR_RULES, Rule, group_norm_factors, l1_factor, l2_factor
 from structlearn.penalties.penalized_layers import (
     PenalizedLayer,
@@ -20,6 +18,7 @@ from structlearn.penalties.penalized_layers import (
     linear_maps,
     per_group,
 )
+from structlearn.penalties.penalty import L1, L2, GroupLasso, SparseGroupLasso
 from structlearn.penalties.proximal_step import apply_proximal_step, check_proximal
 
 if TYPE_CHECKING:

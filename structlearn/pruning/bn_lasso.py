@@ -9,8 +9,7 @@ import torch
 from structlearn.arguments import method_defaults as defaults
 from structlearn.penalties import L1, Penalty
 from structlearn.penalties.penalized_layers import batch_norm_scales
-from structlearn.pruning.penalty_pruner import PenaltyPruner
-from structlearn.pruning.pruner import Verdict
+from structlearn.pruning.pruner import PenaltyPruner, Verdict
 from structlearn.torch_utils.reductions import accumulation_dtype
 
 if TYPE_CHECKING:
@@ -35,7 +34,7 @@ class BnLasso(PenaltyPruner):
         structure: Structure of a model that has BatchNorm layers with scales.
         strength: lambda; the penalty is added to the mean loss of a batch.
         threshold: Units whose largest |gamma| is below this are cut.
-        proximal: See :class:`structlearn.pruning.penalty_pruner.PenaltyPruner`. With SGD it should be True: Liu et al.
+        proximal: See :class:`structlearn.pruning.pruner.PenaltyPruner`. With SGD it should be True: Liu et al.
             use subgradients, but they cut a chosen fraction of the channels after training, not those below a
             threshold.
         patience: Epochs without an improvement that end a phase; 50 in Wolinski 2020.

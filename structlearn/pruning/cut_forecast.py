@@ -9,7 +9,7 @@ from structlearn.arguments import method_defaults as defaults
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from structlearn.pruning.penalty_pruner import StrengthPruner
+    from structlearn.pruning.pruner import StrengthPruner
 
 FIRST_SHARE: Final = 0.1
 """The fraction of the pruning epochs that passes before any forecast."""

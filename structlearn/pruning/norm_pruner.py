@@ -10,8 +10,7 @@ from structlearn.penalties import L1, L2, GroupLasso, Penalty, SparseGroupLasso
 from structlearn.penalties.layer_factors import FACTOR_RULES, Rule, group_norm_factors, l1_factor, l2_factor
 from structlearn.penalties.penalized_layers import batch_norm_scales
 from structlearn.penalties.proximal_step import check_proximal
-from structlearn.pruning.penalty_pruner import PenaltyPruner
-from structlearn.pruning.pruner import Verdict
+from structlearn.pruning.pruner import PenaltyPruner, Verdict
 from structlearn.pruning.unit_weight_groups import group_by_unit, inputs_by_group, penalized_weights
 
 if TYPE_CHECKING:
@@ -59,7 +58,7 @@ class Norm(PenaltyPruner):
         strength: lambda; the penalty is added to the mean loss of a batch.
         factors: Rule for f, see above; f is computed again after each cut.
         threshold: Units whose norm is at most this are cut.
-        proximal: See :class:`structlearn.pruning.penalty_pruner.PenaltyPruner`. With SGD it should be True (except for
+        proximal: See :class:`structlearn.pruning.pruner.PenaltyPruner`. With SGD it should be True (except for
             "l2", which makes no exact zeros). With subgradients, norms hover above the threshold, the further the
             larger the learning rate, and few units or none are cut (``experiments/pruning_pareto`` has both).
         mix: Weight of the L1 penalty in the sparse group Lasso, alpha in Wolinski 2020, where it is 0.5. The other

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from structlearn.scala import Scaled, rescale
-from structlearn.scala.transformer_layers import ScaledTiedHead
+from structlearn.scala.scaled_layers import ScaledTiedHead
 
 if TYPE_CHECKING:
     from torch import nn

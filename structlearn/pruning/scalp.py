@@ -12,8 +12,7 @@ from structlearn.arguments.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty
 from structlearn.penalties.proximal_step import check_proximal
 from structlearn.pruning.connection_strengths import JudgedSets
-from structlearn.pruning.penalty_pruner import PenaltyPruner
-from structlearn.pruning.pruner import Verdict
+from structlearn.pruning.pruner import PenaltyPruner, Verdict
 from structlearn.pruning.rescale_after_cut import scaled_layers
 from structlearn.pruning.unit_weight_groups import group_by_unit, penalized_weights
 from structlearn.torch_utils.reductions import upcast
@@ -69,7 +68,7 @@ class ScaLP(PenaltyPruner):
         penalty: "l2", "l1" or "group_lasso".
         strength: lambda; the penalty is added to the mean loss of a batch.
         threshold: epsilon in Wolinski 2020, which gives no value here; 0.001 is that of section 4.8.1.
-        proximal: See :class:`structlearn.pruning.penalty_pruner.PenaltyPruner`.
+        proximal: See :class:`structlearn.pruning.pruner.PenaltyPruner`.
         patience: Epochs without an improvement that end a phase; 50 in Wolinski 2020.
         min_factor: See :class:`structlearn.pruning.Pruner`.
 

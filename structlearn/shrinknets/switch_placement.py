@@ -1,8 +1,12 @@
-"""Decide which layers get a switch, and attach the switches."""
+"""Place switches on the layers of a model.
+
+In a gated feed-forward layer, `down(act(gate(x)) * up(x))`, one switch can turn a unit off.
+"""
 
 from __future__ import annotations
 
 from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
@@ -12,12 +16,13 @@ from torch.nn.modules.batchnorm import _NormBase
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice
 from structlearn.shrinknets.fold import LINEAR_LAYERS
-from structlearn.shrinknets.gated_layers import find_gated_layers
 from structlearn.shrinknets.switch_layer import SWITCH_INITS, HeadSwitch, Switch, attach_head_switch, attach_switch
 from structlearn.structure import Structure
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.attention import resize_attention
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, place_example
+from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.torch_utils.transposed_linear import TransposedLinear, output_axis
 
@@ -25,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from structlearn.structure import UnitKind
+
 
 NORM_LAYERS: Final = (_NormBase, nn.GroupNorm)
 
@@ -222,3 +228,44 @@ def _points_reaching_consumers(
     return list(
         dict.fromkeys(name for (name, _), gradient in zip(begun, gradients, strict=True) if gradient is not None)
     )
+
+
+@torch.no_grad()
+def find_gated_layers(structure: Structure, example: Example) -> list[str]:
+    """Return the later one of each two linear layers whose outputs are multiplied, and read by a third.
+
+    A product is told from a sum on a copy: if that layer's output is 0 and the other's is 1, the third layer gets 0.
+    """
+    if not (candidates := _gated_candidates(structure)):
+        return []
+    trial, gets_zeros = copy_model(structure.model), dict[str, bool]()
+
+    def check(name: str, _: nn.Module, inputs: tuple[Any, ...]) -> None:
+        gets_zeros[name] = gets_zeros.get(name, True) and bool(inputs) and not inputs[0].any()
+
+    for first, second, reader in candidates:
+        trial.get_submodule(first).register_forward_hook(partial(_constant_output, 1.0))
+        trial.get_submodule(second).register_forward_hook(partial(_constant_output, 0.0))
+        trial.get_submodule(reader).register_forward_pre_hook(partial(check, second))
+    with preserve_rng_state(trial):
+        call_with_arguments(trial, place_example(structure.model, example))
+    return [name for name, is_gated in gets_zeros.items() if is_gated]
+
+
+def _gated_candidates(structure: Structure) -> list[tuple[str, ...]]:
+    """Return the layers of each set that has just these: two that make its units and no others, and one that reads."""
+    found = []
+    for coupled in structure.sets.values():
+        roles = {place.tensor.rpartition(".")[0]: place.role for place in coupled.places}
+        if (
+            not coupled.is_heads
+            and list(roles.values()) == ["out", "out", "in"]
+            and all(isinstance(structure.model.get_submodule(name), nn.Linear | TransposedLinear) for name in roles)
+            and all(len(place.units) == coupled.size for place in coupled.places)
+        ):
+            found.append(tuple(roles))
+    return found
+
+
+def _constant_output(value: float, _layer: nn.Module, _inputs: Any, output: Tensor) -> Tensor:
+    return torch.full_like(output, value)

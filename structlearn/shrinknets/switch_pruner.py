@@ -10,7 +10,7 @@ from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_positive
 from structlearn.penalties import L1, L2, Penalty
 from structlearn.pruning import Verdict
-from structlearn.pruning.penalty_pruner import StrengthPruner
+from structlearn.pruning.pruner import StrengthPruner
 from structlearn.shrinknets.kill_rules import Threshold
 from structlearn.shrinknets.kill_rules import rule as make_rule
 from structlearn.shrinknets.switch_layer import Switch

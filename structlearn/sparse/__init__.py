@@ -18,8 +18,7 @@ Example:
 
 from structlearn.sparse.lottery_ticket import Ticket
 from structlearn.sparse.masks import Masks
-from structlearn.sparse.prune_at_init import Given, Scored
+from structlearn.sparse.prune_at_init import Given, Scored, sparsify
 from structlearn.sparse.sparsifier import Level, Sparsifier
-from structlearn.sparse.standalone import sparsify
 
 __all__ = ["Given", "Level", "Masks", "Scored", "Sparsifier", "Ticket", "sparsify"]

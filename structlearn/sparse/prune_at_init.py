@@ -1,4 +1,7 @@
-"""Pruning at initialization: once, before the first step, by a score or by masks that are given."""
+"""Pruning at initialization: once, before the first step, by a score or by masks that are given.
+
+:func:`sparsify` does it in one call, for a training loop that uses no other method.
+"""
 
 from __future__ import annotations
 
@@ -8,22 +11,28 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 
 import torch
 from torch import Tensor
+from torch.nn.functional import cross_entropy
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_count, check_share
+from structlearn.interfaces.process_group import Collectives
 from structlearn.sparse.mask_selection import MaskChoice, Scope, count_kept, demote_pruned, keep_counts, select_masks
-from structlearn.sparse.sparsifier import Sparsifier, broadcast_choice
-from structlearn.sparse.weight_scores import magnitude_scores, obd_scores, random_scores, snip_scores
+from structlearn.sparse.sparsifier import Sparsifier, broadcast_choice, reset_optimizer_state
+from structlearn.sparse.weight_scores import checked_samples, magnitude_scores, obd_scores, random_scores, snip_scores
+from structlearn.structure import Structure
 from structlearn.torch_utils.restore_state import preserve_values
 from structlearn.torch_utils.seeding import make_generator
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from structlearn.interfaces.process_group import Collectives
+    from torch import nn
+    from torch.optim import Optimizer
+
     from structlearn.sparse.prunable_layers import ByLayer
     from structlearn.sparse.weight_scores import Batches, Criterion
-    from structlearn.structure import Structure
+    from structlearn.structure import Example
+
 
 Score = Literal["snip", "obd", "magnitude", "random"]
 Control = Literal["none", "shuffle", "reinitialise"]
@@ -175,3 +184,51 @@ def _check_nonzero_scores(found: ByLayer) -> ByLayer:
 def _linear_shape(mask: Tensor) -> tuple[int, ...]:
     """Return a mask's shape, treating a 1 x 1 convolution as a linear layer."""
     return tuple(mask.shape[:2] if mask.shape[2:].numel() == 1 else mask.shape)
+
+
+def sparsify(
+    model: nn.Module,
+    optimizer: Optimizer,
+    by: Score | Mapping[str, Tensor] = "snip",
+    *,
+    batches: Batches = (),
+    example: Example | None = None,
+    criterion: Criterion = cross_entropy,
+    **options: Any,
+) -> Sparsifier:
+    """Prune a model in place, remove its dead units, and keep the pruned weights at zero in all later optimizer steps.
+
+    With torch.distributed, all ranks must call this before they wrap the model.
+
+    Gradients of pruned weights are set to zero before each update, and before the method `clip`. Under
+    torch.distributed, rank 0's weights are scored on the batches of all ranks. To resume, save ``masks.whole`` of the
+    result, pass it as `by` with a new model, and then load the states of the model and the optimizer.
+
+    Args:
+        model: The model, on its device.
+        optimizer: Its optimizer, whose running averages are reset.
+        by: A score, "snip", "obd", "magnitude" or "random"; or a mask for each layer, by layer name.
+        batches: Pairs of inputs and targets, for snip and obd. Ten samples per class are enough.
+        example: A batch for the model; by default the first of `batches`.
+        criterion: The mean loss of outputs and targets, for snip and obd.
+        **options: `share`, `scope`, `rounds`, `rescale`, `remove_units`, `layers`, `control`, `seed`; see
+            :class:`Scored`.
+
+    Returns:
+        The sparsifier, with the masks (`masks`) and a summary of what each layer kept (`levels[0]`).
+
+    Raises:
+        ValueError: an option is out of range, samples are missing, or the model has nothing to prune.
+    """
+    batches, example = checked_samples(batches, example)
+    if example is None:
+        raise ValueError("sparsify follows an example through the network; give batches, or example=inputs[:2]")
+    structure, processes = Structure(model, example, ["channels"]), Collectives(next(model.parameters()).device)
+    sparsifier = Scored(structure, by, **options) if isinstance(by, str) else Given(structure, lambda: by, **options)
+    decision = sparsifier.apply(sparsifier.choose(batches, criterion, processes), example, processes)
+    decision.shift(structure)
+    sparsifier.follow(structure.apply(decision.plan, optimizer))
+    reset_optimizer_state(optimizer)
+    optimizer.register_step_pre_hook(lambda *_: sparsifier.regularise())
+    optimizer.register_step_post_hook(lambda *_: sparsifier.after_step(optimizer))
+    return sparsifier

@@ -13,8 +13,7 @@ from torch import Tensor, optim
 from structlearn.inspection.is_pretrained import looks_pretrained
 from structlearn.interfaces.step_hook import StepHook
 from structlearn.pruning.cut_decision import Decision
-from structlearn.sparse.connectivity import Connectivity
-from structlearn.sparse.dead_unit_removal import decide_unit_removal
+from structlearn.sparse.connectivity import Connectivity, decide_unit_removal
 from structlearn.sparse.mask_selection import MaskChoice, count_kept
 from structlearn.sparse.masks import Masks
 from structlearn.sparse.prunable_layers import MASK_ATTRIBUTE, prunable_layers

@@ -14,8 +14,8 @@ from structlearn.arguments.checks import check_count
 from structlearn.spectrum.model_features import copy_for_gradients, pruned_weights
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.restore_state import seed_generators
-from structlearn.torch_utils.second_derivatives import twice_differentiable
 from structlearn.torch_utils.seeding import make_generator
+from structlearn.torch_utils.unfused_kernels import twice_differentiable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -5,7 +5,7 @@ that have entries in the same axes of the same tensors. A :class:`Plan` lists th
 that plan as tensor indices. :class:`Structure` ties these together:
 
 1. ``channel_tracing.py`` runs an example, and ``operator_rules/`` propagates channel labels through each operator.
-2. ``coupled_sets.py`` and ``layout.py`` group the labels into coupled sets; ``residual_blocks.py`` finds the blocks.
+2. ``coupled_sets.py`` groups the labels into coupled sets; ``residual_blocks.py`` finds the blocks.
 3. ``trial_search.py`` cuts copies, to find the attributes that follow each set and the sets that cannot be cut.
 4. ``unreached/`` finds the sets that must stay whole for what the example does not reach.
 5. ``cut.py`` turns a plan into indices, which ``surgery.py`` applies to parameters, buffers and optimizer state.
@@ -24,10 +24,10 @@ Example:
 from structlearn.arguments.sizes import ALL_UNITS, UnitKind
 from structlearn.structure.coupled_sets import Coupled, Place
 from structlearn.structure.cut import Cut
-from structlearn.structure.cut_copies import cut_copy
 from structlearn.structure.norm_correction import correct_normalizations
 from structlearn.structure.plan import Plan
 from structlearn.structure.structure import Structure
+from structlearn.structure.surgery import cut_copy
 from structlearn.structure.verify import verify
 from structlearn.torch_utils.example_inputs import Example
 

@@ -22,16 +22,25 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from structlearn.structure.axis_products import resolve_products
-from structlearn.structure.label_tracker import LabelTracker, Note, OperatorCall, Role, TensorAxes, find_tensors
-from structlearn.structure.label_union_find import FIRST_FREE_LABEL, Labels, LabelUnionFind
+from structlearn.structure.label_tracker import (
+    FIRST_FREE_LABEL,
+    Labels,
+    LabelTracker,
+    LabelUnionFind,
+    Note,
+    OperatorCall,
+    Role,
+    TensorAxes,
+    find_tensors,
+    track_inplace_write,
+)
 from structlearn.structure.meta_device_shortcuts import OperatorRunner
 from structlearn.structure.module_calls import DataFlow, ModuleCall, first_tensor, watch_modules
-from structlearn.structure.operator_rules.inplace_writes import track_inplace_write
 from structlearn.structure.operator_rules.norm_ops import follow_summaries
 from structlearn.structure.operator_rules.pointwise_ops import pointwise_rule, same_axes_rule
 from structlearn.structure.operator_rules.rule_lookup import rule_of
 from structlearn.structure.operator_rules.rule_registry import INDIRECT_OPERATORS
+from structlearn.structure.operator_rules.shape_ops import resolve_products
 from structlearn.torch_utils.attention import use_prunable_attention
 from structlearn.torch_utils.example_inputs import (
     Example,

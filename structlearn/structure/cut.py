@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from structlearn.structure.coupled_sets import Axis
-    from structlearn.structure.label_union_find import Labels
+    from structlearn.structure.label_tracker import Labels
     from structlearn.structure.plan import Plan
     from structlearn.structure.residual_blocks import Block
     from structlearn.structure.size_attributes import SizeAttribute

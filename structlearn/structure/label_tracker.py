@@ -1,4 +1,8 @@
-"""Track the channel labels of every tensor in a forward pass."""
+"""Track the channel labels of every tensor in a forward pass.
+
+Each entry of a tensor's axis has an integer label, and a union-find merges the labels of one unit. Labels also follow
+in-place writes through a view into part of a tensor.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +14,17 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from structlearn.structure.label_union_find import FIRST_FREE_LABEL, Labels, LabelUnionFind
-
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+
+Labels = np.ndarray[Any, np.dtype[np.int64]]
+"""One number for each entry of an axis."""
+
+FIRST_FREE_LABEL: Final = 256
+"""Labels below this value mark entries that are never pruned, with one label for each reason. Any label united with one
+of them is never pruned either.
+"""
 Role = Literal["out", "in", "along"]
 _ROLE_PRIORITY: Final = {"along": 0, "out": 1, "in": 2}
 Trait = Literal["attention", "normalized", "norm_groups", "grouped", "sliced", "indirect"]
@@ -25,6 +35,55 @@ is a whole group of a GroupNorm. "grouped": each is several channels that a resh
 is taken apart by index, which only heads survive. "indirect": they pass an operator that convolutional and recurrent
 networks do without.
 """
+
+
+class LabelUnionFind:
+    """A union-find over labels that works on whole arrays; the smallest label of a class represents it."""
+
+    def __init__(self) -> None:
+        self._parent = np.arange(FIRST_FREE_LABEL, dtype=np.int64)
+        self._count = FIRST_FREE_LABEL
+
+    def __len__(self) -> int:
+        return self._count
+
+    def fresh(self, count: int) -> Labels:
+        """Return `count` new labels."""
+        start = self._count
+        self._count += count
+        if self._count > len(self._parent):
+            bigger = np.arange(max(self._count, 2 * len(self._parent)), dtype=np.int64)
+            bigger[: len(self._parent)] = self._parent
+            self._parent = bigger
+        return np.arange(start, self._count)
+
+    def unite(self, one: Labels, other: Labels) -> None:
+        """Unite the labels of `one` and `other` pairwise, with broadcasting.
+
+        Two fixed labels (below `FIRST_FREE_LABEL`) are not merged, so each keeps its reason.
+        """
+        left, right = one, other
+        while True:
+            left, right = self.find(left), self.find(right)
+            low, high = np.minimum(left, right), np.maximum(left, right)
+            apart = (low != high) & (high >= FIRST_FREE_LABEL)
+            left, right = low[apart], high[apart]
+            self._parent[right] = left
+            if _arrays_equal(self._parent[right], left):
+                return
+            np.minimum.at(self._parent, right, left)  # a class has several partners: the smallest comes first
+
+    def find(self, labels: Labels) -> Labels:
+        """Return, for each label, the one that represents its class."""
+        found = self._parent[labels]
+        while not _arrays_equal(further := self._parent[found], found):
+            self._parent[labels] = found = further
+        return found
+
+
+def _arrays_equal(one: Labels, other: Labels) -> bool:
+    """Return whether two arrays of one shape are equal. For a few hundred labels this beats numpy's comparison."""
+    return one.tobytes() == other.tobytes()
 
 
 class Note(NamedTuple):
@@ -283,3 +342,43 @@ def _children(value: Any) -> list[Any]:
     if isinstance(value, type | ModuleType) or not hasattr(value, "__dict__"):
         return []
     return list(vars(value).values())
+
+
+def track_inplace_write(tracker: LabelTracker, name: str, changed: Tensor, others: list[Tensor]) -> None:
+    """Handle an in-place operator: tensors that share memory with `changed` get the labels that are written."""
+    target_labels = tracker.get(changed).labels
+    new: dict[int, Labels] = {}  # by the axis, from the last one
+    for other in others:
+        for back, each in enumerate(reversed(tracker.get(other).labels), 1):
+            if each is not None and len(target_labels) >= back and target_labels[-back] is None:
+                new[-back] = each
+    if not (bases := tracker.aliases(changed) if new else []):
+        return
+    if name == "aten.copy_" and all(_shares_axes(changed, new, tensor, axes) for tensor, axes in bases):
+        for _, axes in bases:
+            axes.data = True
+            for axis, labels in new.items():
+                axes.labels[axis] = labels
+        return
+    for _, axes in bases:
+        tracker.tie(axes.labels, f"{name} writes into a part of them")
+        axes.data = True
+    for other in others:
+        tracker.tie(tracker.get(other).labels, f"{name} writes them into a part of something")
+
+
+def _shares_axes(view: Tensor, new: dict[int, Labels], whole: Tensor, axes: TensorAxes) -> bool:
+    """Return whether a tensor that was constant until now has the same axes as its view.
+
+    Padded sequences are filled through such views.
+    """
+    return (
+        whole.dim() == view.dim()
+        and not axes.data
+        and all(
+            axes.labels[axis] is None
+            and whole.shape[axis] == view.shape[axis]
+            and whole.stride(axis) == view.stride(axis)
+            for axis in new
+        )
+    )

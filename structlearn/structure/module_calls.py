@@ -14,7 +14,7 @@ from torch import Tensor, nn
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from structlearn.structure.label_union_find import Labels
+    from structlearn.structure.label_tracker import Labels
 
 ShapeLabels = list[tuple[int, "Labels | None"]]
 """The length and the labels of each axis of a tensor."""

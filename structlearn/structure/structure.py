@@ -12,11 +12,10 @@ from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_choice
 from structlearn.arguments.sizes import ALL_UNITS, UnitKind
-from structlearn.structure.coupled_sets import Axis, Coupled, build_coupled_sets
+from structlearn.structure.coupled_sets import Axis, Coupled, Layout, build_coupled_sets
 from structlearn.structure.cut import Cut
-from structlearn.structure.label_union_find import FIRST_FREE_LABEL
+from structlearn.structure.label_tracker import FIRST_FREE_LABEL
 from structlearn.structure.layer_sizes import update_layer_sizes
-from structlearn.structure.layout import Layout
 from structlearn.structure.plan import Plan
 from structlearn.structure.residual_blocks import Block, choose_blocks, is_inside
 from structlearn.structure.surgery import collect_optimizer_state, cut_tensors

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from structlearn.structure.channel_tracing import TraceResult
-    from structlearn.structure.layout import Layout
+    from structlearn.structure.coupled_sets import Layout
     from structlearn.structure.module_calls import ShapeLabels
 
 

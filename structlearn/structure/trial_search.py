@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
 
-from structlearn.structure.layout import Layout
+from structlearn.structure.coupled_sets import Layout
 from structlearn.structure.residual_blocks import is_inside
 from structlearn.structure.size_attributes import AttributePlace, SizeAttribute, integer_attributes
 from structlearn.structure.trial_cut import Failure, TrialCut

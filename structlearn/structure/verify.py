@@ -22,7 +22,7 @@ from structlearn.torch_utils.model_copy import copy_model
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from structlearn.structure.label_union_find import Labels
+    from structlearn.structure.label_tracker import Labels
 
 _SCALING_OPS: Final = frozenset({"aten.mul", "aten.mul_", "aten.div", "aten.div_"})
 

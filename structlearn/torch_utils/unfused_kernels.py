@@ -1,4 +1,7 @@
-"""Compute recurrent layers and attention by basic operators, whose axes can be followed and whose FLOPs are counted."""
+"""Compute by basic operators in place of the fused kernels of recurrent layers or attention.
+
+The axes of basic operators can be followed, their FLOPs are counted, and they can be differentiated twice.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +10,11 @@ from typing import TYPE_CHECKING, Final
 
 import torch
 from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from structlearn.torch_utils.attention import plain_attention_kernels
-from structlearn.torch_utils.restore_state import override_attribute
+from structlearn.torch_utils.backend_precision import allow_rnn_gradients
+from structlearn.torch_utils.restore_state import override_attribute, preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -53,3 +58,17 @@ UNFUSED_CELLS: Final[dict[str, Callable[..., tuple[Tensor, ...]]]] = {
 }
 """Replacements for CUDA's fused cells, which no switch turns off. Their last result stands in for the workspace of the
 backward pass, so they are only for passes without gradients."""
+
+
+@contextmanager
+def twice_differentiable(model: nn.Module) -> Iterator[None]:
+    """Enable gradients, disable autocast, select twice differentiable kernels, and preserve the RNG state."""
+    with (
+        torch.inference_mode(False),
+        torch.enable_grad(),
+        sdpa_kernel(SDPBackend.MATH),
+        torch.autocast(next(model.parameters()).device.type, enabled=False),
+        preserve_rng_state(model),
+        allow_rnn_gradients(model),
+    ):
+        yield

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from structlearn.structure.cut_copies import cut_copy, find_model_copy
+from structlearn.structure.surgery import cut_copy, find_model_copy
 from structlearn.torch_utils.model_traits import model_traits
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from structlearn.rebuild.stock_model import stock_model
 from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.scala import Scaled
 from structlearn.shrinknets import Switch
-from structlearn.structure.cut_copies import deep_copy
+from structlearn.structure.surgery import deep_copy
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.training.plain import export_or_warn, plain
 

@@ -12,7 +12,7 @@ from structlearn.arguments.checks import check_choice, check_count
 from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.method import Method, Setting, Task
 from structlearn.sparse.weight_scores import checked_samples
-from structlearn.structure.cut_copies import deep_copy
+from structlearn.structure.surgery import deep_copy
 from structlearn.training.compatibility import (
     check_methods,
     check_options,

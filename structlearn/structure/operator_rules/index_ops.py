@@ -11,7 +11,7 @@ from structlearn.structure.operator_rules.pointwise_ops import unknown_op_rule
 from structlearn.structure.operator_rules.rule_registry import register_rule
 
 if TYPE_CHECKING:
-    from structlearn.structure.label_union_find import Labels
+    from structlearn.structure.label_tracker import Labels
 
 
 @register_rule("select", "unbind", "slice", "select_copy", "slice_copy", "index_select")

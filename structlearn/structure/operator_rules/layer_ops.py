@@ -11,7 +11,7 @@ from structlearn.structure.operator_rules.pointwise_ops import pointwise_rule, u
 from structlearn.structure.operator_rules.rule_registry import register_rule
 
 if TYPE_CHECKING:
-    from structlearn.structure.label_union_find import Labels
+    from structlearn.structure.label_tracker import Labels
 
 
 def contract_axes(tracker: LabelTracker, one: tuple[TensorAxes, int], other: tuple[TensorAxes, int], what: str) -> None:

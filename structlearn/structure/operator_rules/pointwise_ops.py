@@ -8,7 +8,7 @@ from structlearn.structure.label_tracker import LabelTracker, OperatorCall, Tens
 from structlearn.structure.operator_rules.rule_registry import register_rule
 
 if TYPE_CHECKING:
-    from structlearn.structure.label_union_find import Labels
+    from structlearn.structure.label_tracker import Labels
 
 
 def unknown_op_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:

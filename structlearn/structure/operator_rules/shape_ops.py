@@ -1,18 +1,26 @@
-"""Rules for operators that permute, merge, split, or concatenate axes."""
+"""Rules for operators that permute, merge, split, or concatenate axes.
+
+:func:`resolve_products` decides which factor of a reshaped axis is pruned: the heads, and not the channels within each.
+That is known only after the whole forward pass, which fixes most factors. Attention multiplies the channels of a head
+with each other, and the three parts of a fused projection are selected by their numbers.
+"""
 
 from __future__ import annotations
 
 from itertools import pairwise
 from math import prod
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from structlearn.structure.label_tracker import AxisProduct, LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.label_tracker import FIRST_FREE_LABEL, AxisProduct, LabelTracker, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.rule_registry import register_rule
 
 if TYPE_CHECKING:
-    from structlearn.structure.label_union_find import Labels
+    from structlearn.structure.label_tracker import Labels
+
+
+_SPLIT_REASON: Final = "they are split into several axes"
 
 
 @register_rule("permute", "transpose", "t", "transpose_")
@@ -114,9 +122,8 @@ def _split_axis(tracker: LabelTracker, flat: Labels | None, sizes: list[int], *,
     labels: list[Labels | None] = [None] * len(sizes)
     if flat is None:
         return labels
-    why = "they are split into several axes"
     if not data and not tracker.free(flat):  # made of parameters: none of its axes is a constant
-        return [tracker.tied(size, why) if size > 1 else None for size in sizes]
+        return [tracker.tied(size, _SPLIT_REASON) if size > 1 else None for size in sizes]
     grid = flat.reshape(sizes)
     lines = {axis: np.moveaxis(grid, axis, 0).reshape(size, -1) for axis, size in enumerate(sizes) if size > 1}
     for axis, line in lines.items():
@@ -124,7 +131,7 @@ def _split_axis(tracker: LabelTracker, flat: Labels | None, sizes: list[int], *,
             labels[axis] = line[:, 0]
             return labels
     if not lines or not tracker.free(flat):
-        tracker.tie([flat], why)
+        tracker.tie([flat], _SPLIT_REASON)
         return labels
     for axis, line in lines.items():  # equal lines get one label: the batch may have been merged with the heads
         numbers: dict[bytes, int] = {}
@@ -132,7 +139,7 @@ def _split_axis(tracker: LabelTracker, flat: Labels | None, sizes: list[int], *,
         if len(numbers) > 1:
             labels[axis] = tracker.derived(len(numbers), flat)[index]
     tracker.products.append(AxisProduct(grid, labels))
-    tracker.note([flat], "grouped", why)
+    tracker.note([flat], "grouped", _SPLIT_REASON)
     return labels
 
 
@@ -236,3 +243,52 @@ def _pack_sequence_rule(tracker: LabelTracker, call: OperatorCall) -> list[Tenso
     labels = tracker.get(call.args[0]).labels
     tracker.tie(labels[:2], f"{call.name} operates along them")
     return [TensorAxes([None, *labels[2:]], data=True), TensorAxes([None], data=True)]
+
+
+def resolve_products(tracker: LabelTracker) -> None:
+    """Unite the labels of each product with those of one factor, and fix the other factors.
+
+    Products that have no choice go first. Otherwise the outermost factor is taken, and one that only repeats a value
+    last.
+    """
+    waiting = list(tracker.products)
+    while waiting:
+        undecided = []
+        for product in waiting:
+            if len(options := _prunable_factors(tracker, product)) > 1:
+                undecided.append(product)
+            else:
+                _choose_factor(tracker, product, options[0] if options else None)
+        if len(undecided) == len(waiting):
+            product = undecided.pop(0)
+            options = _prunable_factors(tracker, product)
+            _choose_factor(
+                tracker, product, min(options, key=lambda axis: tracker.is_repetition(product.factors[axis]))
+            )
+        waiting = undecided
+
+
+def _prunable_factors(tracker: LabelTracker, product: AxisProduct) -> list[int]:
+    grid = tracker.same.find(product.grid)
+    if grid.min() < FIRST_FREE_LABEL:
+        return []
+    found = []
+    for axis, labels in enumerate(product.factors):
+        if labels is not None and (units := tracker.same.find(labels)).min() >= FIRST_FREE_LABEL:
+            lines = np.moveaxis(grid, axis, 0)
+            if units.min() < units.max() and (lines != lines[:1]).any():
+                found.append(axis)
+    return found
+
+
+def _choose_factor(tracker: LabelTracker, product: AxisProduct, chosen: int | None) -> None:
+    if chosen is None:
+        fixed = tracker.same.find(product.grid).min()  # keep the reason of an axis that is already fixed
+        why = tracker.why[fixed] if fixed < FIRST_FREE_LABEL else _SPLIT_REASON
+        tracker.tie([product.grid.reshape(-1), *product.factors], why)
+        return
+    for axis, labels in enumerate(product.factors):
+        if axis != chosen:
+            tracker.tie([labels], _SPLIT_REASON)
+        elif labels is not None:
+            tracker.same.unite(np.moveaxis(product.grid, axis, 0).reshape(len(labels), -1), labels[:, None])

@@ -36,7 +36,7 @@ from structlearn.torch_utils.unfused_kernels import unfused_kernels
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from structlearn.structure.layout import Layout
+    from structlearn.structure.coupled_sets import Layout
     from structlearn.structure.module_calls import ModuleCall
     from structlearn.structure.residual_blocks import Block
 

@@ -18,7 +18,7 @@ from structlearn.structure.unreached.unreached_layers import guess_protections, 
 if TYPE_CHECKING:
     from torch import nn
 
-    from structlearn.structure.layout import Layout
+    from structlearn.structure.coupled_sets import Layout
 
 _DECODING_METHODS: Final = ("decode", "sample", "generate")
 

@@ -25,7 +25,7 @@ from structlearn.torch_utils.transposed_linear import TransposedLinear
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from structlearn.structure.layout import Layout
+    from structlearn.structure.coupled_sets import Layout
     from structlearn.structure.module_calls import ShapeLabels
 
 _CONCATENATIONS: Final = frozenset({"cat", "concat", "concatenate", "hstack"})

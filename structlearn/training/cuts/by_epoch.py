@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from structlearn.pruning.cut_decision import Decision, decide_cut
 from structlearn.pruning.cut_forecast import CutForecast
-from structlearn.pruning.penalty_pruner import StrengthPruner
+from structlearn.pruning.pruner import StrengthPruner
 from structlearn.torch_utils.example_inputs import call_with_arguments, example_arguments
 from structlearn.training.cuts.base import Cuts
 

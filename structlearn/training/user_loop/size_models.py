@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from structlearn.arguments.sizes import find_size
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
-from structlearn.structure.cut_copies import deep_copy
-from structlearn.structure.surgery import collect_optimizer_state
+from structlearn.structure.surgery import collect_optimizer_state, deep_copy
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.restore_state import preserve_rng_state
 from structlearn.torch_utils.train_eval_modes import eval_modules

@@ -5,7 +5,7 @@ from torch import nn
 
 from structlearn.arguments.sizes import Size
 from structlearn.budget import BudgetPruner, CutSchedule, SizeLimit
-from structlearn.budget.taylor import MEMORY
+from structlearn.budget.importance import MEMORY
 from structlearn.structure import Structure
 
 X = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))

@@ -12,7 +12,7 @@ from torch.optim import SGD, AdamW
 
 from structlearn import methods as m
 from structlearn import prepare
-from structlearn.budget.strength_control import Reading, SteeringSchedule, strength_factor
+from structlearn.budget.target_pruner import Reading, SteeringSchedule, strength_factor
 
 STEPS = 120
 TARGET = {"parameters": 0.3}

@@ -5,7 +5,7 @@ import pytest
 import torch
 from torch import nn
 
-from structlearn.structure.label_union_find import FIRST_FREE_LABEL, LabelUnionFind
+from structlearn.structure.label_tracker import FIRST_FREE_LABEL, LabelUnionFind
 from structlearn.structure.meta_device_shortcuts import OperatorRunner
 from structlearn.torch_utils.model_copy import copy_model
 
