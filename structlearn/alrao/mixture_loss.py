@@ -41,7 +41,21 @@ def mixture_loss(task: Task, outputs: Tensor, targets: Tensor, posterior: Tensor
     return loss, likelihoods
 
 
-class _HardLabelLoss(torch.autograd.Function):
+class _ClosedFormLoss(torch.autograd.Function):
+    """A loss whose forward pass computes its gradients, and saves them by :func:`_save_gradients`."""
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        """Return the saved gradients times the loss's; refuse create_graph=True, as second derivatives are missing."""
+        if torch.is_grad_enabled():
+            raise RuntimeError("the mixture's loss has first derivatives only; call backward without create_graph")
+        saved, gradient = ctx.saved_tensors[0], gradients[0]
+        if is_on_host(gradient) and to_backend_array(gradient) == 1.0:  # backward was called on this loss itself
+            return saved, None, None
+        return saved * gradient, None, None
+
+
+class _HardLabelLoss(_ClosedFormLoss):
     @staticmethod
     def forward(ctx: Any, outputs: Tensor, targets: Tensor, posterior: Tensor) -> tuple[Tensor, Tensor]:
         """Compute the loss for softmax outputs and one right class."""
@@ -67,12 +81,8 @@ class _HardLabelLoss(torch.autograd.Function):
         ctx.mark_non_differentiable(likelihoods)
         return loss, likelihoods
 
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        return _scaled_gradients(ctx, gradients[0]), None, None
 
-
-class _SoftLabelLoss(torch.autograd.Function):
+class _SoftLabelLoss(_ClosedFormLoss):
     @staticmethod
     def forward(ctx: Any, outputs: Tensor, targets: Tensor, posterior: Tensor) -> tuple[Tensor, Tensor]:
         """Compute the loss for softmax outputs and a probability for each class."""
@@ -85,12 +95,8 @@ class _SoftLabelLoss(torch.autograd.Function):
         ctx.mark_non_differentiable(likelihoods)
         return loss, likelihoods
 
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        return _scaled_gradients(ctx, gradients[0]), None, None
 
-
-class _GaussianLoss(torch.autograd.Function):
+class _GaussianLoss(_ClosedFormLoss):
     @staticmethod
     def forward(ctx: Any, outputs: Tensor, targets: Tensor, posterior: Tensor) -> tuple[Tensor, Tensor]:
         """Compute the loss for normal densities of variance 1 around each output."""
@@ -101,10 +107,6 @@ class _GaussianLoss(torch.autograd.Function):
             _save_gradients(ctx, errors, responsibilities, excluded)
         ctx.mark_non_differentiable(likelihoods)
         return loss, likelihoods
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        return _scaled_gradients(ctx, gradients[0]), None, None
 
 
 def _mix_likelihoods(log_p: Tensor, posterior: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
@@ -158,15 +160,3 @@ def _save_gradients(ctx: Any, per_head: Tensor, responsibilities: Tensor, exclud
     both = per_head.new_empty(2, *per_head.shape)
     torch.mul(torch.div(per_head, per_head.shape[1], out=both[1]), responsibilities.unsqueeze(-1), out=both[0])
     ctx.save_for_backward(both)
-
-
-def _scaled_gradients(ctx: Any, gradient: Tensor) -> Tensor:
-    """Return the saved gradients times `gradient`; refuse create_graph=True, as second derivatives are missing."""
-    if torch.is_grad_enabled():
-        raise RuntimeError("the mixture's loss has first derivatives only; call backward without create_graph")
-    saved: Tensor = ctx.saved_tensors[0]
-    if (
-        is_on_host(gradient) and to_backend_array(gradient) == 1.0
-    ):  # as always if backward is called on this loss itself
-        return saved
-    return saved * gradient
