@@ -104,8 +104,7 @@ class Alrao(nn.Module, ModelTraits):
         self.model = model
         new = Heads(layer, heads, same=same).to(layer.weight)
         new.train(model.training)  # the heads are new, and are trained whatever the layer's mode
-        parent, _, leaf = self.head.rpartition(".")
-        setattr(model.get_submodule(parent), leaf, new)
+        model.set_submodule(self.head, new)
         self.__dict__["_heads"] = new  # a reference, not a second submodule: get_submodule takes 5 us a step
         self.switch = Switch(heads, theta=theta, per=per).to(layer.weight.device)
         self.register_buffer("_evidence", torch.zeros(heads + 2, dtype=torch.float64), persistent=False)
@@ -257,9 +256,8 @@ class Alrao(nn.Module, ModelTraits):
     def best(self) -> nn.Module:
         """Return a copy of the plain model, whose output layer is the head with the highest posterior."""
         plain = copy.deepcopy(self.model)
-        parent, _, leaf = self.head.rpartition(".")
         layer = self.heads.plain(self.best_head())
-        setattr(plain.get_submodule(parent), leaf, layer.train(self.training))
+        plain.set_submodule(self.head, layer.train(self.training))
         return plain
 
     keep_head = keep

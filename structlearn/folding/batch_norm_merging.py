@@ -101,11 +101,11 @@ def _try_merging(
     with ExitStack() as undo:
         for name, layer_name in pairs.items():
             layer, norm = model.get_submodule(layer_name), model.get_submodule(name)
-            parent, _, leaf = name.rpartition(".")
-            for owner, key in ((layer, "weight"), (layer, "bias"), (model.get_submodule(parent), leaf)):
-                undo.callback(setattr, owner, key, getattr(owner, key))
+            undo.callback(setattr, layer, "weight", layer.weight)
+            undo.callback(setattr, layer, "bias", layer.bias)
+            undo.callback(model.set_submodule, name, norm)
             found[name] = _merge_pair(layer_name, layer, norm)
-            setattr(model.get_submodule(parent), leaf, nn.Identity().eval())
+            model.set_submodule(name, nn.Identity().eval())
         if not reference.matches(model, TOLERANCE):
             return False
         undo.pop_all()

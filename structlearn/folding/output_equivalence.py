@@ -109,7 +109,8 @@ class ReferenceOutputs:
         given = inputs.clone() if isinstance(inputs, Tensor) else inputs
         with use_buffer_copies(model):
             seed_generators(model, seed)
-            return list(_nonempty_tensors((call or self._call)(model, given)))
+            outputs = (call or self._call)(model, given)
+        return [tensor for tensor in iter_tensors(outputs) if tensor.numel()]
 
 
 def _error_scales(outputs: Tensor) -> Tensor:
@@ -133,10 +134,6 @@ def _random_batches(model: nn.Module, example: Tensor) -> Iterator[Tensor]:
         else:
             yield torch.randint(tokens, shape, generator=generator, device="cpu").to(example)
             yield torch.randint(2, shape, generator=generator, device="cpu").to(example)
-
-
-def _nonempty_tensors(outputs: Any) -> Iterator[Tensor]:
-    return (tensor for tensor in iter_tensors(outputs) if tensor.numel())
 
 
 def _to_cpu_double(output: Tensor) -> Tensor:

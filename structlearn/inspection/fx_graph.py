@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections import Counter
 from threading import Lock
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import torch
 from torch import Tensor, fx, nn
@@ -131,13 +131,7 @@ def last_layer(model: nn.Module, kinds: tuple[type[nn.Module], ...]) -> str | No
 def _input_nodes(node: fx.Node) -> list[fx.Node]:
     """Return the nodes among a node's arguments, in order, including those in lists."""
     found: list[fx.Node] = []
-
-    def visit(argument: Any) -> Any:
-        found.append(argument)
-        return argument
-
-    fx.map_arg(node.args, visit)
-    fx.map_arg(node.kwargs, visit)
+    fx.map_arg((node.args, node.kwargs), found.append)
     return found
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import prod
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import torch
@@ -135,7 +136,4 @@ def _count_groups(layer: PenalizedLayer, side: Side) -> int:
     """Return the number of groups in a layer."""
     entries = layer.entries[side]
     whole = layer.tensor if entries.parts == 1 else layer.tensor.unflatten(0, (entries.parts, -1))
-    count = 1
-    for axis in entries.axes:
-        count *= whole.shape[axis]
-    return count
+    return prod(whole.shape[axis] for axis in entries.axes)

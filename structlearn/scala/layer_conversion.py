@@ -277,5 +277,4 @@ def _append_batch_norm(model: nn.Module, name: str) -> None:
     layer = model.get_submodule(name)
     assert isinstance(layer, Scaled)
     norm = BATCH_NORMS[layer.plain](len(layer.weight)).to(layer.weight)
-    parent, _, leaf = name.rpartition(".")
-    setattr(model.get_submodule(parent), leaf, nn.Sequential(layer, norm.train(layer.training)))
+    model.set_submodule(name, nn.Sequential(layer, norm.train(layer.training)))

@@ -72,8 +72,7 @@ def fold(model: nn.Module) -> nn.Module:
     for name, layers in found.items():
         for layer, forward in layers:
             (scale_inputs if forward else scale_outputs)(layer, standalone[name].factor)
-        parent, _, leaf = name.rpartition(".")
-        setattr(model.get_submodule(parent), leaf, nn.Identity())
+        model.set_submodule(name, nn.Identity())
     for _, layer, heads in after_heads:
         scale_inputs(layer, heads.factor)
         detach_head_switch(layer)

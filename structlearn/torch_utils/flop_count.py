@@ -18,7 +18,7 @@ from structlearn.torch_utils.example_inputs import (
     call_with_arguments,
     example_arguments,
 )
-from structlearn.torch_utils.restore_state import trial_pass
+from structlearn.torch_utils.restore_state import override_attribute, trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
 if TYPE_CHECKING:
@@ -87,11 +87,9 @@ def batch_size_of(arguments: tuple[Any, ...]) -> int:
 @contextmanager
 def _countable_kernels() -> Iterator[None]:
     """Turn off the fused kernels for recurrent layers and attention, for which the counter has no formula."""
-    backends = torch.backends
-    before = backends.mkldnn.enabled, backends.cudnn.enabled
-    backends.mkldnn.enabled = backends.cudnn.enabled = False  # type: ignore[assignment]
-    try:
-        with plain_attention_kernels():
-            yield
-    finally:
-        backends.mkldnn.enabled, backends.cudnn.enabled = before
+    with (
+        override_attribute(torch.backends.mkldnn, "enabled", value=False),
+        override_attribute(torch.backends.cudnn, "enabled", value=False),
+        plain_attention_kernels(),
+    ):
+        yield

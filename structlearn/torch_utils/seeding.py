@@ -4,18 +4,14 @@ This module alone creates a run's streams, and every random number of a run come
 or adding a new purpose, leaves the numbers of all other purposes unchanged.
 """
 
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 import numpy as np
 import numpy.typing as npt
 
 Uniforms = npt.NDArray[np.float64]
 
-# The index in this tuple identifies the stream: append, never reorder.
-PURPOSES = (
-    "init", "split", "subset", "order", "augment", "forward", "exchange", "test", "heads", "rates", "pruning", "data",
-    "probe", "sparsity", "landscape", "spectrum", "teacher",
-)  # fmt: skip
+# The index in this list identifies the stream: append, never reorder.
 Purpose = Literal[
     "init",
     "split",
@@ -35,6 +31,7 @@ Purpose = Literal[
     "spectrum",
     "teacher",
 ]
+PURPOSES = get_args(Purpose)
 
 
 def seed_for(seed: int, purpose: Purpose, *keys: int) -> int:
