@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from itertools import chain
 from typing import Any, Final
 
 import numpy as np
@@ -50,7 +49,7 @@ from structlearn.torch_utils.example_inputs import (
     place_arguments,
 )
 from structlearn.torch_utils.model_copy import copy_model
-from structlearn.torch_utils.restore_state import preserve_rng_state
+from structlearn.torch_utils.restore_state import model_device, preserve_rng_state
 from structlearn.torch_utils.unfused_kernels import UNFUSED_CELLS, unfused_kernels
 
 OUTPUT_REASON: Final = "they are the model's output"
@@ -205,7 +204,7 @@ def trace_channels(model: nn.Module, example: Example) -> TraceResult:
         ValueError: the model cannot be copied, cannot be run with the example, or returns no tensor.
     """
     arguments = example_arguments(model, example)
-    device = next((each.device for each in chain(model.parameters(), model.buffers())), torch.device("cpu"))
+    device = model_device(model)
     with preserve_rng_state(device), unfused_kernels(model):  # training draws random numbers
         try:
             traced = _trace_model(copy_model(model, "meta"), arguments_to_device(arguments, "meta"))

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-from itertools import chain
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -23,11 +22,11 @@ from structlearn.structure.surgery import cut_tensors
 from structlearn.torch_utils.attention import use_prunable_attention
 from structlearn.torch_utils.example_inputs import call_with_arguments, place_arguments
 from structlearn.torch_utils.model_copy import copy_model
-from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state
+from structlearn.torch_utils.restore_state import model_device, preserve_python_rng_state, preserve_rng_state
 from structlearn.torch_utils.unfused_kernels import unfused_kernels
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     from structlearn.structure.channel_tracing import TraceResult
     from structlearn.structure.coupled_sets import Layout
@@ -57,6 +56,13 @@ class _ShapeRecorder(TorchDispatchMode):
         return output
 
 
+@contextmanager
+def trial_context(model: nn.Module, device: torch.device) -> Iterator[None]:
+    """Return the context for runs of a model's cut copies, which leaves the random generators as they were."""
+    with preserve_rng_state(device), preserve_python_rng_state(), unfused_kernels(model), torch.no_grad():
+        yield
+
+
 def skippable_blocks(
     model: nn.Module, arguments: tuple[Any, ...], traced: TraceResult, blocks: dict[str, Block]
 ) -> dict[str, Block]:
@@ -64,8 +70,7 @@ def skippable_blocks(
     if not blocks:
         return {}
     trial = copy_model(model, "meta" if traced.on_meta else None)
-    device = next((each.device for each in chain(trial.parameters(), trial.buffers())), torch.device("cpu"))
-    arguments = place_arguments(model, arguments, device)
+    arguments = place_arguments(model, arguments, model_device(trial))
 
     def skip(names: list[str]) -> list[str]:
         modules = [trial.get_submodule(name) for name in names]
@@ -79,7 +84,7 @@ def skippable_blocks(
             module.forward = forward
         return [*skip(names[:half]), *skip(names[half:])] if (half := len(names) // 2) else []
 
-    with preserve_rng_state(device), preserve_python_rng_state(), unfused_kernels(model), torch.no_grad():
+    with trial_context(model, model_device(trial)):
         return {name: blocks[name] for name in skip(list(blocks))}
 
 
@@ -97,8 +102,7 @@ class TrialCut:
         traced = layout.traced
         self.layout, self.widths = layout, widths
         self.model = copy_model(model, "meta" if traced.on_meta else None)
-        held = chain(model.parameters(), model.buffers())
-        self._device = next((each.device for each in held), torch.device("cpu"))
+        self._device = model_device(model)
         self._arguments = place_arguments(model, arguments, "meta" if traced.on_meta else self._device)
         plan = Plan({name: tuple(range(width)) for name, width in widths.items()})
         cut = Cut(plan, 1, layout.axes, layout.sets, dict(self.model.named_parameters()))
@@ -124,7 +128,7 @@ class TrialCut:
         traced = self.layout.traced
         self._history, self._running, self._calls, self._shapes = [], [], {}, _ShapeRecorder()
         try:
-            with preserve_rng_state(self._device), preserve_python_rng_state(), unfused_kernels(self.model):
+            with trial_context(self.model, self._device):
                 outputs = self._outputs(training=False)
                 for output, shape in zip(outputs, traced.outputs, strict=True):
                     if output.shape != shape:
@@ -136,7 +140,6 @@ class TrialCut:
             return Failure(self._history, self._running, f"it fails when its layers are smaller ({error})")
         return None
 
-    @torch.no_grad()
     def _outputs(self, *, training: bool) -> list[Tensor]:
         self.model.train(training)
         with self._shapes:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import re
-from contextlib import contextmanager
 from itertools import chain, product
 from operator import attrgetter
 from types import CodeType
@@ -19,6 +18,7 @@ from structlearn.structure.channel_tracing import output_tensors
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.structure.meta_device_shortcuts import OperatorRunner
 from structlearn.structure.plan import Plan
+from structlearn.structure.trial_cut import trial_context
 from structlearn.structure.trial_search import trial_widths
 from structlearn.structure.unreached.protection import Evidence, Protection
 from structlearn.structure.unreached.unreached_layers import unreached_layers
@@ -30,8 +30,7 @@ from structlearn.torch_utils.example_inputs import (
     place_arguments,
 )
 from structlearn.torch_utils.model_copy import copy_model
-from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state
-from structlearn.torch_utils.unfused_kernels import unfused_kernels
+from structlearn.torch_utils.restore_state import model_device
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -94,7 +93,7 @@ def try_other_calls(trials: Trials, arguments: tuple[Any, ...]) -> tuple[list[Pr
     calls = list(_other_calls(trials.model, layout, arguments))
     if not calls:
         return protections, reached
-    with trials.context():
+    with trial_context(trials.model, trials.device):
         uncut = trials.cut_copy(Plan())
         seen = [trials.run(uncut, _Call("the example", arguments))]
         for call in calls:
@@ -128,21 +127,8 @@ class Trials:
         self, model: nn.Module, layout: Layout, blocks: Mapping[str, Block], cut: Callable[[nn.Module, Plan], object]
     ) -> None:
         self.model, self.layout, self.blocks, self._cut = model, layout, blocks, cut
-        self.device = next(
-            (tensor.device for tensor in chain(model.parameters(), model.buffers())), torch.device("cpu")
-        )
+        self.device = model_device(model)
         self._meta = "meta" if layout.traced.on_meta else None
-
-    @contextmanager
-    def context(self) -> Iterator[None]:
-        """Return the context for all runs, which leaves the random generators as they were."""
-        with (
-            preserve_rng_state(self.device),
-            preserve_python_rng_state(),
-            unfused_kernels(self.model),
-            torch.no_grad(),
-        ):
-            yield
 
     def cut_copy(self, plan: Plan) -> nn.Module:
         """Return a copy in evaluation mode after this plan."""
