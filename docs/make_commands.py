@@ -9,7 +9,7 @@ from website.entries import Entry, markdown
 
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.jobs.cli import app
-from structlearn.jobs.cli.override_command import OverrideCommand
+from structlearn.jobs.cli.shared_options import OverrideCommand
 
 _EXIT_CODES = f"""\
 ## Exit codes

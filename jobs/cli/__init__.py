@@ -11,11 +11,9 @@ from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.recovery.resource_errors import explain_disk_error, explain_memory_error
 from structlearn.hpc.runtime.console import print_notice, redirect_to_devnull
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.jobs.cli import analysis_commands, epilogs, model_epilogs, run_commands, sweep_commands
+from structlearn.jobs.cli import analysis_commands, epilogs, run_commands, sweep_commands
 from structlearn.jobs.cli.data_commands import data, data_info, data_pack, data_sets, data_verify
-from structlearn.jobs.cli.override_command import OverrideCommand
-from structlearn.jobs.cli.path_expansion import PathExpandingTyper
-from structlearn.jobs.cli.shared_options import Cluster, Progress, UsageError
+from structlearn.jobs.cli.shared_options import Cluster, OverrideCommand, PathExpandingTyper, Progress, UsageError
 
 __all__ = ["Cluster", "Progress", "app", "data", "data_info", "data_pack", "data_sets", "data_verify", "main"]
 
@@ -50,9 +48,9 @@ cancel = _runs(epilog=epilogs.CANCEL)(sweep_commands.cancel)
 clean = _runs(epilog=epilogs.CLEAN)(sweep_commands.clean)
 report = _results(epilog=epilogs.REPORT)(analysis_commands.report)
 collect = _results(epilog=epilogs.COLLECT)(sweep_commands.collect)
-evaluate = _results(cls=OverrideCommand, epilog=model_epilogs.EVALUATE)(run_commands.evaluate)
-predict = _results(epilog=model_epilogs.PREDICT)(run_commands.predict)
-export = _results(epilog=model_epilogs.EXPORT)(run_commands.export)
+evaluate = _results(cls=OverrideCommand, epilog=epilogs.EVALUATE)(run_commands.evaluate)
+predict = _results(epilog=epilogs.PREDICT)(run_commands.predict)
+export = _results(epilog=epilogs.EXPORT)(run_commands.export)
 signal = _diagnostics(cls=OverrideCommand, epilog=epilogs.SIGNAL)(analysis_commands.signal)
 landscape = _diagnostics(epilog=epilogs.LANDSCAPE)(analysis_commands.landscape)
 # Not bound to a name: `cli.spectrum` is a released module path.

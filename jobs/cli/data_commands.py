@@ -6,9 +6,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.cli.model_epilogs import DATA_PACK
-from structlearn.jobs.cli.path_expansion import PathExpandingTyper
-from structlearn.jobs.cli.shared_options import JsonFlag
+from structlearn.jobs.cli.epilogs import DATA_PACK
+from structlearn.jobs.cli.shared_options import JsonFlag, PathExpandingTyper
 
 if TYPE_CHECKING:
     from structlearn.hpc.config.sections.data_images import ImageColumns

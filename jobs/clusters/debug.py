@@ -18,9 +18,8 @@ from structlearn.hpc.runtime.console import SafeOutput, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.jobs.clusters.launchers import launcher_of
-from structlearn.jobs.ranks.job_controller import classify_attempt, newest_checkpoint_name
+from structlearn.jobs.ranks.job_controller import classify_attempt, limit_requeues, newest_checkpoint_name
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
-from structlearn.jobs.ranks.requeue_limit import limit_requeues
 from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt
 from structlearn.jobs.sweep.provenance import code_version

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.runtime.errors import RunError
-from structlearn.jobs.clusters import sbatch, slurm_cli
+from structlearn.jobs.clusters import slurm_cli
 from structlearn.jobs.clusters.slurm_cli import require_command, run_slurm_command
 from structlearn.jobs.sweep.job_names import (
     CLUSTER_VARIABLE,
@@ -44,7 +44,7 @@ def submit_jobs(
         RunError: SLURM is not available, or rejects the jobs.
     """
     require_command("sbatch")
-    sbatch.check_log_folder(logs)
+    slurm_cli.check_log_folder(logs)
     configs = slurm_cli.cluster_configs(resources)
     limit = min(slurm_cli.array_size_limit(config)[0] for config in configs)
     # Where there are several clusters, the next shell or login node may have another default.
@@ -63,7 +63,7 @@ def submit_jobs(
 
 def _submit_array(
     calls: Sequence[Callable[[], object]], resources: Resources, logs: Path, name: str, default: str
-) -> tuple[list[str], sbatch.QueueFullError | None]:
+) -> tuple[list[str], slurm_cli.QueueFullError | None]:
     """Submit one array, or as much of it as fits; return (the job names, the error if not all were accepted).
 
     `default` is the cluster to put in the job names unless sbatch reports another; if empty, names have no cluster.
@@ -77,12 +77,14 @@ def _submit_array(
     while True:
         text = _batch_script(resources, folder, name, size)
         file.write_bytes(os.fsencode(text))
-        env = sbatch.sbatch_environment([*re.findall(r"^#SBATCH --([\w-]+)", text, re.MULTILINE), *resources.sbatch])
+        env = slurm_cli.sbatch_environment([*re.findall(r"^#SBATCH --([\w-]+)", text, re.MULTILINE), *resources.sbatch])
         try:
-            number, cluster = sbatch.submit_script(file, env)
+            number, cluster = slurm_cli.submit_script(file, env)
             break
         except RunError as error:
-            if isinstance(error, sbatch.QueueFullError) and (size := sbatch.largest_accepted_array(file, env, size)):
+            if isinstance(error, slurm_cli.QueueFullError) and (
+                size := slurm_cli.largest_accepted_array(file, env, size)
+            ):
                 full = error
                 continue
             file.unlink()
@@ -130,7 +132,7 @@ def submit_job(call: Callable[[], object], resources: Resources, logs: Path, nam
 
 def preview_scripts(resources: Resources, logs: Path, name: str, count: int) -> str:
     """Return the batch scripts of `count` jobs, one for each array. This works without SLURM, too."""
-    sbatch.check_log_folder(logs)
+    slurm_cli.check_log_folder(logs)
     try:
         limit = array_limit(resources)
     except RunError:  # the limit is not known here: assume one array

@@ -10,8 +10,7 @@ from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import ClusterName, query_run_states
-from structlearn.jobs.commands.submit import SUBMITTABLE_STATES, submit_runs
-from structlearn.jobs.commands.submit_search import continue_search
+from structlearn.jobs.commands.submit import SUBMITTABLE_STATES, continue_search, submit_runs
 from structlearn.jobs.sweep.attempts import RETRIED, append_mark
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.search.state import SearchState

@@ -13,15 +13,17 @@ from rich.text import Text
 
 from structlearn.hpc.runtime.console import SafeOutput, print_line
 from structlearn.jobs.clusters.run_watcher import RunWatcher, Snapshot, is_run_folder, open_watcher
-from structlearn.jobs.commands import status_halving
 from structlearn.jobs.commands.status_follow import follow_runs
-from structlearn.jobs.commands.status_search import render_search, summarize_search
 from structlearn.jobs.commands.status_summary import (
     crash_output,
     error_messages,
     group_messages,
+    render_halving,
+    render_search,
     single_run_advice,
     status_headline,
+    summarize_halving,
+    summarize_search,
     sweep_advice,
 )
 from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, runs_table
@@ -47,7 +49,7 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
     snapshot = follow_runs(path, watcher, console) if follow else watcher.poll()
     halving = None
     if snapshot.halving and not is_run_folder(path):
-        halving = status_halving.summarize_halving(snapshot.halving, snapshot.states)
+        halving = summarize_halving(snapshot.halving, snapshot.states)
     state = SearchState.read(watcher.sweep) if watcher.sweep and not is_run_folder(path) else None
     search = summarize_search(state, snapshot.states) if state else None
     if as_json:
@@ -63,7 +65,7 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
     elif console is not None:
         _print_table(console, path, snapshot, None if everything else MAX_ROWS, curves=follow)
         if halving:
-            console.print(status_halving.render_halving(halving))
+            console.print(render_halving(halving))
         if search:
             console.print(render_search(search, path, snapshot), soft_wrap=True)
         _print_messages(console, path, watcher, snapshot)

@@ -15,8 +15,13 @@ from rich.live import Live
 from rich.text import Text
 
 from structlearn.jobs.clusters.run_watcher import RunWatcher, Snapshot
-from structlearn.jobs.commands import status_halving
-from structlearn.jobs.commands.status_summary import error_messages, group_messages, status_headline
+from structlearn.jobs.commands.status_summary import (
+    describe_best,
+    error_messages,
+    group_messages,
+    status_headline,
+    summarize_halving,
+)
 from structlearn.jobs.commands.status_table import STATE_COLORS, by_urgency, curve_levels, table_in_order
 from structlearn.jobs.sweep.run_states import RunStatus
 
@@ -125,9 +130,7 @@ class _ScreenView:
             return
         is_new = self._drawn is None or snapshot.halving is not self._drawn[0].halving  # the summary reads records
         if is_new and snapshot.halving is not None and len(snapshot.states) > 1:
-            self._best = status_halving.describe_best(
-                status_halving.summarize_halving(snapshot.halving, snapshot.states)
-            )
+            self._best = describe_best(summarize_halving(snapshot.halving, snapshot.states))
         self._drawn = snapshot, console.size
         screen = render_screen(console, self._path, snapshot, self._watcher.pending_reasons(snapshot), self._best)
         self._live.update(screen, refresh=True)

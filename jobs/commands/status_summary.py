@@ -1,15 +1,29 @@
-"""The text around the table of ``structlearn status``: counts, errors, and the commands that help."""
+"""The text around the table of ``structlearn status``.
 
+It has counts, errors, and the commands that help. Halving adds its rungs, and a search with TPE how far it is; both
+name the best setting so far.
+"""
+
+import re
 import shlex
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
+from rich import box
+from rich.console import Group
+from rich.table import Table
 from rich.text import Text
 
 from structlearn.hpc.run_folder import CONFIG_FILE
+from structlearn.jobs.clusters.run_watcher import Snapshot
 from structlearn.jobs.commands.status_table import STATE_COLORS, displayed_state, printable
+from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, Halving, Rung, mean_score
+from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.run_states import RunStatus, count_states
+from structlearn.jobs.sweep.script_results import script_answer
+from structlearn.jobs.sweep.search.state import SearchState
 
 MAX_MESSAGES: Final = 10
 """Maximum number of distinct messages shown. Each lists up to `MAX_NAMED_RUNS` runs."""
@@ -89,3 +103,128 @@ def single_run_advice(run_dir: Path, state: RunStatus) -> str:
         return ""
     command = shlex.join(["structlearn", "train", str(run_dir / CONFIG_FILE), "--run_dir", str(run_dir)])
     return f"{command}   resumes it\n"
+
+
+def summarize_halving(halving: HalvingState, states: Sequence[RunStatus]) -> dict[str, Any]:
+    """Return the rule, the rungs, and the best setting of the highest rung that has one, as plain values."""
+    planned = {run: trial.epochs for run, trial in halving.trials.items() if not trial.aside}
+    labels = {state.id: state.label for state in states}
+    standing = halving.refresh_and_decide(states)
+    competing = [halving.trials[run] for run in planned]
+    comparable = not any(trial.incomparable for trial in competing)
+    rungs: list[dict[str, Any]] = [
+        {
+            "epochs": rung.epochs,
+            "reached": len(rung.ranked),
+            "promoted": len(rung.promoted),
+            "best": _best_setting(halving.rule, rung, level, labels) if comparable else None,
+        }
+        for level, rung in enumerate(standing.rungs)
+    ]
+    script = {}
+    if halving.rule.mode and planned:
+        script["answer"] = script_answer(halving.folder.run_dir(next(iter(planned))), halving.rule.column)
+    return asdict(halving.rule) | {
+        **script,
+        "rungs": rungs,
+        "best": next((rung["best"] for rung in reversed(rungs) if rung["best"]), None),
+        "epochs_trained": sum(state.epoch for state in states if state.id in planned),
+        "epochs_without": sum(planned.values()),
+        **({"note": LOSSES_DIFFER} if any(trial.loss_column != "valid_loss" for trial in competing) else {}),
+    }
+
+
+def _best_setting(rule: Halving, rung: Rung, level: int, labels: Mapping[str, str]) -> dict[str, Any] | None:
+    setting = rung.ranked[0] if rung.ranked else []
+    lost, value, loss = mean_score(setting, level)
+    if lost >= 1:
+        return None
+    label = labels.get(setting[0].id, "")
+    metric = rule.metric or rule.column
+    if metric == "valid_accuracy" and not value and rule.mode is None:  # custom data may turn out to be a regression
+        metric = "valid_loss"
+    return {
+        "label": re.sub(r"(^| )seed=\d+", "", label).strip() if len(setting) > 1 else label,
+        "runs": [trial.id for trial in setting],
+        "epochs": rung.epochs,
+        "metric": metric,
+        "score": loss if metric == "valid_loss" else value,
+    }
+
+
+def render_halving(about: Mapping[str, Any]) -> Group:
+    """Render the result of :func:`summarize_halving` for the terminal."""
+    planned = f" of {about['epochs_without']:,}" if about["epochs_without"] else ""  # a script need not say
+    head = printable(
+        f"halving by {about['metric']}: 1 in {about['factor']} settings is promoted; "
+        f"{about['epochs_trained']:,}{planned} epochs trained"
+    )
+    head += f"\n{about['note']}" if "note" in about else ""
+    if "answer" in about:
+        head += f"\na run counts with its value at the rung, and with its {about['answer']} value once it is done"
+    table = Table(box=box.SIMPLE, pad_edge=False, padding=(0, 1, 0, 0))
+    for name in ("epochs", "reached", "promoted", "best"):
+        table.add_column(name, justify="right", no_wrap=True)
+    table.add_column("", overflow="fold")
+    for rung in about["rungs"]:
+        promoted = "" if rung is about["rungs"][-1] else f"{rung['promoted']:,}"
+        cells = (Text(_format_score(rung["best"])), Text(printable(rung["best"]["label"]))) if rung["best"] else ()
+        table.add_row(f"{rung['epochs']:,}", f"{rung['reached']:,}", promoted, *cells)
+    return Group(Text(head), table, *([Text(describe_best(about))] if about["best"] else []))
+
+
+def describe_best(about: Mapping[str, Any]) -> str:
+    """Return a line about the best setting in the result of :func:`summarize_halving`; empty if there is none yet."""
+    if not (best := about["best"]):
+        return ""
+    return printable(f"best so far: {_format_score(best)}  {best['label']}  ({', '.join(best['runs'])})")
+
+
+def _format_score(best: Mapping[str, Any]) -> str:
+    name = best["metric"].removeprefix("valid_")
+    return f"{100 * best['score']:.2f} %" if name == "accuracy" else f"{name} {best['score']:.4g}"
+
+
+def summarize_search(search: SearchState, states: Sequence[RunStatus]) -> dict[str, Any]:
+    """Return the progress of a search, and its best setting that is done, as plain values."""
+    labels, done = {state.id: state.label for state in states}, {state.id for state in states if state.kind == "done"}
+    results = [(search.result_of(setting), setting.runs) for setting in search.settings if setting.runs]
+    scored = [(result.score, runs) for result, runs in results if result.state == "done" and result.score is not None]
+    best = None
+    if scored:
+        score, runs = min(scored)
+        shared = [set(labels.get(run, "").split()) for run in runs]
+        words = [word for word in labels.get(runs[0], "").split() if all(word in each for each in shared)]
+        best = {"label": " ".join(words), "runs": runs, "score": search.objective.signed(score)}
+        if search.script:
+            best["answer"] = script_answer(search.folder.run_dir(runs[0]), search.objective.name)
+    unscored = [run for run, result in search.results.items() if run in done and result.state == "failed"]
+    return search.describe() | {
+        "exhausted": search.exhausted,
+        "error": search.error,
+        "unscored": len(unscored),
+        "best": best,
+    }
+
+
+def render_search(about: Mapping[str, Any], path: Path, snapshot: Snapshot) -> Text:
+    """Render the result of :func:`summarize_search`. Under halving, its section names the best setting."""
+    with_best = snapshot.halving is None
+    # With stopped, lost or new runs, the advice at the end of the status names `retry` already.
+    stalled = not snapshot.has_jobs and all(state.kind in {"done", "failed", "paused"} for state in snapshot.states)
+    name, remaining = about["objective"], about["remaining"]
+    text = Text(f"tpe by {name}: {about['drawn']:,} setting(s) drawn")
+    text.append(f", {remaining:,} to come" if remaining else "")
+    text.append("; the space has no other valid one" if about["exhausted"] else "")
+    if (best := about["best"]) and with_best:
+        text.append(f"\nbest so far: {best['score']:.4g}  {best['label']}  ({', '.join(best['runs'])})")
+        if "answer" in best:
+            text.append(f"; each run counts with its {best['answer']} value")
+    if about["unscored"] and not about["best"] and with_best:
+        text.append(f"\nno finished run has a finite {name}, so the settings are random. ", "red")
+        text.append("If the score has another name, submit again with --monitor NAME", "red")
+    if about["error"]:
+        text.append(f"\nno setting could be drawn: {about['error']}", "red")
+    if remaining and stalled:
+        text.append(f"\nstructlearn retry {shlex.quote(str(path))}   continues the search")
+    return text

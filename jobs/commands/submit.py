@@ -1,4 +1,4 @@
-"""``structlearn submit``: submit the missing runs of a sweep to a cluster."""
+"""``structlearn submit``: submit the missing runs of a sweep to a cluster. ``retry`` shares its steps."""
 
 import contextlib
 import itertools
@@ -15,23 +15,24 @@ from typing import Any, Final
 
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
 from structlearn.hpc.runtime.console import print_line, print_notice
-from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
 from structlearn.jobs.clusters.launchers import launcher_named
-from structlearn.jobs.clusters.sbatch import QueueFullError, check_log_folder
-from structlearn.jobs.clusters.slurm_cli import pin_clusters
-from structlearn.jobs.commands.submit_search import check_search, draw_first_settings, save_search
+from structlearn.jobs.clusters.local import jobs_that_fit
+from structlearn.jobs.clusters.slurm_cli import QueueFullError, check_log_folder, pin_clusters
 from structlearn.jobs.sweep.attempts import allow_restart
-from structlearn.jobs.sweep.code_changes import find_edited_modules
 from structlearn.jobs.sweep.defaults import save_defaults_version
-from structlearn.jobs.sweep.expansion import ExpandedSweep, expand_sweep, load_sweep_source
+from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepSource, expand_sweep, load_sweep_source
 from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER
 from structlearn.jobs.sweep.halving_state import HalvingState, plan_halving
-from structlearn.jobs.sweep.provenance import collect_provenance
+from structlearn.jobs.sweep.provenance import collect_provenance, find_edited_modules
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import RunStatus, count_states
-from structlearn.jobs.sweep.search.state import SearchState
+from structlearn.jobs.sweep.search.drawing import advance_search, runs_needing_workers
+from structlearn.jobs.sweep.search.planning import new_search, plan_search
+from structlearn.jobs.sweep.search.state import SearchState, end_search
+from structlearn.jobs.sweep.search.tpe import check_optuna_installed
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
 
 SUBMITTABLE_STATES: Final = frozenset({"new", "stopped", "lost"})
@@ -49,7 +50,7 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         RunError: the cluster rejects the jobs. Jobs that it accepted earlier are recorded.
     """
     source = load_sweep_source(path, overrides)
-    search, expanded = check_search(source, cluster) or (None, expand_sweep(source))
+    search, expanded = _check_search(source, cluster) or (None, expand_sweep(source))
     folder = SweepFolder(expanded.folder)
     if cluster == "slurm":
         check_log_folder(folder.path)
@@ -65,7 +66,7 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
     _print_warnings(expanded)
     launches = _describe_launches(expanded.runs, cluster)
     if dry_run:
-        expanded = draw_first_settings(search) if search else expanded
+        expanded = _draw_first_settings(search) if search else expanded
         _, missing, states = _plan_submission(folder, expanded, search)
         # Also for --json: it finds what the cluster refuses.
         preview = [*_preview_lines(folder, expanded, missing, cluster), *(launches if missing else ())]
@@ -74,11 +75,11 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
             _print_line(text)
         return 0
     with folder.locked():
-        expanded = draw_first_settings(search) if search else expanded
+        expanded = _draw_first_settings(search) if search else expanded
         folder.add_runs(expanded.runs)
         save_defaults_version(folder.path, expanded.defaults_version)
         halving, missing, states = _plan_submission(folder, expanded, search)
-        save_search(folder, search)
+        _save_search(folder, search)
         _save_halving_state(folder, halving, promote=expanded.halving is not None)
         begun = any(state.epoch or state.kind == "done" for state in states)
         if modules := find_edited_modules(folder, expanded.kind.source_checksums(expanded.runs), begun=begun):
@@ -306,3 +307,64 @@ def _preview_lines(
         count = -(-len(group) // resources.pack)
         yield f"\n--- {count} job(s) of {min(resources.pack, len(group))} run(s), {resources.ranks} rank(s) each"
         yield BACKENDS[cluster].preview(resources, folder.logs.absolute(), folder.path.name, count)
+
+
+def _check_search(source: SweepSource, cluster: ClusterName) -> tuple[SearchState, ExpandedSweep] | None:
+    """Return a sweep file's search and a sample of its runs; None if it has no search. Raises ConfigError."""
+    if source.file.sweep.sampler == "random":
+        return None
+    resources = pin_clusters(source.file.resources) if cluster == "slurm" else source.file.resources
+    search, sample, warnings = new_search(source, resources)
+    search.workers = _count_workers(search, cluster)
+    for warning in warnings:
+        print_notice(warning)
+    return search, sample
+
+
+def _draw_first_settings(search: SearchState) -> ExpandedSweep:
+    """Return the runs that a search has after this submission. Nothing is written. Raises ConfigError."""
+    expanded, dropped = plan_search(search)
+    if dropped:
+        print_notice(
+            f"{dropped:,} earlier setting(s) do not fit this file: the search neither counts nor learns from them"
+        )
+    return expanded
+
+
+def _save_search(folder: SweepFolder, search: SearchState | None) -> None:
+    """Save a submission's search; if it has none, end that of the folder. The caller must hold the sweep's lock."""
+    if search:
+        search.save()
+    elif folder.search_file.exists():
+        end_search(folder)
+        print_notice("this file has no sweep.sampler: tpe, so the folder's search draws no more settings")
+
+
+def continue_search(
+    search: SearchState,
+    halving: HalvingState | None,
+    states: Sequence[RunStatus],
+    runs: list[str],
+    cluster: ClusterName,
+) -> list[str]:
+    """Draw settings until all workers have a run; return the retried `runs` and the others that need a job.
+
+    Raises:
+        ConfigError: Optuna is missing, or no setting can be drawn and there is nothing else to do.
+    """
+    check_optuna_installed()
+    if halving:
+        halving.refresh_changed(states)
+    search.workers = _count_workers(search, cluster)
+    advance_search(search, halving)
+    runs = list(dict.fromkeys([*runs, *runs_needing_workers(search, halving)]))
+    if search.error and not runs:
+        raise ConfigError(search.error)
+    return runs
+
+
+def _count_workers(search: SearchState, cluster: ClusterName) -> int:
+    """Return the size of the pool of jobs: as many as the search wants, and the cluster has room for."""
+    resources = Resources(**search.file["resources"])
+    room = {"debug": 1, "local": jobs_that_fit(resources)} if cluster != "slurm" else {}
+    return max(1, min(search.concurrent_runs, resources.parallel, room.get(cluster, resources.parallel)))

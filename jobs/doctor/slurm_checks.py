@@ -31,8 +31,7 @@ from structlearn.jobs.doctor.slurm_partitions import (
     parse_partitions,
 )
 from structlearn.jobs.ranks.probes import CommandResult, run_with_timeout
-from structlearn.jobs.sweep import site_preset
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.resources import Resources, apply_site_preset
 
 QUERY_TIMEOUT_S: Final = 10.0
 """Timeout for each SLURM query."""
@@ -61,7 +60,7 @@ def check_slurm() -> Iterator[Finding]:
         yield Finding("slurm", "ok", "not here (sinfo is not on the PATH); --ranks starts ranks on this machine")
         return
     try:
-        usual = site_preset.apply_site_preset(Resources(), {})
+        usual = apply_site_preset(Resources(), {})
     except ConfigError as error:
         usual = Resources()
         yield Finding("site preset", "fail", str(error), "fix the file, or remove it")

@@ -1,4 +1,8 @@
-"""The loop inside a job: trains its runs one after another, restarts them after failures, and sets the exit code."""
+"""The loop inside a job, which trains its runs one after another.
+
+It restarts them after failures, and sets the exit code. Requeueing a script has a limit, because it may start from the
+beginning each time and so never finish.
+"""
 
 import math
 import os
@@ -8,6 +12,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -25,10 +30,17 @@ from structlearn.hpc.run_folder import (
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.ranks import fork_server
-from structlearn.jobs.ranks.requeue_limit import limit_requeues
-from structlearn.jobs.scripts.launch_file import is_script_run
+from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.scripts.outcome import ENDED_BY_REQUEST
-from structlearn.jobs.sweep.attempts import Attempt, append_attempt, has_given_up, is_cancelled, read_attempts
+from structlearn.jobs.sweep.attempts import (
+    CONFIG_ERROR_CODE,
+    RETRIED,
+    Attempt,
+    append_attempt,
+    has_given_up,
+    is_cancelled,
+    read_attempts,
+)
 from structlearn.jobs.sweep.log_tail import read_last_line
 from structlearn.jobs.sweep.provenance import code_version
 from structlearn.jobs.sweep.run_queue import RunQueue
@@ -54,6 +66,11 @@ _STOP_SIGNAL_CODES: Final = frozenset({128 + signal.SIGUSR1, 128 + signal.SIGUSR
 
 CommandFactory = Callable[[Path], Sequence[str]]
 """Maps a run's folder to the command that launches its ranks and waits for them."""
+MAX_TIMEOUTS: Final = 2
+"""Default number of requeues in a row at the time limit, without a new checkpoint."""
+MAX_REQUESTS: Final = 20
+"""The same for a script that exits with code 75: it has probably saved a checkpoint of its own."""
+TIME_LIMIT: Final = "time limit"
 
 
 class JobController:
@@ -315,3 +332,44 @@ def _interruptible_sleep(seconds: float, stop: StopRequest) -> None:
     until = time.monotonic() + seconds
     while time.monotonic() < until and not stop.requested:
         time.sleep(0.1)
+
+
+def limit_requeues(run_dir: Path, attempt: Attempt, reached_time_limit: Callable[[], bool]) -> Attempt:
+    """Return an attempt with the `cause` of its stop, or as a final failure if the script must not be requeued again.
+
+    Preemptions do not count: they are no sign that the script needs more time than it has.
+    """
+    if not is_script_run(run_dir):
+        return attempt
+    status = read_status(run_dir)
+    if not status.get("resumes"):  # checkpoints that are never loaded are no progress, also between failures
+        attempt = replace(attempt, place="")
+    if attempt.how != "stopped":
+        return attempt
+    requested = status.get("ended_by") == ENDED_BY_REQUEST
+    attempt = replace(attempt, cause=ENDED_BY_REQUEST if requested else TIME_LIMIT if reached_time_limit() else "")
+    limit = ScriptLaunch.read(run_dir).max_requeues
+    if limit is None:
+        limit = MAX_REQUESTS if status.get("saves_itself") else MAX_TIMEOUTS
+    count = _stops_without_progress([*read_attempts(run_dir), attempt])
+    if not attempt.cause or count <= limit:
+        return attempt
+    what = "asked to be requeued" if requested else "reached its time limit"
+    advice = "" if requested else "raise resources.timeout_min, or "
+    reason = (
+        f"the script {what} {count} time(s) without a new checkpoint of structlearn.job(); {advice}raise max_requeues "
+        f"if it resumes from checkpoints of its own"
+    )
+    write_final_status(run_dir, "failed", reason, CONFIG_ERROR_CODE)
+    return replace(attempt, how="failed", code=CONFIG_ERROR_CODE, reason=reason)
+
+
+def _stops_without_progress(attempts: Sequence[Attempt]) -> int:
+    """Return how many of the latest attempts had a `cause` to stop, since the last new checkpoint, rung or retry."""
+    count = 0
+    for index, attempt in reversed(list(enumerate(attempts))):
+        before = next((each.place for each in reversed(attempts[:index]) if each.job), "")
+        if attempt.how in {RETRIED, "paused"} or (attempt.job and attempt.place != before):
+            break
+        count += bool(attempt.cause)
+    return count

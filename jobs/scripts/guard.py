@@ -33,9 +33,9 @@ from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.hpc.script.protocol import ScriptLog, request_stop
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
+from structlearn.jobs.scripts.outcome import RankExit
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants, live_children, terminate
 from structlearn.jobs.scripts.program_check import search_path
-from structlearn.jobs.scripts.rank_exits import RankExit
 from structlearn.jobs.scripts.rank_variables import lone_environment, node_environment, rank_environment
 
 NODE: Final = "node"

@@ -29,9 +29,17 @@ from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.hpc.script.protocol import ScriptLog, begin_attempt, request_stop
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
-from structlearn.jobs.scripts.outcome import PAUSED, Outcome, decide_outcome, failure, first_unusual_exit
+from structlearn.jobs.scripts.outcome import (
+    PAUSED,
+    Outcome,
+    RankExit,
+    clear_exits,
+    decide_outcome,
+    failure,
+    first_unusual_exit,
+    read_exits,
+)
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants
-from structlearn.jobs.scripts.rank_exits import RankExit, clear_exits, read_exits
 from structlearn.jobs.scripts.rank_variables import reserve_master_address
 
 if TYPE_CHECKING:

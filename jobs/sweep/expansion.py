@@ -19,7 +19,6 @@ from structlearn.hpc.config.loading import load_raw_values
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep import site_preset
 from structlearn.jobs.sweep.defaults import load_defaults_version
 from structlearn.jobs.sweep.halving_rule import Halving, check_trial_count
 from structlearn.jobs.sweep.key_spelling import (
@@ -28,7 +27,7 @@ from structlearn.jobs.sweep.key_spelling import (
     normalize_section_names,
 )
 from structlearn.jobs.sweep.random_search import flatten_space, iter_leaves, sample_settings
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.resources import Resources, apply_site_preset
 from structlearn.jobs.sweep.run_kind import Run, RunKind
 from structlearn.jobs.sweep.run_labels import make_labels
 from structlearn.jobs.sweep.script_runs import ScriptKind, has_command
@@ -267,7 +266,7 @@ def _validate_sections(values: Mapping[str, Any]) -> SweepFile:
         file = _sections_adapter().validate_python(given)
     except ValidationError as error:
         raise ConfigError(explain_validation_error(error, SweepFile)) from None
-    return replace(file, resources=site_preset.apply_site_preset(file.resources, given.get("resources", {})))
+    return replace(file, resources=apply_site_preset(file.resources, given.get("resources", {})))
 
 
 def _normalize_and_draw(

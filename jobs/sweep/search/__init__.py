@@ -1,6 +1,5 @@
 """``sweep.sampler: tpe``: a search that draws its settings as runs end, from the results so far.
 
-parameters.py   a nested search space as flat parameters
 tpe.py          the next setting, from Optuna
 objective.py    the score that is optimized, and the results of runs
 state.py        ``sweep/search.json``

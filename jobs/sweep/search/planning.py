@@ -16,9 +16,8 @@ from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.script_runs import ScriptKind, ScriptRun
 from structlearn.jobs.sweep.search.drawing import draw_setting, expand_settings
 from structlearn.jobs.sweep.search.objective import Objective
-from structlearn.jobs.sweep.search.parameters import find_parameters
 from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
-from structlearn.jobs.sweep.search.tpe import STARTUP_SETTINGS, Result, check_optuna_installed
+from structlearn.jobs.sweep.search.tpe import STARTUP_SETTINGS, Result, check_optuna_installed, find_parameters
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 MAX_SETTINGS: Final = 1000

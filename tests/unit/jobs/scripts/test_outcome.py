@@ -4,8 +4,7 @@ import pytest
 from script_attempts import make_run
 
 from structlearn.hpc.script.protocol import ScriptLog, append_entries, begin_attempt
-from structlearn.jobs.scripts.outcome import decide_outcome
-from structlearn.jobs.scripts.rank_exits import RankExit
+from structlearn.jobs.scripts.outcome import RankExit, decide_outcome
 
 OWN, TOLD = False, True
 

@@ -7,8 +7,7 @@ import pytest
 
 from structlearn.jobs.sweep.random_search import sample_settings
 from structlearn.jobs.sweep.search.objective import mean_result
-from structlearn.jobs.sweep.search.parameters import build_setting, find_parameters
-from structlearn.jobs.sweep.search.tpe import STARTUP_SETTINGS, Result, suggest_setting
+from structlearn.jobs.sweep.search.tpe import STARTUP_SETTINGS, Result, build_setting, find_parameters, suggest_setting
 
 NESTED = {
     "optimizer": {
