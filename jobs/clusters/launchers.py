@@ -143,10 +143,7 @@ def _srun_on_each_node(needs: Resources) -> list[str]:
 def _launcher_words(name: str, ranks: int) -> Sequence[str]:
     """Return mpiexec or torchrun with its options; nothing for other names. Raises ConfigError if it is missing."""
     if name == "mpiexec":
-        try:
-            return mpiexec_command(find_mpiexec(), ranks, [])
-        except ConfigError as error:
-            raise ConfigError(str(error).replace("--ranks", "launcher", 1)) from None
+        return mpiexec_command(find_mpiexec("launcher"), ranks, [], key="launcher")
     if name != "torchrun":
         return ()
     if find_spec("torch"):

@@ -30,13 +30,13 @@ give each of two ranks one core for all its threads, and the same cores to two r
 """
 
 
-def find_mpiexec() -> Path:
-    """Return the mpiexec of this Python environment, else the one on the PATH. Raises ConfigError if there is none."""
+def find_mpiexec(key: str = "--ranks") -> Path:
+    """Return the mpiexec of this Python environment, else that on the PATH. If none, raises ConfigError for `key`."""
     beside = Path(sys.prefix) / "bin" / "mpiexec"
     found = str(beside) if beside.exists() else shutil.which("mpiexec")
     if found is None:
         raise ConfigError(
-            "--ranks: no mpiexec in this Python environment or on the PATH; "
+            f"{key}: no mpiexec in this Python environment or on the PATH; "
             "install an MPI library, for example with pip install 'structlearn[mpich]'"
         )
     return Path(found)
@@ -55,7 +55,9 @@ def check_mpiexec(ranks: int, *, tolerant: bool) -> None:
         mpiexec_command(mpiexec, ranks, [], tolerant=True)
 
 
-def mpiexec_command(mpiexec: Path, ranks: int, program: Sequence[str], *, tolerant: bool = False) -> list[str]:
+def mpiexec_command(
+    mpiexec: Path, ranks: int, program: Sequence[str], *, tolerant: bool = False, key: str = "--ranks"
+) -> list[str]:
     """Return the command that starts ``ranks`` ranks of a program on this machine, for MPICH or Open MPI.
 
     Args:
@@ -63,11 +65,12 @@ def mpiexec_command(mpiexec: Path, ranks: int, program: Sequence[str], *, tolera
         ranks: the number of ranks.
         program: the command line of each rank.
         tolerant: whether the other ranks continue when one dies.
+        key: the option that asked for mpiexec, for error messages.
     """
     try:
         version = subprocess.run([mpiexec, "--version"], capture_output=True, text=True, check=False, timeout=60)
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise ConfigError(f"--ranks: {mpiexec} --version fails ({error}); fix that MPI installation") from None
+        raise ConfigError(f"{key}: {mpiexec} --version fails ({error}); fix that MPI installation") from None
     if any(word in version.stdout + version.stderr for word in _OPEN_MPI_NAMES):
         options = ["--oversubscribe", *(["--allow-run-as-root"] if os.geteuid() == 0 else [])]
         options += [] if any(name in os.environ for name in _BINDING_VARIABLES) else ["--bind-to", "none"]

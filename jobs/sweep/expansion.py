@@ -38,9 +38,12 @@ from structlearn.methods.options import Count, Natural, Text, section
 _Values = dict[Text, Annotated[list[Any], Field(min_length=1)]]
 MAX_RUNS: Final = 100_000
 """Maximum number of combinations in a sweep, including the excluded ones."""
-ALL_EXCLUDED: Final = "sweep.exclude: it excludes every run; remove a rule"
 _MAX_NAMED_RUNS: Final = 3
 """Number of runs listed in the message for a problem that many runs share."""
+
+
+class AllExcludedError(ConfigError):
+    """The rules of `sweep.exclude` leave no run."""
 
 
 @section
@@ -384,7 +387,7 @@ def _expand_runs(source: SweepSource, combinations: Sequence[dict[str, Any]], de
     if problems:
         raise ConfigError(list(_format_problems(problems, file.sweep)))
     if not runs:
-        raise ConfigError(ALL_EXCLUDED)
+        raise AllExcludedError("sweep.exclude: it excludes every run; remove a rule")
     version = kind.defaults_version(list(runs.values()), defaults_version)
     return ExpandedSweep(folder, tuple(runs.values()), repeated, defaults_version=version, kind=kind)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import ALL_EXCLUDED, ExpandedSweep, SweepSource
+from structlearn.jobs.sweep.expansion import AllExcludedError, ExpandedSweep, SweepSource
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.random_search import iter_draws, sample_settings
 from structlearn.jobs.sweep.resources import Resources
@@ -72,13 +72,15 @@ def _check_random_settings(search: SearchState) -> tuple[ExpandedSweep, int, lis
     """Return (the runs of the first valid settings; the most runs of one; a warning about invalid ones)."""
     draws = itertools.islice(iter_draws(search.space, _CHECKED_SETTINGS, search.seed), _CHECKED_SETTINGS)
     settings = list({repr(setting): setting for setting in draws}.values())
-    valid, sizes, problems = [], [], []
+    valid, sizes, problems = [], [], list[str]()
     for setting in settings:
         try:
             sizes.append(len(expand_settings(search, [setting]).runs))
             valid.append(setting)
+        except AllExcludedError:
+            continue
         except ConfigError as error:
-            problems += [problem for problem in error.problems[:1] if problem != ALL_EXCLUDED]
+            problems += error.problems[:1]
     sample = expand_settings(search, valid or settings)
     skipped = f"{len(problems)} of {len(settings)} random settings are invalid, and such settings are skipped"
     return sample, max(sizes), [f"{skipped}; the first: {problem}" for problem in problems[:1]]
