@@ -30,7 +30,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Literal, TextIO, cast
@@ -76,6 +76,16 @@ def has_results(run_dir: Path) -> bool:
 def is_locked(run_dir: Path, name: str = LOCK_FILE) -> bool:
     """Return whether a process has locked the folder, or the given file in it. Nothing is modified."""
     return has_live_owner(run_dir / name)
+
+
+def wait_for_unlock(run_dir: Path, patience_s: float, give_up: Callable[[], bool] = lambda: False) -> bool:
+    """Wait until a run's folder is unlocked, and return whether it is. Killed ranks take a moment to release it."""
+    until = time.monotonic() + patience_s
+    while is_locked(run_dir):
+        if time.monotonic() > until or give_up():
+            return False
+        time.sleep(0.1)
+    return True
 
 
 def watch_locks(run_dirs: Iterable[Path]) -> None:

@@ -7,7 +7,6 @@ from them: a replicated model is stored once, while BatchNorm's statistics and t
 import hashlib
 import json
 import re
-import sys
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,6 +16,7 @@ from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedC
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
 from structlearn.hpc.files.checkpoints.state_tree import unflatten_state
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.script.ranks import ScriptRanks
 from structlearn.hpc.script.script_state import decode_state, encode_state
@@ -57,7 +57,7 @@ def load_checkpoint(run_dir: Path, ranks: ScriptRanks) -> dict[str, Any] | None:
             f"Start as many again, call job.load after init_process_group, or remove the folder to start over"
         )
     for message in loaded.skipped if ranks.rank == 0 else ():
-        _notify(message)
+        print_notice(message)
     return _rank_state(loaded)
 
 
@@ -67,11 +67,7 @@ def _rank_state(loaded: LoadedCheckpoint) -> dict[str, Any]:
 
 
 def _manager(run_dir: Path, ranks: ScriptRanks) -> CheckpointManager:
-    return CheckpointManager(run_dir / CHECKPOINTS_DIR, ranks, "script", KEEP, _notify)
-
-
-def _notify(message: str) -> None:
-    sys.stderr.write(f"structlearn: {message}\n")
+    return CheckpointManager(run_dir / CHECKPOINTS_DIR, ranks, "script", KEEP, print_notice)
 
 
 def _next_number(run_dir: Path) -> int:

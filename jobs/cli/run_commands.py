@@ -1,5 +1,6 @@
 """Arguments of the commands for a single run: ``init``, ``train``, ``evaluate``, ``predict`` and others."""
 
+import json
 from pathlib import Path
 from typing import Annotated
 
@@ -53,17 +54,17 @@ def train(
 
     Runs as one process, with --ranks N, or under mpiexec or srun. Running it again on the same run_dir resumes.
     """
-    from structlearn.jobs.ranks.start_training import run_training
+    from structlearn.hpc.config.loading import config_json_schema
+    from structlearn.jobs.ranks.start_training import print_run_config, run_training
 
-    code = run_training(
-        config,
-        override_args(context, context.args),
-        ranks=ranks,
-        progress=progress,
-        as_json=as_json,
-        print_config=print_config,
-        print_schema=print_schema,
-    )
+    overrides = override_args(context, context.args)
+    code = 0
+    if print_schema:
+        print(json.dumps(config_json_schema(), indent=2))  # noqa: T201 - the output
+    elif print_config:
+        print_run_config(config, overrides, ranks)
+    else:
+        code = run_training(config, overrides, ranks=ranks, progress=progress, as_json=as_json)
     raise typer.Exit(code)
 
 

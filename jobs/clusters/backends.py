@@ -1,7 +1,6 @@
 """The interface behind ``--cluster``, and its three backends: SLURM, this machine, and the current process."""
 
 import re
-import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from itertools import chain
@@ -13,6 +12,7 @@ from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.jobs.clusters import local, slurm
 from structlearn.jobs.clusters.debug import run_once
 from structlearn.jobs.clusters.slurmjob import SlurmJob
+from structlearn.jobs.ranks.probes import run_with_timeout
 from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.job_names import split_job_name
@@ -150,16 +150,13 @@ BACKENDS: Final[dict[ClusterName, ClusterBackend]] = {
 def detect_mpi_plugin() -> str:
     """Return srun's --mpi value for the MPI library that mpi4py loads here. The library is loaded in a subprocess."""
     program = "from mpi4py import rc; rc.initialize = False; from mpi4py import MPI; print(MPI.Get_library_version())"
-    try:
-        done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
-    except subprocess.TimeoutExpired:
-        done = None
-    if done is None or done.returncode:
+    result = run_with_timeout([sys.executable, "-c", program], 60)
+    if not result.ok:
         raise RunError(
             "resources.mpi: mpi4py does not load here, so the srun plugin for its MPI library is unknown; "
             "set resources.mpi, for example to pmi2 (MPICH) or pmix (Open MPI)"
         )
-    return mpi_plugin_for(done.stdout)
+    return mpi_plugin_for(result.out)
 
 
 def mpi_plugin_for(library: str) -> str:

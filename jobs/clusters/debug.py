@@ -47,11 +47,9 @@ def _run_training(run_dir: Path, resources: Resources, rung: int) -> tuple[int, 
     from structlearn.jobs.ranks.start_training import run_training
 
     os.environ[RUNG_VARIABLE] = str(rung)
+    ranks = resources.ranks if resources.ranks > 1 else None
     try:
-        return run_training(
-            run_dir / CONFIG_FILE, ["--run_dir", str(run_dir)], ranks=resources.ranks if resources.ranks > 1 else None,
-            progress="auto", as_json=False, print_config=False, print_schema=False,
-        ), ""  # fmt: skip
+        return run_training(run_dir / CONFIG_FILE, ["--run_dir", str(run_dir)], ranks=ranks, progress="auto"), ""
     except RunError as error:
         print_notice(str(error))
         return error.exit_code, str(error).partition("\n")[0]

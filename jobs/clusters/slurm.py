@@ -46,7 +46,7 @@ def submit_jobs(
     require_command("sbatch")
     slurm_cli.check_log_folder(logs)
     configs = slurm_cli.cluster_configs(resources)
-    limit = min(slurm_cli.array_size_limit(config)[0] for config in configs)
+    limit = _array_limit(configs)
     # Where there are several clusters, the next shell or login node may have another default.
     shared = "slurmdbd" in configs[0].get("AccountingStorageType", "")
     # No registered cluster at all means that the database is down.
@@ -134,7 +134,7 @@ def preview_scripts(resources: Resources, logs: Path, name: str, count: int) -> 
     """Return the batch scripts of `count` jobs, one for each array. This works without SLURM, too."""
     slurm_cli.check_log_folder(logs)
     try:
-        limit = array_limit(resources)
+        limit = _array_limit(slurm_cli.cluster_configs(resources))
     except RunError:  # the limit is not known here: assume one array
         limit = count
     sizes = [min(limit, count - start) for start in range(0, count, limit)]
@@ -270,6 +270,6 @@ def _compress_job_ids(numbers: Sequence[str]) -> list[str]:
     return [f"{array}_[{','.join(indices)}]" if all(indices) else array for array, indices in arrays.items()]
 
 
-def array_limit(resources: Resources | None = None) -> int:
-    """Return the maximum number of jobs in an array, on every cluster that jobs with these resources may go to."""
-    return min(slurm_cli.array_size_limit(config)[0] for config in slurm_cli.cluster_configs(resources or Resources()))
+def _array_limit(configs: Sequence[dict[str, str]]) -> int:
+    """Return the maximum number of jobs in an array, on every cluster with one of these configurations."""
+    return min(slurm_cli.array_size_limit(config)[0] for config in configs)

@@ -18,7 +18,7 @@ from typing import Final
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
-from structlearn.jobs.clusters.launchers import launcher_of, srun_prefix
+from structlearn.jobs.clusters.launchers import launcher_of
 from structlearn.jobs.clusters.slurm import submit_job
 from structlearn.jobs.clusters.slurm_cli import run_slurm_command
 from structlearn.jobs.clusters.slurm_time_limit import (
@@ -154,10 +154,6 @@ class SlurmJob:
     def command(self, run_dir: Path) -> list[str]:
         """Return the command that starts a run's ranks."""
         return launcher_of(run_dir).slurm_command(run_dir, self.resources, self.mpi)
-
-    def srun_prefix(self) -> list[str]:
-        """Return srun and its options, without the program to run."""
-        return srun_prefix(self.resources, self.mpi)
 
     def environment(self, outer: Mapping[str, str]) -> dict[str, str]:
         """Return the ranks' environment."""

@@ -22,6 +22,7 @@ from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters import slurm
 from structlearn.jobs.clusters.backends import detect_mpi_plugin
+from structlearn.jobs.clusters.launchers import srun_prefix
 from structlearn.jobs.clusters.slurm_cli import cluster_environment, requested_clusters, require_command
 from structlearn.jobs.clusters.slurmjob import SlurmJob, skip_used_step_ids
 from structlearn.jobs.doctor import slurm_partitions
@@ -71,7 +72,8 @@ class Trial:
         job = SlurmJob([], self.resources, self.mpi)
         began = time.time()
         skip_used_step_ids([], "", int(os.environ.get("SLURM_RESTART_COUNT", "0")))
-        line = [*job.srun_prefix(), *probes.python_command(probes.TEST_JOB_PROBE, RANKS_TIMEOUT_S), str(self.folder)]
+        probe = probes.python_command(probes.TEST_JOB_PROBE, RANKS_TIMEOUT_S)
+        line = [*srun_prefix(self.resources, self.mpi), *probe, str(self.folder)]
         env, nothing = job.environment(os.environ), subprocess.DEVNULL
         with (self.folder / OUTPUT_FILE).open("wb") as file:
             try:

@@ -25,6 +25,7 @@ from structlearn.hpc.run_folder import (
     is_locked,
     is_resumable,
     read_status,
+    wait_for_unlock,
     write_final_status,
 )
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RunError
@@ -139,7 +140,7 @@ class JobController:
     def _train_run(self, run_dir: Path, rung: int, stop: StopRequest) -> int:
         """Train one run until it finishes, reaches its rung or is stopped; return 0, 1 or 75."""
         while (end := self._final_code(run_dir, rung)) is None and not stop.requested and not self._is_out_of_time():
-            if not _wait_for_unlock(run_dir, stop):
+            if not wait_for_unlock(run_dir, UNLOCK_TIMEOUT_S, lambda: stop.requested):
                 break  # another process trains there, or a file server still waits for a node that is lost
             attempt = self._start_attempt(run_dir, rung, stop)
             if attempt is None:
@@ -297,16 +298,6 @@ def classify_attempt(
     if not taken:
         write_final_status(run_dir, "stopped" if is_resumable(run_dir) else "failed", reason, code or FAILED)
     return "failed", reason
-
-
-def _wait_for_unlock(run_dir: Path, stop: StopRequest) -> bool:
-    """Wait until a run's folder is unlocked, and return whether it is. Killed ranks take a moment to release it."""
-    until = time.monotonic() + UNLOCK_TIMEOUT_S
-    while is_locked(run_dir):
-        if time.monotonic() > until or stop.requested:
-            return False
-        time.sleep(0.2)
-    return True
 
 
 def has_local_rank(run_dir: Path) -> bool:

@@ -207,9 +207,7 @@ def main() -> int:
     parent, config, ranks, progress = sys.argv[1:]
     end_with_parent(int(parent), signal.SIGTERM)
     try:
-        return run_training(
-            Path(config), (), ranks=int(ranks), progress=progress, as_json=False, print_config=False, print_schema=False
-        )
+        return run_training(Path(config), (), ranks=int(ranks), progress=progress)
     except RunError as error:
         print_notice(str(error))
         return error.exit_code

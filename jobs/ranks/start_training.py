@@ -12,7 +12,7 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.backend_checks import launcher_problems
 from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config, load_frozen_config, resolve_run_config
 from structlearn.hpc.config.halving_rung import paused_epoch
-from structlearn.hpc.config.loading import config_json_schema, config_to_yaml, load_raw_values
+from structlearn.hpc.config.loading import config_to_yaml, load_raw_values
 from structlearn.hpc.config.resume_rules import config_changes, describe_changes
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.files.done_marker import has_valid_done_marker
@@ -20,10 +20,10 @@ from structlearn.hpc.machine.launcher import LaunchInfo, detect_launch
 from structlearn.hpc.reporting.live_scores import LIVE_SCORE_KEYS
 from structlearn.hpc.run_folder import (
     RECORD_FILE,
-    is_locked,
     is_resumable,
     mark_starting,
     read_status,
+    wait_for_unlock,
     write_final_status,
 )
 from structlearn.hpc.runtime.console import message_stream, print_line, print_notice
@@ -37,22 +37,9 @@ EXIT_TIMEOUT_S: Final = 60.0
 
 
 def run_training(
-    path: Path | None,
-    overrides: Sequence[str],
-    *,
-    ranks: int | None,
-    progress: str,
-    as_json: bool,
-    print_config: bool,
-    print_schema: bool,
+    path: Path | None, overrides: Sequence[str], *, ranks: int | None, progress: str, as_json: bool = False
 ) -> int:
     """Train one run; return its exit code. Raises ConfigError before any rank starts."""
-    if print_schema:
-        print(json.dumps(config_json_schema(), indent=2))  # noqa: T201 - the output
-        return 0
-    if print_config:
-        _print_config(resolve_run_config(load_raw_values(path, overrides)), ranks)
-        return 0
     with StopRequest(last=True) as stop:  # from here on, a signal stops the run at a checkpoint
         launcher = detect_launch()
         try:
@@ -65,8 +52,9 @@ def run_training(
             return abort_before_joining(error)
 
 
-def _print_config(config: Config, ranks: int | None) -> None:
+def print_run_config(path: Path | None, overrides: Sequence[str], ranks: int | None) -> None:
     """Print a configuration, and warn of what ``submit`` would refuse. Devices may be those of another machine."""
+    config = resolve_run_config(load_raw_values(path, overrides))
     print(config_to_yaml(config), end="", flush=True)  # noqa: T201 - the output
     try:
         check_rank_count(ranks)
@@ -210,12 +198,8 @@ def _repeat_rank_error(run_dir: Path, status: dict[str, Any], stderr: str, first
 
 def _write_final_status(run_dir: Path, state: str, error: str, code: int, patience_s: float = 3.0) -> None:
     """Write the final status, unless another run holds the folder. Killed ranks take a moment to release it."""
-    until = time.monotonic() + patience_s
-    while is_locked(run_dir):
-        if time.monotonic() > until:
-            return
-        time.sleep(0.1)
-    write_final_status(run_dir, state, error, code)
+    if wait_for_unlock(run_dir, patience_s):
+        write_final_status(run_dir, state, error, code)
 
 
 def _launch_and_classify(

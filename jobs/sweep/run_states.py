@@ -100,7 +100,7 @@ def newest_jobs(submissions: list[Submission]) -> dict[str, tuple[str, str]]:
 
 def read_run_states(
     folder: SweepFolder,
-    scheduled: Mapping[str, SchedulerState] | None,
+    scheduled: Mapping[str, SchedulerState],
     now: float | None = None,
     *,
     unreachable: Collection[str] = (),
@@ -110,7 +110,7 @@ def read_run_states(
 
     Args:
         folder: the sweep's folder.
-        scheduled: the job states in the scheduler; None if it was not queried or did not respond.
+        scheduled: the job states in the scheduler.
         now: the current Unix time.
         unreachable: the jobs on clusters that did not respond.
         only: the ids of the runs to read; None: all.
@@ -121,8 +121,8 @@ def read_run_states(
 
     def one(run: PlannedRun, run_dir: Path, status: Mapping[str, Any]) -> RunStatus:
         _, job = jobs.get(run.id, ("", ""))
-        job_state = scheduled.get(job) if scheduled is not None else None
-        known = scheduled is not None and job not in unreachable
+        job_state = scheduled.get(job)
+        known = job not in unreachable
         doing = "" if status.get("state") == "done" else process_state(run_dir)
         state = derive_run_state(run, job, status, read_attempts(run_dir), job_state, known=known, now=at, doing=doing)
         if state.kind == "new" and (log := find_job_log(folder, job)) is not None:  # its job ended before the run began

@@ -63,10 +63,8 @@ def test_a_world_of_one_and_stray_variables_are_accepted(environ, ranks):
 @pytest.mark.parametrize(
     "call",
     [
-        lambda: run_training(
-            None, [], ranks=None, progress="none", as_json=False, print_config=False, print_schema=False
-        ),
-        lambda: run_training(None, [], ranks=2, progress="none", as_json=False, print_config=False, print_schema=False),
+        lambda: run_training(None, [], ranks=None, progress="none"),
+        lambda: run_training(None, [], ranks=2, progress="none"),
         lambda: structlearn.train(epochs=1),
         lambda: run_landscape([], {}, {}, None, None, as_json=False),
     ],

@@ -16,6 +16,7 @@ from waiting import SimulatedClock, is_sleep_command, start_timeouts_when
 
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters import slurm_time_limit, slurmjob
+from structlearn.jobs.clusters.launchers import srun_prefix
 from structlearn.jobs.clusters.slurmjob import SlurmJob, skip_used_step_ids, wait_for_steps
 from structlearn.jobs.sweep.attempts import CANCELLED, Attempt, append_attempt, append_mark, read_attempts
 from structlearn.jobs.sweep.job_names import current_job_name
@@ -180,7 +181,7 @@ def test_a_job_leaves_a_run_alone_that_a_newer_one_was_made_for(fake, pair, note
 )
 def test_ranks_of_a_node_see_each_others_gpus_unless_they_are_bound(keys, unbound) -> None:
     needs = Resources(**{"ranks": 2, "gpus_per_rank": 1, **keys})
-    assert ("--gpu-bind=none" in SlurmJob([], needs, "pmix").srun_prefix()) == unbound
+    assert ("--gpu-bind=none" in srun_prefix(needs, "pmix")) == unbound
 
 
 def test_ranks_are_started_as_their_needs_say(pair) -> None:

@@ -110,7 +110,7 @@ DATA = {
 def test_the_file_for_data_trains_as_it_is(make, expected, capsys):
     assert expected.items() <= init(make())["data"].items()
     assert capsys.readouterr().out.endswith("    structlearn train out.yaml\n")
-    options = {"ranks": None, "progress": "none", "as_json": False, "print_config": False, "print_schema": False}
+    options = {"ranks": None, "progress": "none", "as_json": False}
     assert run_training(OUT, ["--epochs", "1"], **options) == 0
     assert read_status(Path("runs/out"))["state"] == "done"
 
