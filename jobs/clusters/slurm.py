@@ -226,8 +226,8 @@ def _squeue_rows(names: Sequence[str], form: str, *options: str) -> list[list[st
         line = ("squeue", "--noheader", "--array", f"--jobs={arrays}", f"--format={form}", *options)
         try:
             output = run_slurm_command(*line, cluster=cluster)
-        except RunError as error:
-            if "Invalid job id" in str(error):  # SLURM no longer knows any of these jobs
+        except slurm_cli.SlurmCommandError as error:
+            if "Invalid job id" in error.problem:  # SLURM no longer knows any of these jobs
                 continue
             raise
         fields = ([field.strip() for field in row.split("|")] for row in output.splitlines())

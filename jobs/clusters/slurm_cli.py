@@ -47,16 +47,25 @@ _SUBMIT_LIMIT: Final = re.compile(r"\w*(?:Max|Grp)SubmitJob\w*")
 prints them before its last line, which is the same for limits of time and size (seen in 22.05)."""
 
 
+class SlurmCommandError(RunError):
+    """A SLURM command has failed or timed out. `problem` is SLURM's own message, if it gave one."""
+
+    def __init__(self, command: str, problem: str) -> None:
+        super().__init__(f"{command}: {problem}; check that SLURM responds (sinfo), or use another --cluster")
+        self.problem = problem
+
+
 def run_slurm_command(*command: str, cluster: str = "") -> str:
     """Run a SLURM command against a cluster (empty: the default one), and return its output.
 
     Raises:
-        RunError: the command is missing, fails, or does not respond within a minute.
+        SlurmCommandError: the command fails, or does not respond within a minute.
+        RunError: it is missing.
     """
     require_command(command[0])
     result = probes.run_with_timeout(command, _TIMEOUT_S, cluster_environment(cluster))
     if not result.ok:
-        raise RunError(f"{command[0]}: {result.problem}; check that SLURM responds (sinfo), or use another --cluster")
+        raise SlurmCommandError(command[0], result.problem)
     return result.out
 
 

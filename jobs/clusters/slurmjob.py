@@ -20,7 +20,7 @@ from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.jobs.clusters.launchers import launcher_of
 from structlearn.jobs.clusters.slurm import submit_job
-from structlearn.jobs.clusters.slurm_cli import run_slurm_command
+from structlearn.jobs.clusters.slurm_cli import SlurmCommandError, run_slurm_command
 from structlearn.jobs.clusters.slurm_time_limit import (
     extra_seconds,
     has_reached_time_limit,
@@ -202,8 +202,8 @@ def requeue_job(job: str) -> None:
     while True:
         try:
             run_slurm_command("scontrol", "requeue", split_job_name(job)[0])
-        except RunError as error:
-            if _ALREADY_PENDING in str(error):  # it was preempted meanwhile
+        except SlurmCommandError as error:
+            if _ALREADY_PENDING in error.problem:  # it was preempted meanwhile
                 return
             if time.monotonic() > until or not wait_for_controller():
                 raise
@@ -226,8 +226,10 @@ def is_controller_up() -> bool:
     """Return whether the controller responds. Given a single job id, squeue loads no other jobs (20.11 to 26.05)."""
     try:
         run_slurm_command("squeue", "--noheader", f"--jobs={os.environ.get('SLURM_JOB_ID', '')}")
-    except RunError as error:  # squeue is missing, or knows neither these options nor the job: do not wait
-        return any(word in str(error) for word in ("not found", "option", "Invalid job id"))
+    except SlurmCommandError as error:  # squeue is broken, or knows neither these options nor the job: do not wait
+        return any(word in error.problem for word in ("not found", "option", "Invalid job id"))
+    except RunError:  # squeue is missing
+        pass
     return True
 
 
