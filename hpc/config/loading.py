@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -32,10 +32,20 @@ from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.options import add_field_descriptions
 
+_Section = TypeVar("_Section")
+
 
 @cache
-def _config_adapter() -> TypeAdapter[Config]:
-    return TypeAdapter(Config)
+def _type_adapter(kind: type) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)
+
+
+def validate_section(values: Mapping[str, Any], kind: type[_Section]) -> _Section:
+    """Return normalized values as a configuration or a section. Raises ConfigError, with a line for each problem."""
+    try:
+        return _type_adapter(kind).validate_python(values)  # type: ignore[arg-type,no-any-return]
+    except ValidationError as error:
+        raise ConfigError(explain_validation_error(error, kind)) from None
 
 
 def load_config(path: Path | None, overrides: Sequence[str] = ()) -> Config:
@@ -135,10 +145,7 @@ def validate_config(values: Mapping[str, Any]) -> Config:
     """Validate plain values. Missing keys get their fields' defaults, not derived ones. Raises ConfigError."""
     if not isinstance(values, Mapping):
         raise ConfigError(f"got {type(values).__name__}, but a configuration is a mapping of keys to values")
-    try:
-        return _config_adapter().validate_python(dict(values))
-    except ValidationError as error:
-        raise ConfigError(explain_validation_error(error)) from None
+    return validate_section(dict(values), Config)
 
 
 def config_to_dict(config: Config) -> dict[str, Any]:
@@ -161,7 +168,7 @@ def config_to_yaml(config: Config) -> str:
 
 def config_json_schema(*, aliases: bool = True) -> dict[str, Any]:
     """Return the JSON schema of a configuration file, for editors; without ``aliases``, only the released spellings."""
-    generated = _config_adapter().json_schema()
+    generated = _type_adapter(Config).json_schema()
     add_field_descriptions(generated)
     for custom in (*CustomSection.__subclasses__(), ParamGroup):  # other keys are options of the custom function
         generated["$defs"].get(custom.__name__, {})["additionalProperties"] = True

@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from functools import cache, partial
+from functools import partial
 from math import prod
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, NamedTuple
 
-from pydantic import Field, TypeAdapter, ValidationError
+from pydantic import Field
 
 from structlearn.hpc.config.default_sets import latest_defaults_version
-from structlearn.hpc.config.error_messages import SWEEP_SECTIONS, explain_validation_error
-from structlearn.hpc.config.loading import load_raw_values
+from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
+from structlearn.hpc.config.loading import load_raw_values, validate_section
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.user_input import fold_spelling, normalize_input
 from structlearn.hpc.runtime.errors import ConfigError
@@ -258,17 +258,9 @@ def load_resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Re
     return _validate_sections({"resources": sections}).resources, frozenset(sections or ())
 
 
-@cache
-def _sections_adapter() -> TypeAdapter[SweepFile]:
-    return TypeAdapter(SweepFile)
-
-
 def _validate_sections(values: Mapping[str, Any]) -> SweepFile:
-    try:
-        given = normalize_input({key: value for key, value in values.items() if value is not None}, SweepFile)
-        file = _sections_adapter().validate_python(given)
-    except ValidationError as error:
-        raise ConfigError(explain_validation_error(error, SweepFile)) from None
+    given = normalize_input({key: value for key, value in values.items() if value is not None}, SweepFile)
+    file = validate_section(given, SweepFile)
     return replace(file, resources=apply_site_preset(file.resources, given.get("resources", {})))
 
 

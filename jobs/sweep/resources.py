@@ -10,10 +10,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-from pydantic import Field, TypeAdapter, ValidationError
+from pydantic import Field
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.error_messages import explain_validation_error
+from structlearn.hpc.config.loading import validate_section
 from structlearn.hpc.config.sections.durations import IN_MINUTES, IN_SECONDS
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.runtime.errors import ConfigError
@@ -192,9 +192,9 @@ def _read_preset(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path}: got {values!r}, but a preset has keys of resources; write them as partition: NAME")
     values = normalize_input(values, Resources)
     try:
-        checked = TypeAdapter(Resources).validate_python(values)
-    except ValidationError as error:
-        raise ConfigError([f"{path}: {problem}" for problem in explain_validation_error(error, Resources)]) from None
+        checked = validate_section(values, Resources)
+    except ConfigError as error:
+        raise ConfigError([f"{path}: {problem}" for problem in error.problems]) from None
     problems = [f"{key}: not allowed in a preset; set it in the sweep file" for key in _FORBIDDEN_KEYS if key in values]
     if problems := problems + Resources(sbatch=checked.sbatch).problems():
         raise ConfigError([f"{path}: {problem}" for problem in problems])

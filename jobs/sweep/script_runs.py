@@ -4,7 +4,6 @@ Such keys and values are taken as they are typed. They have no aliases, no other
 """
 
 import difflib
-import functools
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,13 +11,11 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any, Final, Literal, Self
 
-from pydantic import TypeAdapter, ValidationError
-
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.dotted_keys import flatten_keys
-from structlearn.hpc.config.error_messages import SWEEP_SECTIONS, explain_validation_error
+from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.identity import hash_identity
-from structlearn.hpc.config.loading import load_raw_values
+from structlearn.hpc.config.loading import load_raw_values, validate_section
 from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
 from structlearn.hpc.config.sections.loggers import LoggersConfig, logger_problems
 from structlearn.hpc.config.sections.metrics import Mode, mode_by_name
@@ -373,20 +370,12 @@ def _look_up(values: Any, key: str) -> Any:
     return values.get(key, _MISSING) if not rest or key in values else _look_up(values.get(first), rest)
 
 
-@functools.cache
-def _options_adapter() -> TypeAdapter[ScriptOptions]:
-    return TypeAdapter(ScriptOptions)
-
-
 def _split_options(values: Mapping[str, Any]) -> tuple[ScriptOptions, dict[str, Any]]:
     """Return (structlearn's own keys, validated; the script's keys, as plain values). Raises ConfigError."""
     given = {"command": None} | {key: values[key] for key in _OPTIONS if key in values}
     if isinstance(given.get("monitor"), str):
         given["monitor"] = {"name": given["monitor"]}
-    try:
-        options = _options_adapter().validate_python(normalize_input(given, ScriptOptions))
-    except ValidationError as error:
-        raise ConfigError(explain_validation_error(error, ScriptOptions)) from None
+    options = validate_section(normalize_input(given, ScriptOptions), ScriptOptions)
     if problems := list(logger_problems(options.loggers)):
         raise ConfigError(problems)
     plain = {}

@@ -76,7 +76,7 @@ def upgraded_adapter():
 def test_an_added_key_needs_no_entry(tmp_path, monkeypatch, upgraded_adapter):
     values = {"run_dir": str(tmp_path), "optimizer": {"lr": 0.1}}
     begun = begin_run(values)
-    monkeypatch.setattr(loading, "_config_adapter", lambda: upgraded_adapter)
+    monkeypatch.setattr(loading, "_type_adapter", lambda _: upgraded_adapter)
     resumed = resolve_run_config(values)
     assert (resumed.optimizer.dampening, resumed.trackers, resumed.tracing) == (0.0, ("loss",), None)
     assert resumed == load_frozen_config(tmp_path)
