@@ -64,7 +64,7 @@ def test_without_a_file_the_first_override_is_no_file(arguments: list[str], stru
     ("keys", "problem"),
     [
         (("--model.name", "lstm"), "model.name: lstm does not take the data set digits"),
-        (("--swa.start", "0.5", "--ema.decay", "0.9"), "swa and ema"),
+        (("--swa.start", "0.5", "--ema.decay", "0.9"), "each of ema, swa exports an average"),
         (("--data.batch_size", "500", "--ranks", "4"), "batch_size"),
         (("--loss.name", "nowhere:loss"), "loss.name: no module 'nowhere'"),
     ],
