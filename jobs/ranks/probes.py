@@ -26,8 +26,8 @@ print(json.dumps({"version": torch.__version__, "built_for": torch.version.cuda 
 """
 
 COMPILER_PROBE: Final = """
-from structlearn.regularizers.shade import c_compiler, fused_kernels
-print(json.dumps(c_compiler.compile_library(fused_kernels.SOURCE) is not None))
+from structlearn.regularizers.shade import fused_kernels
+print(json.dumps(fused_kernels.compile_library(fused_kernels.SOURCE) is not None))
 """
 
 MPI_PROBE: Final = """

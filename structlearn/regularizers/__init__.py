@@ -17,20 +17,20 @@ Each is a :class:`Regularizer`, attached to a model in one line; its documentati
 
 from structlearn.regularizers.distillation import Distillation as Distillation
 from structlearn.regularizers.distillation import distillation_obstacle as distillation_obstacle
-from structlearn.regularizers.dropconnect import DropConnect as DropConnect
+from structlearn.regularizers.dropout import DropConnect as DropConnect
 from structlearn.regularizers.dropout import Dropout as Dropout
+from structlearn.regularizers.dropout import TargetedDropout as TargetedDropout
 from structlearn.regularizers.label_smoothing import BinaryLabelSmoothing as BinaryLabelSmoothing
 from structlearn.regularizers.label_smoothing import LabelSmoothing as LabelSmoothing
 from structlearn.regularizers.noise import BinaryLabelNoise as BinaryLabelNoise
 from structlearn.regularizers.noise import InputNoise as InputNoise
 from structlearn.regularizers.noise import LabelNoise as LabelNoise
+from structlearn.regularizers.noise import NormNoise as NormNoise
 from structlearn.regularizers.noise import WeightNoise as WeightNoise
 from structlearn.regularizers.noise import has_numbers as has_numbers
-from structlearn.regularizers.norm_noise import NormNoise as NormNoise
 from structlearn.regularizers.regularizer import Regularizer as Regularizer
 from structlearn.regularizers.regularizer import Regularizers as Regularizers
 from structlearn.regularizers.reve import Reve as Reve
 from structlearn.regularizers.self_distillation import SelfDistillation as SelfDistillation
 from structlearn.regularizers.shade.shade import Shade as Shade
-from structlearn.regularizers.targeted_dropout import TargetedDropout as TargetedDropout
 from structlearn.regularizers.variational import Variational as Variational

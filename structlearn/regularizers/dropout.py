@@ -1,4 +1,9 @@
-"""Dropout before layers of any model (Michiardi's lecture slides; Srivastava et al. 2014)."""
+"""Dropout in any model, of units or of weights.
+
+- :class:`Dropout` acts before layers (Michiardi's lecture slides; Srivastava et al. 2014).
+- :class:`DropConnect`: connections drop out, not units (Michiardi's lecture slides; Wan et al. 2013).
+- :class:`TargetedDropout`: only small weights drop out, so that they can be pruned later (Gomez et al. 2019).
+"""
 
 from __future__ import annotations
 
@@ -7,11 +12,21 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, fx, nn
 
+from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_share
 from structlearn.inspection.fx_graph import sequential_graph, trace_graph
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
-from structlearn.regularizers.shadow import linear_layer_names
+from structlearn.regularizers.shadow import (
+    FULLY_CONNECTED_LAYERS,
+    WEIGHT_LAYERS,
+    Shadow,
+    Shadowed,
+    chosen,
+    linear_layer_names,
+)
+from structlearn.sparse.prunable_layers import copy_axes
 from structlearn.torch_utils.model_traits import model_traits, user_layer_name
+from structlearn.torch_utils.transposed_linear import TransposedLinear
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -121,3 +136,94 @@ def hidden_linear_layers(model: nn.Module) -> list[str]:
         if data:
             raw.add(node)
     return [traits.name_prefix + name for name in linear if name in fed]
+
+
+class DropConnect(Shadowed):
+    """DropConnect: each weight is 0 with probability `rate`, and otherwise divided by 1 - rate.
+
+    Each batch has one mask. In evaluation weights are unchanged, which is their expectation in training. (Wan and
+    others fit a normal distribution to each unit's input and draw from it; Michiardi's slides do not say.) Biases are
+    unchanged. Recurrent layers are refused, because they pass their weights to torch's kernels as a list that is made
+    once.
+
+    Args:
+        model: The model.
+        rate: The probability that a connection drops out.
+        layers: Names of linear layers, convolutions, or Alrao's heads; by default all linear layers and heads.
+        first: Whether the first of these is among them by default, where there are others. Without connections from the
+            inputs much is lost that no other unit has.
+
+    Raises:
+        ValueError: the rate is not in [0, 1), or a layer cannot be masked.
+    """
+
+    def __init__(
+        self, model: nn.Module, rate: float, *, layers: Iterable[str] | None = None, first: bool = True
+    ) -> None:
+        self.rate = check_share("rate", rate, zero=True)
+        names = chosen(model, layers, FULLY_CONNECTED_LAYERS, "DropConnect")
+        if layers is None and not first:
+            names = names[1:] or names
+        super().__init__(model, names, _DropConnectHooks(self.rate))
+
+
+class _DropConnectHooks(Shadow):
+    def __init__(self, rate: float) -> None:
+        super().__init__()
+        self._rate = rate
+
+    def changed(self, layer: nn.Module, weight: Tensor) -> Tensor:
+        """Return the weight with a random mask."""
+        return torch.nn.functional.dropout(weight, self._rate)
+
+
+class TargetedDropout(Shadowed):
+    """Targeted dropout: of each unit's incoming weights, the smallest are 0 with probability `rate`.
+
+    A unit is a row of a linear layer, or a filter of a convolution. Each batch has one mask, and its own candidates: a
+    weight that grows stops being one. The other weights are not scaled up, and evaluation uses all weights.
+
+    Args:
+        model: The model.
+        share: The fraction of a unit's weights that are candidates, rounded down. Weights that tie with the smallest
+            non-candidate are not candidates.
+        rate: The probability that a candidate drops out.
+        layers: Names of linear layers, convolutions, or Alrao's heads; by default all of these.
+
+    Raises:
+        ValueError: the share or the rate is not in [0, 1), or a layer cannot be masked.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        share: float = defaults.TARGETED_DROPOUT_SHARE,
+        rate: float = defaults.TARGETED_DROPOUT_RATE,
+        *,
+        layers: Iterable[str] | None = None,
+    ) -> None:
+        self.share, self.rate = check_share("share", share, zero=True), check_share("rate", rate, zero=True)
+        super().__init__(
+            model,
+            chosen(model, layers, WEIGHT_LAYERS, "targeted dropout"),
+            _TargetedDropoutHooks(self.share, self.rate),
+        )
+
+
+class _TargetedDropoutHooks(Shadow):
+    def __init__(self, share: float, rate: float) -> None:
+        super().__init__()
+        self._share, self._rate = share, rate
+
+    def changed(self, layer: nn.Module, weight: Tensor) -> Tensor:
+        """Return the weight with some of each unit's smallest entries at 0."""
+        if isinstance(layer, TransposedLinear):
+            return self._drop_smallest(weight.T, 1).T
+        return self._drop_smallest(weight, copy_axes(layer) + 1)
+
+    def _drop_smallest(self, weight: Tensor, unit_axes: int) -> Tensor:
+        sizes = weight.detach().abs().flatten(unit_axes)
+        candidates = min(int(self._share * sizes.shape[-1] + 1e-9), sizes.shape[-1] - 1)  # 0.29 * 100 is below 29
+        least_safe = sizes.kthvalue(candidates + 1, keepdim=True).values
+        dropped = (sizes < least_safe) & (torch.rand(sizes.shape, device=sizes.device) < self._rate)
+        return weight * ~dropped.view(weight.shape)

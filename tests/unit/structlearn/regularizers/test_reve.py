@@ -19,8 +19,8 @@ from torch.nn.functional import cross_entropy
 from structlearn import alrao
 from structlearn.models import build
 from structlearn.regularizers import Reve
+from structlearn.regularizers.reve import Projection, polar_basis, row_space
 from structlearn.regularizers.reve_density import MIN_VARIANCE
-from structlearn.regularizers.reve_projection import Projection, polar_basis, row_space
 from structlearn.scala import ScaledLinear
 from structlearn.structure import Plan, Structure
 

@@ -10,7 +10,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from structlearn.regularizers.shade import c_compiler, fused_kernels, variance
+from structlearn.regularizers.shade import fused_kernels, variance
 from structlearn.regularizers.shade.variance import latent_variance
 
 pytestmark = [
@@ -173,7 +173,7 @@ def test_without_a_compiler_torch_does_the_same(monkeypatch):
         return [y.grad, seen.loss.detach(), *seen.moments]
 
     ours = found()
-    monkeypatch.setattr(c_compiler, "compile_library", lambda _: None)
+    monkeypatch.setattr(fused_kernels, "compile_library", lambda _: None)
     assert fused_kernels.fused_sums(drawn(0, 2, 3), 1) is None
     for one, other in zip(ours, found(), strict=True):
         torch.testing.assert_close(one, other, rtol=1e-5, atol=1e-6)

@@ -13,7 +13,7 @@ from structlearn import models
 from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.loading import validate_config
 from structlearn.regularizers import Shade
-from structlearn.regularizers.shade import c_compiler, fused_kernels
+from structlearn.regularizers.shade import fused_kernels
 from structlearn.structure import Plan, Structure
 
 X = torch.randn(9, 5, generator=torch.Generator().manual_seed(0))
@@ -62,7 +62,7 @@ def test_the_term_and_its_gradient_are_those_of_the_source(factors, rectifier, d
     torch.testing.assert_close(found.float(), expected)
     for ours, theirs in zip(net.parameters(), plain.parameters(), strict=True):
         torch.testing.assert_close(ours.grad.float(), theirs.grad)
-    in_c = not ON_CUDA and dtype == torch.float32 and c_compiler.compile_library(fused_kernels.SOURCE) is not None
+    in_c = not ON_CUDA and dtype == torch.float32 and fused_kernels.compile_library(fused_kernels.SOURCE) is not None
     assert fused == [in_c] * sum(factor > 0 for factor in factors.values())
 
 
