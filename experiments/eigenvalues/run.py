@@ -19,11 +19,11 @@ from structlearn.analysis.experiment import make_run_parser, save_measurements
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.trained.covariance_spectra import RunSpectra
 from structlearn.spectrum import ESTIMATORS
+from structlearn.spectrum.denoising import draw_population_spectrum, draw_sample_spectrum
 from structlearn.spectrum.eigenvalue_checks import MIN_DEGREES_OF_FREEDOM, Values
 from structlearn.spectrum.estimates import clean_eigenvalues
 from structlearn.spectrum.estimation_errors import PopulationCovariance
 from structlearn.spectrum.sample_covariance import decompose_covariance
-from structlearn.spectrum.simulated_spectra import draw_population_spectrum, draw_sample_spectrum
 from structlearn.torch_utils.seeding import make_generator
 
 HERE = Path(__file__).parent

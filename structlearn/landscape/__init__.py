@@ -25,7 +25,6 @@ Example:
 
 from structlearn.landscape.loss_surface import Surface, measure
 from structlearn.landscape.mode_connectivity import Bend, bent_path
-from structlearn.landscape.random_directions import random_direction
-from structlearn.landscape.slices import Slice, line, plane, random_plane
+from structlearn.landscape.slices import Slice, line, plane, random_direction, random_plane
 
 __all__ = ["Bend", "Slice", "Surface", "bent_path", "line", "measure", "plane", "random_direction", "random_plane"]

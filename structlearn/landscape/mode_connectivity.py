@@ -11,8 +11,7 @@ from torch.nn.functional import cross_entropy
 
 from structlearn.arguments.checks import check_count, check_positive
 from structlearn.landscape.loss_surface import batches_on_device, check_batches
-from structlearn.landscape.named_tensors import differing_tensors
-from structlearn.landscape.slices import Slice
+from structlearn.landscape.slices import Slice, differing_tensors
 from structlearn.torch_utils.restore_state import override_attribute, preserve_weights, seed_generators
 from structlearn.torch_utils.seeding import make_generator, seed_for
 from structlearn.torch_utils.train_eval_modes import set_train_mode
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
     from structlearn.landscape.loss_surface import Batch, Loss
-    from structlearn.landscape.named_tensors import Weights
+    from structlearn.landscape.slices import Weights
 
 DEFAULT_STEPS: Final = 2000
 DEFAULT_LR: Final = 0.01

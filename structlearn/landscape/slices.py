@@ -1,4 +1,8 @@
-"""Lines and planes in the space of a network's weights."""
+"""Slices of the space of a network's weights: lines or planes.
+
+A slice goes through several networks, whose parameters and buffers are compared by name, or follows random directions.
+In these, each unit's part is as long as that unit's weights (filter normalization, Li 2018).
+"""
 
 from __future__ import annotations
 
@@ -8,25 +12,24 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import torch
+from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_count, check_positive
-from structlearn.landscape.named_tensors import detached_tensors, differing_tensors
-from structlearn.landscape.random_directions import random_direction
+from structlearn.inspection.unit_table import NORM_LAYERS, build_unit_table
+from structlearn.torch_utils.seeding import make_generator
 from structlearn.torch_utils.spectral_norm import spectral_norms
 from structlearn.torch_utils.train_eval_modes import eval_modules
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from torch import nn
-
-    from structlearn.landscape.named_tensors import Weights
-
 Axis = np.ndarray[Any, np.dtype[np.float64]]
 Point = tuple[float, ...]
 
 MIN_PLANE_HEIGHT: Final = 1e-3
 """Least distance of a third network from the line through two, relative to their distance, to span a plane."""
+
+Weights = dict[str, Tensor]
 
 
 @dataclass(frozen=True, eq=False)
@@ -145,3 +148,76 @@ def plane(first: nn.Module, second: nn.Module, third: nn.Module) -> Slice:
         return 1 - middle - last, middle, last
 
     return Slice(first, terms, factors, [(0.0, 0.0), (1.0, 0.0), (along, height)], points=51, margin=0.25)
+
+
+def random_direction(network: nn.Module, seed: int = 0, number: int = 0) -> Weights:
+    """Return a Gaussian direction for the weights of a network, by their names; the same on every device.
+
+    Units are those of :mod:`structlearn.inspection.unit_table`, in each tensor apart. Biases and the parameters of
+    normalizations have no entry. Weights that are exactly 0 get 0, so that a sparse network stays as sparse.
+
+    Args:
+        network: Any module; it is not changed.
+        seed: Seed of the draws.
+        number: Which of the seed's directions.
+
+    Raises:
+        ValueError: the network has no weights, or some that are not finite.
+    """
+    index = build_unit_table(network).index
+    direction: Weights = {}
+    for name, weight in network.named_parameters():
+        layer, _, key = name.rpartition(".")
+        moves = weight.is_floating_point() and weight.dim() > 1 and weight.numel() and "bias" not in key
+        if moves and not isinstance(network.get_submodule(layer), NORM_LAYERS):
+            if not weight.isfinite().all():
+                raise ValueError(f"{name} is not finite; take a network that has not diverged")
+            rng = make_generator(seed, "landscape", 0, number, len(direction))
+            direction[name] = _draw_direction(weight.detach(), index[name], rng)
+    if not direction:
+        raise ValueError("the network has no weights with two axes or more; give one with a linear layer, say")
+    return direction
+
+
+def _draw_direction(weight: Tensor, index: Tensor, rng: np.random.Generator) -> Tensor:
+    """Return one tensor's direction. The sums are numpy's: those of torch depend on the device and its threads."""
+    values = weight.to("cpu", torch.float64).contiguous().numpy()
+    drawn = rng.standard_normal(values.shape) * (values != 0)
+    unit = (index - index.min()).numpy()
+    within = tuple(axis for axis, size in enumerate(unit.shape) if size == 1)
+    wanted, found = (np.bincount(unit.ravel(), np.square(each).sum(within).ravel()) for each in (values, drawn))
+    drawn *= np.sqrt(np.divide(wanted, found, out=np.zeros_like(found), where=found > 0))[unit]
+    return torch.empty_like(weight).copy_(torch.from_numpy(drawn))
+
+
+def detached_tensors(network: nn.Module) -> Weights:
+    """Return the parameters and buffers of a network, without copies and without gradients; shared ones once."""
+    return {name: each.detach() for name, each in (*network.named_parameters(), *network.named_buffers())}
+
+
+def differing_tensors(networks: Sequence[nn.Module]) -> list[Weights]:
+    """Return copies of the float and complex tensors that differ between the networks, on the first one's device.
+
+    Raises:
+        ValueError: the networks have different tensors or shapes, or two of them have equal parameters.
+    """
+    first, *others = map(detached_tensors, networks)
+    for number, other in enumerate(others, 2):
+        for name in (*first, *other):
+            ours, theirs = (str(tuple(each[name].shape)) if name in each else "missing" for each in (first, other))
+            if ours != theirs:
+                raise ValueError(
+                    f"the networks do not fit each other: {name} is {ours} in network 1 and {theirs} in network "
+                    f"{number}; take networks with the same layers, of the same sizes"
+                )
+    floats = [name for name, values in first.items() if values.is_floating_point() or values.is_complex()]
+    copies = [{name: each[name].to(first[name], copy=True) for name in floats} for each in (first, *others)]
+    parameters = [name for name, _ in networks[0].named_parameters() if name in copies[0]]
+    for number, each in enumerate(copies):
+        if broken := [name for name in parameters if not each[name].isfinite().all()]:
+            raise ValueError(f"{broken[0]} of network {number + 1} is not finite; take a network that has not diverged")
+        for before in range(number):
+            if all(torch.equal(each[name], copies[before][name]) for name in parameters):
+                raise ValueError(f"networks {before + 1} and {number + 1} have the same weights; take different ones")
+    names = [name for name in floats if not all(torch.equal(each[name], copies[0][name]) for each in copies[1:])]
+    return [{name: each[name] for name in names} for each in copies]

@@ -22,7 +22,6 @@ from numpy.polynomial import polynomial
 from structlearn.arguments.checks import check_positive
 from structlearn.priors.band_limited import BandLimitedPenalty
 from structlearn.priors.density import Prior
-from structlearn.priors.kinks import find_kink
 from structlearn.priors.kl_check import check_prior
 from structlearn.priors.polynomials import Polynomial, deconvolve_polynomial, format_polynomial, recognize_polynomial
 from structlearn.priors.posteriors import LEARNED_VARIANCE_GRID, Dirac, Gaussian, Smooth
@@ -363,3 +362,29 @@ def _check_range(prior: Prior, scale: float) -> dict[str, float]:
     if prior.dimension == 1:
         height = np.logaddexp(height, prior.log_density(-x))
     return {"centre": 0.0, "around": 4 * float(x[np.flatnonzero(height > height.max() - 3)[-1]])}
+
+
+def find_kink(f: Callable[[Array], Array], centre: float, around: float) -> float | None:
+    """Return a point within `around` of `centre` where the slope of `f` jumps; None if none is found.
+
+    (f(x + h) - 2 f(x) + f(x - h)) / h is proportional to h where f is smooth, and constant where the slope jumps. The
+    search follows it through 20 halvings of h, starting from its largest values and from the center.
+    """
+    x, h = np.linspace(centre - around, centre + around, 2001, retstep=True)
+    best = x[np.argsort(-_slope_change(f, x, h))[:8]]
+    slope, size = float(np.abs(np.diff(f(x))).max()) / h, float(np.abs(f(x)).max())
+    rounding = 1e-14 * size / (h * 2.0**-20)
+    for start in (centre, *best):
+        at, width, first = float(start), float(h), float(_slope_change(f, np.array([start]), h)[0])
+        for _ in range(20):
+            width /= 2
+            near = at + width * np.linspace(-2, 2, 33)
+            at = float(near[_slope_change(f, near, width).argmax()])
+        if _slope_change(f, np.array([at]), width)[0] > max(0.25 * first, 1e-3 * slope, rounding):
+            return 0.0 if abs(at) < 2 * h * 2.0**-20 else at
+    return None
+
+
+def _slope_change(f: Callable[[Array], Array], x: Array, h: float) -> Array:
+    """Return the change of the slope within h."""
+    return np.asarray(np.abs(f(x + h) - 2 * f(x) + f(x - h)) / h)

@@ -29,7 +29,7 @@ from structlearn.hpc.trained.landscape.request import LandscapeRequest
 from structlearn.hpc.trained.landscape.result_file import LandscapeResult, Point
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.landscape.loss_surface import batches_on_device, drop_small_batches, move_to_point
-from structlearn.landscape.named_tensors import detached_tensors
+from structlearn.landscape.slices import detached_tensors
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.restore_state import preserve_weights, seed_generators
 from structlearn.torch_utils.seeding import make_generator

@@ -10,10 +10,10 @@ from devices import DEVICE, rng_state
 
 from structlearn import spectrum
 from structlearn.spectrum import denoising, shrinkage
+from structlearn.spectrum.denoising import draw_population_spectrum, draw_sample_spectrum
 from structlearn.spectrum.estimates import clean_eigenvalues
 from structlearn.spectrum.estimation_errors import PopulationCovariance
 from structlearn.spectrum.sample_covariance import decompose_covariance
-from structlearn.spectrum.simulated_spectra import draw_population_spectrum, draw_sample_spectrum
 
 LEVELS = np.repeat([10.0, 3.0, 1.0], [40, 40, 20])
 FORMULAS = ["analytical", "invariant"]
