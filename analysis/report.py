@@ -12,8 +12,12 @@ import jinja2
 from structlearn.analysis import exports, tables
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections, curves_caption
 from structlearn.analysis.html_report.page_content import best_rows_and_note, make_page_table, template_context
-from structlearn.analysis.html_report.provenance import PROVENANCE_FILE, write_provenance
-from structlearn.analysis.html_report.replaced_report import ReportFolder, describe_replacement
+from structlearn.analysis.html_report.provenance import (
+    PROVENANCE_FILE,
+    ReportFolder,
+    describe_replacement,
+    write_provenance,
+)
 from structlearn.analysis.html_report.report_options import read_options
 from structlearn.analysis.html_report.run_selection import arrange_records, select_records
 from structlearn.analysis.load import load

@@ -1,12 +1,16 @@
-"""The provenance of tables and figures: the runs, files and versions behind each number."""
+"""The provenance of a report: the runs, files and versions behind each number.
+
+It also tells the user when a report replaces that of other runs, and which files remain from it. Nothing is deleted.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import json
 import platform
+from dataclasses import dataclass
 from importlib import metadata
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from structlearn.analysis.records.reader import parse_yaml
 from structlearn.analysis.records.record_schema import SCHEMA_VERSIONS
@@ -18,6 +22,9 @@ if TYPE_CHECKING:
 
 PROVENANCE_FILE = "provenance.json"
 _TOOLS = ("structlearn", "h5py", "numpy", "pandas", "matplotlib", "jinja2")
+
+_SUFFIXES: Final = frozenset({".csv", ".md", ".pdf", ".png", ".tex"})
+_MAX_LISTED: Final = 6
 
 
 def build_provenance(records: Records) -> dict[str, Any]:
@@ -70,3 +77,36 @@ def _run_entry(source: dict[str, Any]) -> dict[str, Any]:
 
 def _sha256_of_text(text: str) -> str:
     return hashlib.sha256(text.encode("utf-8")).hexdigest()
+
+
+@dataclass(frozen=True)
+class ReportFolder:
+    """What a report's folder holds at one moment."""
+
+    source: str
+    """The name of the folder or file that its report was made from; empty if it holds no report."""
+    run_ids: frozenset[str]
+    files: dict[str, int]
+    """The modification time of each table and figure."""
+
+    @classmethod
+    def read(cls, folder: Path) -> Self:
+        """Read a folder. One that is missing or unreadable holds no report."""
+        try:
+            about = json.loads((folder / PROVENANCE_FILE).read_bytes())
+            source, run_ids = str(about["source"]), frozenset(run["run_id"] for run in about["runs"])
+            files = {each.name: each.stat().st_mtime_ns for each in folder.iterdir() if each.suffix in _SUFFIXES}
+        except (OSError, ValueError, LookupError, TypeError):
+            return cls("", frozenset(), {})
+        return cls(source, run_ids, files)
+
+
+def describe_replacement(before: ReportFolder, after: ReportFolder) -> str:
+    """Return a note if the folder held a report of other runs, else an empty string."""
+    if not before.run_ids or (before.source == after.source and before.run_ids & after.run_ids):
+        return ""
+    note = f"note: this replaces an earlier report of {before.source}; to keep several reports, give each its own --out"
+    if left := sorted(name for name, time in before.files.items() if after.files.get(name) == time):
+        more = f" and {len(left) - _MAX_LISTED} more" if len(left) > _MAX_LISTED else ""
+        note += f". These older files are not part of the new one: {', '.join(left[:_MAX_LISTED])}{more}"
+    return note

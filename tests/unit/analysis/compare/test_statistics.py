@@ -5,12 +5,12 @@ import pandas as pd
 import pytest
 from scipy import stats
 
-from structlearn.analysis.compare.breakpoints import best_breakpoint
 from structlearn.analysis.compare.importance import (
     _key_basis,
     _numeric_ranks,
     _orthonormal_span,
     _residual_variances,
+    best_breakpoint,
     key_importance,
     varying_factors,
 )

@@ -12,7 +12,7 @@ from structlearn.analysis import load
 from structlearn.analysis.__main__ import main
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections
 from structlearn.analysis.html_report.page_content import template_context
-from structlearn.analysis.html_report.replaced_report import ReportFolder
+from structlearn.analysis.html_report.provenance import ReportFolder
 from structlearn.analysis.html_report.report_options import (
     FIGURE_NAMES,
     PANEL_NAMES,
