@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pandas as pd
 
-from structlearn.analysis.grouping import column_title, value_text
+from structlearn.analysis.grouping import column_title, is_missing, value_text
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -175,7 +175,7 @@ def format_cell(name: str, value: Any, names: SettingLabels | None = None) -> st
             if value != ""
             else MISSING
         )
-    if value is None or value is pd.NA or (isinstance(value, float) and math.isnan(value)):
+    if value is None or value is pd.NA or is_missing(value):
         return MISSING
     if isinstance(value, str):
         return value

@@ -5,11 +5,12 @@ Exports are meant to be shared, so they omit anything that may identify a machin
 
 from __future__ import annotations
 
-import math
 import re
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
+
+from structlearn.analysis.grouping import is_missing
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -65,7 +66,7 @@ def iter_histories(records: Records) -> Iterator[RunHistory]:
         settings = {
             key.removeprefix("config."): _anonymize_setting(run[key], seen[key], is_command=key == "config.command")
             for key in keys
-            if not _is_nan(run[key])
+            if not is_missing(run[key])
         }
         run_frames = {name: frame[run["run"]] for name, frame in frames.items() if run["run"] in frame}
         yield RunHistory(
@@ -73,7 +74,7 @@ def iter_histories(records: Records) -> Iterator[RunHistory]:
             run_id=run["run_id"],
             state=run["state"],
             settings=settings | {"world_size": run["world_size"]},
-            results={f"result/{key}": run[key] for key in numbers if not _is_nan(run[key])},
+            results={f"result/{key}": run[key] for key in numbers if not is_missing(run[key])},
             points=sorted(_iter_points(run_frames), key=lambda point: point.seconds),
         )
 
@@ -100,7 +101,7 @@ def _iter_points(frames: dict[str, dict[str, np.ndarray]]) -> Iterator[HistoryPo
         for frame in filter(frames.__contains__, sections):
             for name, positions, curve in _iter_curves(frame, frames[frame], axis):
                 for at, value in zip(_monotonic_steps(positions), curve.tolist(), strict=True):
-                    if not _is_nan(value):
+                    if not is_missing(value):
                         values.setdefault(at, {})[f"{sections[frame]}/{name}"] = value
         ends = _monotonic_steps(epochs[axis]) if epochs else []
         times = np.interp(sorted(values), [0, *ends], [0, *epochs.get("seconds", [])])
@@ -126,10 +127,6 @@ def _monotonic_steps(steps: np.ndarray) -> list[int]:
     """Make steps monotonic where the count fell, as after resuming with more ranks: trackers would drop points."""
     gaps = np.diff(steps, prepend=0)
     return [int(step) for step in np.where(gaps < 0, 1, gaps).cumsum()]
-
-
-def _is_nan(value: object) -> bool:
-    return isinstance(value, float) and math.isnan(value)
 
 
 def _anonymize_setting(

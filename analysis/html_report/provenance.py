@@ -31,7 +31,7 @@ def build_provenance(records: Records) -> dict[str, Any]:
     """Return run ids, hashes of files and configs, and package versions. The result is deterministic."""
     return {
         "source": records.name,
-        "runs": [_run_entry(dict(zip(records.sources.columns, row, strict=True))) for row in _source_rows(records)],
+        "runs": [_run_entry(source) for source in records.sources.to_dict("records")],
         "problems": [str(problem) for problem in records.problems],
         "reader": {"schema_versions": list(SCHEMA_VERSIONS), "tools": tool_versions()},
     }
@@ -55,11 +55,7 @@ def tool_versions() -> dict[str, str]:
     return found
 
 
-def _source_rows(records: Records) -> list[tuple[Any, ...]]:
-    return list(records.sources.itertuples(index=False, name=None))
-
-
-def _run_entry(source: dict[str, Any]) -> dict[str, Any]:
+def _run_entry(source: dict[Any, Any]) -> dict[str, Any]:
     """Return one run's entry. `settings_sha256` is the same for runs that differ in seed and folder only."""
     config = parse_yaml(source["config"])
     same = {key: value for key, value in config.items() if key not in ("seed", "run_dir")}

@@ -270,6 +270,10 @@ def _read_columns(file: Path, record: StoredRecord, group: str, kinds: dict[str,
     if not record.is_group(group):
         raise _corrupt_record_error(file, f"no group /{group}", "the columns " + ", ".join(kinds))
     columns = {name: _read_array(file, record, f"{group}/{name}", kind, 1) for name, kind in kinds.items()}
+    return _check_equal_lengths(file, group, columns)
+
+
+def _check_equal_lengths(file: Path, group: str, columns: Columns) -> Columns:
     if len(set(map(len, columns.values()))) > 1:
         got = ", ".join(f"{name} {len(column)}" for name, column in columns.items())
         raise _corrupt_record_error(file, f"/{group} has columns of unequal length ({got})", "as many rows in each")
@@ -337,10 +341,7 @@ def _read_changes(file: Path, record: StoredRecord) -> Columns:
     """Return the config keys that changed when the run was resumed."""
     columns = {name: _read_array(file, record, f"changes/{name}", "integer", 1) for name in ("epoch", "step")}
     columns |= {name: _read_texts(record, f"changes/{name}") for name in ("key", "before", "after")}
-    if len({len(column) for column in columns.values()}) > 1:
-        got = ", ".join(f"{name} {len(column)}" for name, column in columns.items())
-        raise _corrupt_record_error(file, f"/changes has columns of unequal length ({got})", "as many rows in each")
-    return columns
+    return _check_equal_lengths(file, "changes", columns)
 
 
 def _read_texts(record: StoredRecord, name: str) -> np.ndarray:

@@ -4,7 +4,7 @@ To add a model:
 
 1. Add a module here with a builder ``(input_shape, outputs, *, width, activation, dropout, ...)`` that returns a `Net`.
    Use only torch's layers, each as a module, so that `torch.fx` can trace it.
-2. List it in `MODELS` in ``structlearn/models/__init__.py``, and among the independent models in ``pyproject.toml``.
+2. List it in `MODELS` in ``structlearn/models/__init__.py``, and among the independent models in ``.importlinter``.
 3. In ``hpc/config/sections/model.py``, add its name to the family with the same keys, or give it a section. Add it to
    `MODEL_SUMMARIES`, and the smallest image that it takes to `MIN_IMAGE_SIDES`.
 4. Add an input to `SMALL` (and `TWO_FORMS`) in ``tests/unit/structlearn/models/test_all_models.py``, and its published

@@ -94,31 +94,22 @@ def find_rectifier_calls(model: nn.Module, example: Example) -> RectifierCalls:
 
 def _find_calls(model: nn.Module, arguments: tuple[Any, ...], rectifiers: set[str]) -> RectifierCalls:
     where = next((each.device for each in [*model.parameters(), *model.buffers()]), torch.device("cpu"))
-    for device, training in (("meta", True), (None, True)):  # training may call more, and may want larger batches
+
+    def trace_copy(device: str | None, *, training: bool) -> RectifierCalls:
+        with preserve_rng_state(where):  # training draws random numbers
+            trial = copy_model(model, device, training=training)
+            return _observe_forward(trial, place_arguments(model, arguments, device or where), rectifiers)
+
+    for device in ("meta", None):  # training may call more, and may want larger batches
         with contextlib.suppress(Exception):  # the last attempt, below, reports the error
-            return _trace_copy(model, arguments, rectifiers, device, where, training=training)
+            return trace_copy(device, training=True)
     try:
-        return _trace_copy(model, arguments, rectifiers, None, where, training=False)
+        return trace_copy(None, training=False)
     except AmbiguousError:
         raise
     except Exception as error:
         problem = f"the model cannot be run with the example: {error}; give a batch as it takes it"
         raise ValueError(problem) from error
-
-
-def _trace_copy(
-    model: nn.Module,
-    arguments: tuple[Any, ...],
-    rectifiers: set[str],
-    device: str | None,
-    where: torch.device,
-    *,
-    training: bool,
-) -> RectifierCalls:
-    with preserve_rng_state(where):  # training draws random numbers
-        return _observe_forward(
-            copy_model(model, device, training=training), place_arguments(model, arguments, device or where), rectifiers
-        )
 
 
 class AmbiguousError(ValueError):
