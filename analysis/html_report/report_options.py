@@ -61,9 +61,9 @@ def read_options(file: Path | str | None = None, **given: Any) -> ReportOptions:
                 name: _validate_option(name, value) for name, value in _read_options_file(expand_path(file)).items()
             }
         except OptionError as error:
-            raise OptionError(f"{file}: {str(error).removeprefix('--')}") from None
+            raise OptionError(f"{file}: {error}") from None
     for name, value in given.items():
-        if value is not None and (checked := _validate_option(name, value)):
+        if value is not None and (checked := _validate_option(name, value, prefix="--")):
             found[name] = [*found.get(name, ()), *checked] if name == "label" else checked
     options = ReportOptions(**found)
     if options.panel and options.figure and "learning_curves" not in options.figure:
@@ -79,15 +79,15 @@ def unknown_value_error(what: str, got: str, allowed: Iterable[str], others: Ite
     return OptionError(f"{what}: got {got[:100]!r}; allowed: {listed}" + (f"; did you mean {near[0]}?" if near else ""))
 
 
-def _validate_option(name: str, value: Any) -> Any:
-    """Validate an option, and return its value as `ReportOptions` stores it."""
+def _validate_option(name: str, value: Any, prefix: str = "") -> Any:
+    """Validate an option, and return its value as `ReportOptions` stores it. In errors, a flag has the `prefix`."""
     if name not in (names := [each.name for each in fields(ReportOptions)]):
         raise unknown_value_error("no such option", name, names)
     if name == "width":
-        return _parse_width(value)
+        return _parse_width(value, prefix)
     if name == "metric":
         if not isinstance(value, str):
-            raise OptionError(f"--metric: got {value}; give one name, such as valid_f1")
+            raise OptionError(f"{prefix}metric: got {value}; give one name, such as valid_f1")
         return value.strip()
     if name in ("with_failed", "strict"):
         if isinstance(value, str | list | dict) and str(value).lower() not in _BOOLEAN_WORDS:
@@ -99,18 +99,18 @@ def _validate_option(name: str, value: Any) -> Any:
     words = [part.strip() for word in _as_arguments(value) for part in word.split(",")]
     for word in words:
         if word not in allowed and name != "panel":  # metrics and logged names are known once the runs are loaded
-            raise unknown_value_error(f"--{name}", word, allowed)
+            raise unknown_value_error(f"{prefix}{name}", word, allowed)
     return list(dict.fromkeys(words))
 
 
-def _parse_width(value: Any) -> float:
+def _parse_width(value: Any, prefix: str) -> float:
     least, most = _WIDTH_RANGE_CM
     try:
         if least <= float(value) <= most:
             return float(value)
     except (TypeError, ValueError):
         pass
-    raise OptionError(f"--width: got {value}; give centimetres from {least} to {most}, such as 8.5 for a column")
+    raise OptionError(f"{prefix}width: got {value}; give centimetres from {least} to {most}, such as 8.5 for a column")
 
 
 def _as_arguments(value: Any) -> list[str]:
