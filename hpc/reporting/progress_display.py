@@ -3,9 +3,10 @@
 import math
 import os
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, Protocol, TextIO, cast
+from typing import TYPE_CHECKING, Final, TextIO, cast
 
 from structlearn.hpc.runtime.console import SafeOutput, print_line, redraw_last_line
 
@@ -34,51 +35,31 @@ MIN_BAR_WIDTH: Final = 10
 """Minimum width of the bar itself, in characters. Numbers are left out to make room for it."""
 
 
-class ProgressDisplay(Protocol):
+class ProgressDisplay:
     """Display for the engine's messages to the user. Only rank 0 shows anything."""
 
     def due(self) -> bool:
         """Return whether to show the step now. The call is cheap; a step's loss is only fetched to be shown."""
-        ...
-
-    def step(self, epoch: int, step: int, loss: float) -> None:
-        """Show a step: epoch from 1, step of the run, its loss."""
-        ...
-
-    def epoch(self, line: str, epoch: int, step: int) -> None:
-        """Show the line of a finished epoch."""
-        ...
-
-    def message(self, text: str) -> None:
-        """Show a message to the user."""
-        ...
-
-    def close(self) -> None:
-        """Leave the terminal as it was."""
-        ...
-
-
-class SilentDisplay:
-    """Display that shows nothing, for the other ranks."""
-
-    def due(self) -> bool:
-        """Return False."""
         return False
 
     def step(self, epoch: int, step: int, loss: float) -> None:
-        """Do nothing."""
+        """Show a step: epoch from 1, step of the run, its loss."""
 
     def epoch(self, line: str, epoch: int, step: int) -> None:
-        """Do nothing."""
+        """Show the line of a finished epoch."""
 
     def message(self, text: str) -> None:
-        """Do nothing."""
+        """Show a message to the user."""
 
     def close(self) -> None:
-        """Do nothing."""
+        """Leave the terminal as it was."""
 
 
-class TeeDisplay:
+class SilentDisplay(ProgressDisplay):
+    """Display that shows nothing, for the other ranks."""
+
+
+class TeeDisplay(ProgressDisplay):
     """Shows everything on several displays, each at its own pace."""
 
     def __init__(self, *displays: ProgressDisplay) -> None:
@@ -140,32 +121,49 @@ class RateEstimator:
         return self._rate, seconds / steps * (self.steps - step) if enough else math.nan
 
 
-class EpochLineThrottle:
-    """Selects the epoch lines to show: all in a short run, one a second in a long run of short epochs.
+class ThrottledDisplay(ProgressDisplay, ABC):
+    """A display that selects the epoch lines to show: all in a short run, one a second in a long run of short epochs.
 
     The last line withheld is kept, so that the next message can be printed below the epoch that it is about.
     """
 
-    def __init__(self) -> None:
-        self._shown, self._next, self._withheld = 0, 0.0, ""
+    def __init__(self, rate: RateEstimator, epochs: int | None) -> None:
+        self._rate, self._epochs = rate, epochs
+        self._next_step_at = self._next_epoch_at = 0.0
+        self._epochs_shown, self._withheld = 0, ""
 
-    def offer(self, line: str) -> str:
-        """Return the line if it is to be shown now, else an empty text."""
-        now = time.monotonic()
-        if self._shown >= EPOCHS_SHOWN and now < self._next:
-            self._withheld = line
-            return ""
-        self._shown, self._next, self._withheld = self._shown + 1, now + EPOCH_EVERY_S, ""
-        return line
+    def due(self) -> bool:
+        """Return whether to show a step: half a minute after the last line, or on a bar a few times a second."""
+        return time.monotonic() >= self._next_step_at
 
-    def take_withheld(self) -> str:
-        """Return the last line if it was withheld, else an empty text."""
+    def epoch(self, line: str, epoch: int, step: int) -> None:
+        """Print the epoch's line, or withhold it."""
+        now, self._withheld = time.monotonic(), line
+        if self._epochs_shown < EPOCHS_SHOWN or now >= self._next_epoch_at:
+            self._epochs_shown += 1
+            self._next_epoch_at = now + EPOCH_EVERY_S
+            self._print_withheld()
+
+    def message(self, text: str) -> None:
+        """Print a line now."""
+        self._print_withheld()
+        self._print(text)
+
+    def close(self) -> None:
+        """Print the last epoch's line if it was withheld."""
+        self._print_withheld()
+
+    def _print_withheld(self) -> None:
         line, self._withheld = self._withheld, ""
-        return line
+        self._print(line)
+
+    @abstractmethod
+    def _print(self, text: str) -> None:
+        """Print a line, unless it is empty."""
 
 
-class LineDisplay:
-    """Display of plain lines: one for each epoch (see :class:`EpochLineThrottle`), and some within a long epoch.
+class LineDisplay(ThrottledDisplay):
+    """Display of plain lines: one for each epoch (see :class:`ThrottledDisplay`), and some within a long epoch.
 
     Args:
         out: the stream to write to.
@@ -174,13 +172,9 @@ class LineDisplay:
     """
 
     def __init__(self, out: TextIO, rate: RateEstimator, epochs: int | None) -> None:
-        self._out, self._rate, self._epochs = out, rate, epochs
-        self._throttle = EpochLineThrottle()
-        self._next = time.monotonic() + LINE_EVERY_S
-
-    def due(self) -> bool:
-        """Return whether the last line is half a minute old."""
-        return time.monotonic() >= self._next
+        super().__init__(rate, epochs)
+        self._out = out
+        self._next_step_at = time.monotonic() + LINE_EVERY_S
 
     def step(self, epoch: int, step: int, loss: float) -> None:
         """Print a line with the step's loss."""
@@ -194,24 +188,15 @@ class LineDisplay:
         """Print the epoch's line, or withhold it."""
         _, left = self._rate.read(step)
         last = epoch >= self._epochs if self._epochs else step >= self._rate.steps
-        self._print(self._throttle.offer(line if last else f"{line}{_format_time_left(left)}"))
-
-    def message(self, text: str) -> None:
-        """Print a line now."""
-        self._print(self._throttle.take_withheld())
-        self._print(text)
-
-    def close(self) -> None:
-        """Print the last epoch's line if it was withheld."""
-        self._print(self._throttle.take_withheld())
+        super().epoch(line if last else f"{line}{_format_time_left(left)}", epoch, step)
 
     def _print(self, text: str) -> None:
         if text:
             print_line(text, self._out)
-            self._next = time.monotonic() + LINE_EVERY_S
+            self._next_step_at = time.monotonic() + LINE_EVERY_S
 
 
-class BarDisplay:
+class BarDisplay(ThrottledDisplay):
     """A progress bar over all steps of the run; finished epochs scroll away above it.
 
     Args:
@@ -228,8 +213,8 @@ class BarDisplay:
     ) -> None:
         from rich.progress import BarColumn, Progress, ProgressColumn, TextColumn, TimeElapsedColumn
 
-        self._rate, self._epochs, self._device = rate, epochs, device
-        self._throttle = EpochLineThrottle()
+        super().__init__(rate, epochs)
+        self._device = device
         self._columns: dict[str, ProgressColumn] = {
             "epoch": TextColumn("epoch {task.fields[epoch]}/{task.fields[epochs]}"),
             "bar": BarColumn(bar_width=None),
@@ -253,11 +238,6 @@ class BarDisplay:
         )
         with self._redraw():
             self._progress.start()
-        self._next = 0.0
-
-    def due(self) -> bool:
-        """Return whether to redraw the bar: a few times a second."""
-        return time.monotonic() >= self._next
 
     def step(self, epoch: int, step: int, loss: float) -> None:
         """Move the bar."""
@@ -272,20 +252,11 @@ class BarDisplay:
         )
         with self._redraw():
             self._progress.refresh()
-        self._next = time.monotonic() + BAR_EVERY_S
-
-    def epoch(self, line: str, epoch: int, step: int) -> None:
-        """Print the epoch's line above the bar, or withhold it."""
-        self._print(self._throttle.offer(line))
-
-    def message(self, text: str) -> None:
-        """Print a line above the bar."""
-        self._print(self._throttle.take_withheld())
-        self._print(text)
+        self._next_step_at = time.monotonic() + BAR_EVERY_S
 
     def close(self) -> None:
         """Remove the bar."""
-        self._print(self._throttle.take_withheld())
+        super().close()
         with self._redraw():
             self._progress.stop()
 

@@ -6,7 +6,7 @@ import time
 from typing import Final
 
 from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_metrics
-from structlearn.hpc.reporting.progress_display import ProgressDisplay, format_duration
+from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, format_duration
 from structlearn.hpc.reporting.pruning_report import build_pruning_report
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
@@ -26,7 +26,7 @@ class Reporter:
     def __init__(self, components: Components, state: RunState) -> None:
         self.components, self.state = components, state
         self.pruning = build_pruning_report(components.config, components.training)
-        self.display: ProgressDisplay | None = None
+        self.display: ProgressDisplay = SilentDisplay()
         self._started = self._resumed_at = time.monotonic()
         self._resumed_step = 0
         self._step_loss = math.nan
@@ -48,7 +48,7 @@ class Reporter:
     def show_step(self) -> None:
         """Show the latest step, and write a heartbeat, if they are due."""
         progress = self.state.progress
-        if self.display is not None and self.display.due():
+        if self.display.due():
             self._step_loss = self.state.losses.last()
             self.display.step(progress.epoch + 1, progress.step, self._step_loss)
         if self.components.heartbeat.is_due():
@@ -88,14 +88,13 @@ class Reporter:
         scores += [f"{name} {row[name]:.2g}" for name in self.components.training.strengths]
         if line := self.pruning.epoch_summary():
             scores.append(line)
-        if self.display is not None:
-            position = f"epoch {progress.epoch}/{self.state.length.total_epochs}"
-            if self.components.config.steps:
-                position = f"step {progress.step}/{self.state.length.total_steps}"
-            line = "  ".join([position, *scores, format_duration(progress.seconds)])
-            self.display.epoch(line, progress.epoch, progress.step)
-            for text in (*self._early_end_messages(), *self.pruning.epoch_messages(progress.ended_by)):
-                self.display.message(text)
+        position = f"epoch {progress.epoch}/{self.state.length.total_epochs}"
+        if self.components.config.steps:
+            position = f"step {progress.step}/{self.state.length.total_steps}"
+        line = "  ".join([position, *scores, format_duration(progress.seconds)])
+        self.display.epoch(line, progress.epoch, progress.step)
+        for text in (*self._early_end_messages(), *self.pruning.epoch_messages(progress.ended_by)):
+            self.display.message(text)
         self.write_heartbeat("training")
 
     def _shown_metrics(self, score: Score) -> list[str]:
@@ -104,8 +103,7 @@ class Reporter:
 
     def show_message(self, text: str) -> None:
         """Show a line between those of the epochs."""
-        if self.display is not None:
-            self.display.message(text)
+        self.display.message(text)
 
     def log(self, level: int, text: str) -> None:
         """Show a message of the training core, unless its level of `logging` is only for debugging."""
@@ -114,9 +112,8 @@ class Reporter:
 
     def show_level(self) -> None:
         """Show what a level of a sparse run has kept, when it begins."""
-        if self.display is not None:
-            for text in self.pruning.start_messages(self.components.config.epochs):
-                self.display.message(text)
+        for text in self.pruning.start_messages(self.components.config.epochs):
+            self.display.message(text)
 
     def _early_end_messages(self) -> list[str]:
         """Return why the run ends before its last epoch, and with which model; empty if it does not."""
