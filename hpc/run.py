@@ -222,7 +222,7 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
     built = build_run_model(config, dataset, loader, pretrained, device, comm, notify)
     choice = kept or choose_exchange(given, built, loader, comm)
     config = apply_choice(given, choice, comm.size)
-    of_ranks = _build_rank_components(config, given, comm, loader, built.model, built.optimizer, built.data, notify)
+    of_ranks = _build_rank_components(config, given, comm, loader, built.model, built.optimizer, built.data)
     components: Components = Components(
         config=config,
         device=device,
@@ -295,7 +295,7 @@ def _rebuild_for_survivors(components: Components, comm: Communicator) -> Compon
     loader = components.loader.for_rank(comm.rank, comm.size)
     rebuilt = _build_rank_components(
         components.config, components.given_config, comm, loader, components.model, components.optimizer,
-        components.data, lambda _: None,
+        components.data,
     )  # fmt: skip
     survivors = replace(components, **rebuilt)
     survivors.exchange.structure_version = components.training.version
@@ -310,7 +310,6 @@ def _build_rank_components(
     model: nn.Module,
     optimizer: Optimizer,
     about: dict[str, Any],
-    notify: Callable[[str], None],
 ) -> dict[str, Any]:
     """Build the components that depend on the set of ranks. Collective. ``given`` may have ``exchange.name: auto``."""
     run_dir, identity = Path(config.run_dir), compute_run_id(given)
@@ -346,9 +345,7 @@ def _build_rank_components(
         "loader": loader,
         "length": length,
         "exchange": exchange.build_exchange(config, comm, model, optimizer, pause_schedule),
-        "checkpoints": CheckpointManager(
-            run_dir / CHECKPOINTS_DIR, comm, identity, config.checkpoint.keep, notify, deadline_s
-        ),
+        "checkpoints": CheckpointManager(run_dir / CHECKPOINTS_DIR, comm, identity, config.checkpoint.keep, deadline_s),
         "heartbeat": Heartbeat(run_dir, comm.rank, comm.size, {"run_id": identity, "epochs": config.total_epochs}),
         "record_file": RecordWriter(run_dir / RECORD_FILE if comm.rank == 0 else None, attributes, deadline_s),
     }

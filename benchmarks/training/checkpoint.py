@@ -37,7 +37,7 @@ def state() -> dict[str, Any]:
 
 def sides(folder: Path, everything: dict[str, Any]) -> tuple[dict[str, Callable[[], float]], ...]:
     """Return the writers and the readers; each returns its seconds."""
-    ours = CheckpointManager(folder / "ours", SingleProcess(), "benchmark", keep=2, notify=print)
+    ours = CheckpointManager(folder / "ours", SingleProcess(), "benchmark", keep=2)
     theirs = folder / "theirs.pt"
     steps = iter(range(1, 1_000_000))
 

@@ -91,7 +91,7 @@ def good_checkpoints(run_dir: Path) -> tuple[list[int], str]:
             shutil.copytree(manifest.parent, Path(copy, manifest.parent.name))
             assert config is not None
             try:
-                loaded = CheckpointManager(Path(copy), SingleProcess(), compute_run_id(config), 2, print).load()
+                loaded = CheckpointManager(Path(copy), SingleProcess(), compute_run_id(config), 2).load()
                 assert loaded is not None
                 states = [loaded.read_rank_state(rank) for rank in range(loaded.world_size)]
             except Exception as error:  # noqa: BLE001 - whatever is wrong with a checkpoint is what is asked here

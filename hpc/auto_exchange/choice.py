@@ -128,7 +128,7 @@ def _read_choice(config: Config) -> Choice:
         if stored["run_id"] == run_id or has_results(run_dir):  # else another experiment has failed in this folder
             return {key: stored["choice"][key] for key in ("exchange", "label", "reason", "measured")}
     with suppress(RunError):  # the resume reports damaged checkpoints
-        checkpoints = CheckpointManager(run_dir / CHECKPOINTS_DIR, SingleProcess(), run_id, 1, lambda _: None)
+        checkpoints = CheckpointManager(run_dir / CHECKPOINTS_DIR, SingleProcess(), run_id, 1)
         if found := checkpoints.read_shared():
             return dict(found[0]["record"].get("exchange_choice", {}))
     return {}

@@ -22,8 +22,6 @@ from structlearn.hpc.images.image_source import ImageListing, NameArray
 from structlearn.hpc.images.split_folders import find_layout, normalize_name
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
-__all__ = ["ClassGroup", "ImageFolder", "build_listing", "format_some", "list_classes", "open_folder"]
-
 PART_ORDER: Final = ("train", "valid", "test")
 _LISTING_THREADS: Final = 8
 """Folders that are listed concurrently. On a network file system each listing waits for a server."""

@@ -102,7 +102,7 @@ def load_finished_run(
     if config is None:
         raise ConfigError(f"{run_dir}: holds no run (no config.yaml); give the folder that a run was trained in")
     checkpoints = CheckpointManager(
-        run_dir / CHECKPOINTS_DIR, SingleProcess(), compute_run_id(config), config.checkpoint.keep, lambda _: None
+        run_dir / CHECKPOINTS_DIR, SingleProcess(), compute_run_id(config), config.checkpoint.keep
     )
     found = checkpoints.read_shared()
     if found is None:
@@ -124,18 +124,8 @@ def load_finished_run(
     shared |= earlier
     data = {**shared["data"], "split": _split_settings(config, shared)}
 
-    batch, calls = _example_batch(shared), list[ModelCall]()
-
-    def inspect_model(model: nn.Module) -> None:
-        if probes_differ(shared.get("probe"), probe_model(config.model, model, batch)):
-            on_code_change(
-                f"{run_dir}: {config.model.name} gives different outputs than when the run was trained, with the same "
-                f"weights: its code has changed"
-            )
-        calls.append(ModelCall.for_model(model, batch))
-
-    training = _restore_training(config, shared, inspect_model)
-    model, example = training.model, calls[0].inputs(batch)
+    training, call = _restore_training(config, shared, run_dir, on_code_change)
+    model, example = training.model, call.inputs(_example_batch(shared))
     keep_eval = eval_modules(model_traits(model).model)
     model.eval()
     model = _fold_to_plain(model, example, run_dir) if plain else model
@@ -146,7 +136,7 @@ def load_finished_run(
             rescale_outputs(model, scaler.std, scaler.mean)
     return FinishedRun(
         config, model, example, data, passed_over, shared["samples"], scaler, keep_eval, shared.get("example_batch"),
-        calls[0], training.regularizers, shared.get("task", {}), bool(selected_plan_of(shared) or data.get(WIDTHS_KEY)),
+        call, training.regularizers, shared.get("task", {}), bool(selected_plan_of(shared) or data.get(WIDTHS_KEY)),
         bool(earlier), size is None and _is_above_budget(config, shared),
     )  # fmt: skip
 
@@ -186,22 +176,20 @@ def _fold_to_plain(model: nn.Module, example: Any, run_dir: Path) -> nn.Module:
         raise RunError(f"{run_dir}: its network has no plain weights: {error}") from error
 
 
-def build_final_model(config: Config, shared: Mapping[str, Any]) -> nn.Module:
-    """Build a run's final model, with the layers that were trained, and load its weights.
-
-    Args:
-        config: the run's configuration.
-        shared: the state shared by all ranks, from the run's last checkpoint.
-    """
-    return _restore_training(config, shared, lambda _: None).model
-
-
-def _restore_training(config: Config, shared: Mapping[str, Any], on_build: Callable[[nn.Module], None]) -> TrainingCore:
-    """Return the final model with its methods. `on_build` is called with the new model, before methods change it."""
-    data, batch, inputs = shared["data"], _example_batch(shared), list[Any]()
+def _restore_training(
+    config: Config, shared: Mapping[str, Any], run_dir: Path, on_code_change: Callable[[str], None]
+) -> tuple[TrainingCore, ModelCall]:
+    """Return the final model with its methods, and how it takes a batch, from the shared state of a checkpoint."""
+    data, batch = shared["data"], _example_batch(shared)
+    calls, inputs = list[ModelCall](), list[Any]()
 
     def load(model: nn.Module) -> None:
-        on_build(model)
+        if probes_differ(shared.get("probe"), probe_model(config.model, model, batch)):
+            on_code_change(
+                f"{run_dir}: {config.model.name} gives different outputs than when the run was trained, with the same "
+                f"weights: its code has changed"
+            )
+        calls.append(ModelCall.for_model(model, batch))
         inputs.append(ModelCall.from_signature(model, batch).inputs(batch))
         narrow_model(model, inputs[0], data.get(WIDTHS_KEY, {}))
 
@@ -217,7 +205,7 @@ def _restore_training(config: Config, shared: Mapping[str, Any], on_build: Calla
     with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights
         model.load_state_dict(shared["answer"])
     training.regularizers.remove()
-    return training
+    return training, calls[0]
 
 
 def selected_plan_of(shared: Mapping[str, Any]) -> Plan:

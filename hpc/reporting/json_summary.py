@@ -40,7 +40,6 @@ from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.config.sections.pruning import budget_sizes
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.reporting.final_table import build_final_table as build_final_table  # noqa: PLC0414 - offered here, too
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.live_scores import live_scores
 from structlearn.hpc.state.components import Components

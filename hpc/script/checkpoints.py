@@ -67,7 +67,7 @@ def _rank_state(loaded: LoadedCheckpoint) -> dict[str, Any]:
 
 
 def _manager(run_dir: Path, ranks: ScriptRanks) -> CheckpointManager:
-    return CheckpointManager(run_dir / CHECKPOINTS_DIR, ranks, "script", KEEP, print_notice)
+    return CheckpointManager(run_dir / CHECKPOINTS_DIR, ranks, "script", KEEP)
 
 
 def _next_number(run_dir: Path) -> int:

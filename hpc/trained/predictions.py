@@ -196,9 +196,3 @@ def _collate(samples: Any, network: TrainedModel) -> Iterator[Batch]:
         with network.reporting_errors("the inputs"):
             normalized = map_tensors(lambda each: (each - mean) / std if each is scaled else each, batch)  # noqa: B023
         yield network.to_device(normalized)
-
-
-def write_predictions(found: Arrays, out: Path) -> None:
-    """Write the result of :func:`predict` as a table, .csv or .npz. Errors are those of `write_batches`."""
-    columns = {key: values for key, values in found.items() if key != "outputs"}
-    write_batches(PredictionBatches(len(next(iter(columns.values()))), found["outputs"], [columns]), out)

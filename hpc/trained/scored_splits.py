@@ -26,7 +26,7 @@ from structlearn.hpc.data.tables.target_classes import spell_as_trained
 from structlearn.hpc.data.trees.batcher import with_targets
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
-from structlearn.hpc.images.image_folder import format_some
+from structlearn.hpc.images.file_scan import format_some
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.evaluation import evaluate_model

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from structlearn.analysis.table_writers import write_table
-from structlearn.hpc.trained.predictions import write_predictions
+from structlearn.hpc.trained.prediction_files import PredictionBatches, write_batches
 
 FORMULAS = ["=1+1", "+a", "-b", "@SUM(A1)", "-1+2", "-1_0", "-infinity", " =1", "\tx"]
 OTHERS = ["-1", "+2.5", "-1e-05", "-.5", "a=b", ""]
@@ -20,7 +20,7 @@ def test_only_texts_that_would_be_formulas_get_an_apostrophe(tmp_path, command):
     if command == "report":
         write_table(pd.DataFrame(columns), tmp_path, "a")
     else:
-        write_predictions(columns | {"outputs": np.array([])}, tmp_path / "a.csv")
+        write_batches(PredictionBatches(len(texts), np.array([]), [columns]), tmp_path / "a.csv")
     with (tmp_path / "a.csv").open(newline="") as file:
         head, *rows = csv.reader(file)
     assert head == ["'=name", "loss"]

@@ -33,7 +33,6 @@ from structlearn.hpc.data.tables.frame_converter import UNLABELLED, FrameConvert
 from structlearn.hpc.data.tables.header_detection import NUMBERED, SKIPPED
 from structlearn.hpc.runtime.errors import RunError
 
-Floats = npt.NDArray[np.float32]
 DEFAULT_OPTIONS: Final = TableOptions()
 _SelectCells = Callable[[tuple[str, ...]], csv_parquet_reader.CellSelection]
 
@@ -282,7 +281,8 @@ def _read_npz_table(
     if (minus := np.array([column.minus for column in columns])).any():
         inputs = inputs - minus
     if inputs.ndim == 2 or inputs.dtype != np.uint8:
-        inputs = to_float32(inputs)
+        with np.errstate(over="ignore"):  # numbers beyond the range of float32 become infinite
+            inputs = inputs.astype(np.float64, copy=False).astype(np.float32)
     layout = TableSchema(columns, [*(column.name for column in columns), *arrays.names], arrays.names)
     return Table(path, layout, inputs, arrays.targets if numeric else _npz_classes(path, arrays))
 
@@ -307,9 +307,3 @@ def _npz_classes(path: Path, arrays: npz_reader.NpzArrays) -> TextColumn:
             f"{path}: the target {name!r} is missing or not finite at {name}[{row}]; fill it in or remove the row"
         )
     return TextColumn(codes, texts)
-
-
-def to_float32(values: npt.NDArray[Any]) -> Floats:
-    """Convert numbers to float32. Those beyond its range become infinite, which the callers reject."""
-    with np.errstate(over="ignore"):
-        return values.astype(np.float64, copy=False).astype(np.float32)

@@ -104,20 +104,11 @@ class CheckpointManager:
         comm: the communicator.
         run_id: identifies the configuration. Checkpoints of another one are refused, unless the run had it earlier.
         keep: how many of the newest complete checkpoints to keep.
-        notify: called on rank 0 with a message for the user.
         deadline_s: longest wait for the disk.
     """
 
-    def __init__(
-        self,
-        folder: Path,
-        comm: Ranks,
-        run_id: str,
-        keep: int,
-        notify: Callable[[str], None],
-        deadline_s: float = 600.0,
-    ) -> None:
-        self._folder, self._comm, self._run_id, self._keep, self._notify = folder, comm, run_id, keep, notify
+    def __init__(self, folder: Path, comm: Ranks, run_id: str, keep: int, deadline_s: float = 600.0) -> None:
+        self._folder, self._comm, self._run_id, self._keep = folder, comm, run_id, keep
         self._writer = WriterThread(folder, deadline_s)
         self._pending: _PendingSave | None = None
         self._snapshots: dict[str, Snapshot] = {}

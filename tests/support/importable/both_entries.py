@@ -250,7 +250,7 @@ def assert_same(of_run, of_loop, what, tolerance):
 
 def saved_plan(run_dir):
     run_id = compute_run_id(load_frozen_config(run_dir))
-    shared, _ = CheckpointManager(run_dir / "checkpoints", SingleProcess(), run_id, 1, print).read_shared()
+    shared, _ = CheckpointManager(run_dir / "checkpoints", SingleProcess(), run_id, 1).read_shared()
     return selected_plan_of(shared)
 
 

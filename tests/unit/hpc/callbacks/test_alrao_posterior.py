@@ -11,15 +11,11 @@ import torch
 from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
-from structlearn.hpc.config.frozen_config import load_frozen_config
-from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods import build_training, final_model
 from structlearn.hpc.rank import run_rank as run
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.pruning.cut_decision import Decision
@@ -89,16 +85,7 @@ def test_heads_that_would_be_dropped_at_the_end_are_in_the_answer(tmp_path, caps
     summary, found, _ = train(tmp_path, capsys, {"name": "alrao", "heads": 3, "drop_heads_after": 2})
     assert not found["heads_lost"].any()
     assert summary["parameters"] == 64 * 65 + 3 * 10 * 65
-    assert len(final_model.build_final_model(*shared_by(tmp_path / "run")).switch.alive) == 3
-
-
-def shared_by(run_dir):
-    """The configuration of a run, and what its last checkpoint has for all ranks."""
-    config = load_frozen_config(run_dir)
-    checkpoints = CheckpointManager(
-        run_dir / CHECKPOINTS_DIR, SingleProcess(), compute_run_id(config), 1, lambda _: None
-    )
-    return config, checkpoints.read_shared()[0]
+    assert len(final_model.load_finished_run(tmp_path / "run", plain=False).model.switch.alive) == 3
 
 
 def test_frozen_units_have_the_rate_zero_in_the_record(tmp_path, capsys):

@@ -42,7 +42,7 @@ def full(*_):
 
 
 def test_a_checkpoint_holds_the_state_as_it_was_when_it_began(tmp_path, disk):
-    checkpoints = CheckpointManager(tmp_path, SingleProcess(), "id", 2, print)
+    checkpoints = CheckpointManager(tmp_path, SingleProcess(), "id", 2)
     state = {"weight": torch.zeros(2, 3).t(), "half": torch.zeros((), dtype=torch.bfloat16), "list": []}
     for step in range(3):
         disk.clear()
@@ -67,7 +67,7 @@ def test_a_copy_takes_the_memory_of_the_one_before_where_it_fits():
 
 def test_a_disk_that_does_not_respond_is_an_error_and_completes_nothing_later(tmp_path, disk, monkeypatch):
     monkeypatch.setattr(writer_thread, "MIN_DEADLINE_S", 0.0)
-    checkpoints = CheckpointManager(tmp_path, SingleProcess(), "id", 2, print, 0.01)
+    checkpoints = CheckpointManager(tmp_path, SingleProcess(), "id", 2, 0.01)
     with pytest.raises(RunError, match=r"waited 0\.01 s for the disk to write .* raise compute\.deadline_s"):
         checkpoints.save(1, 0, {}, {})
     disk.set()
@@ -99,7 +99,7 @@ def on_three(folder, body):
     meeting, said = threading.Barrier(3), [None] * 3
 
     def rank(number):
-        checkpoints = CheckpointManager(folder, Among(number, meeting, said), "id", 2, print)
+        checkpoints = CheckpointManager(folder, Among(number, meeting, said), "id", 2)
         try:
             return body(checkpoints, number)
         finally:

@@ -11,7 +11,7 @@ from structlearn.jobs.ranks.start_training import _write_final_status
 
 
 def test_a_checkpoint_during_which_the_folder_is_lost_is_neither_completed_nor_removed(tmp_path, monkeypatch):
-    checkpoints, write, found = CheckpointManager(tmp_path, SingleProcess(), "id", 1, print), tensorfile.write_state, []
+    checkpoints, write, found = CheckpointManager(tmp_path, SingleProcess(), "id", 1), tensorfile.write_state, []
     checkpoints.save(1, 0, {}, {})
 
     def suspended(*arguments):

@@ -221,7 +221,7 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
         NoExchangeStrategy(comm, model, PauseSchedule(1, None, 1), seed=0, consensus_every=None),
         Doubles("regression", device, torch.float32),
         CallbackList(CallbackContext(model, None, tmp_path)), None, Feed(), RunLength(1, 1),
-        "", {}, None, {}, CheckpointManager(tmp_path, comm, "", 2, print), Heartbeat(tmp_path, 0, 1, {}), StopRequest(),
+        "", {}, None, {}, CheckpointManager(tmp_path, comm, "", 2), Heartbeat(tmp_path, 0, 1, {}), StopRequest(),
         RecordWriter(None, lambda *_: {}, 60.0),
     )  # fmt: skip
     Engine(components).run(SilentDisplay())

@@ -18,7 +18,7 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import config_from_stored, config_to_dict, validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
-from structlearn.hpc.methods.final_model import build_final_model, load_finished_run
+from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.recovery.resume import restore_checkpoint
 from structlearn.hpc.reporting.progress_display import SilentDisplay
@@ -68,7 +68,7 @@ def trained(tmp_path, capsys, **sections):
 def shared(run_dir):
     """The shared state of the newest checkpoint."""
     return CheckpointManager(
-        run_dir / "checkpoints", SingleProcess(), compute_run_id(load_frozen_config(run_dir)), 1, print
+        run_dir / "checkpoints", SingleProcess(), compute_run_id(load_frozen_config(run_dir)), 1
     ).read_shared()[0]
 
 
@@ -111,13 +111,8 @@ def test_the_best_network_is_the_answer_with_its_own_score(name, tmp_path, capsy
     if name == "early stopping":
         assert f"has stopped improving: the run ends, with the network of epoch {answer}" in said
     run = engine(tmp_path / "again", **CASES[name])
-    config = load_frozen_config(tmp_path / "run")
     # an export of Alrao has one output layer, and what is scored has all
-    model = (
-        build_final_model(config, shared(tmp_path / "run"))
-        if name == "Alrao"
-        else load_finished_run(tmp_path / "run").model
-    )
+    model = load_finished_run(tmp_path / "run", plain=name != "Alrao").model
     loss, accuracy = measured(model, run)
     assert accuracy == epochs["valid_accuracy"][best]
     assert loss == pytest.approx(epochs["valid_loss"][best], rel=1e-5)

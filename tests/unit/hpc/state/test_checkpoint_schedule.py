@@ -96,7 +96,7 @@ def test_the_manager_reports_the_last_write_and_its_cpu_time(tmp_path, monkeypat
     release, write, ticks = threading.Event(), CheckpointManager._write_shard, defaultdict(count)
     monkeypatch.setattr(CheckpointManager, "_write_shard", lambda *given: release.wait(60) and write(*given))
     monkeypatch.setattr(time, "thread_time", lambda: next(ticks[threading.get_ident()]))
-    manager = CheckpointManager(tmp_path, SingleProcess(), "run", 2, print)
+    manager = CheckpointManager(tmp_path, SingleProcess(), "run", 2)
     assert not manager.is_writing
     for step in (1, 2):
         release.clear()

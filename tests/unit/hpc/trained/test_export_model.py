@@ -15,11 +15,7 @@ import torch
 from torch import nn
 
 from structlearn.alrao import Alrao
-from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.frozen_config import load_frozen_config
-from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.methods import final_model
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -185,12 +181,7 @@ def inputs(run: Path, batch: int) -> torch.Tensor:
 
 def original(run: Path, x: torch.Tensor) -> torch.Tensor:
     """What the network of the checkpoint answers, as it was trained, with all that is ours in it; of Alrao its best."""
-    config = load_frozen_config(run)
-    assert config is not None
-    found = CheckpointManager(run / "checkpoints", SingleProcess(), compute_run_id(config), 1, print).read_shared()
-    assert found is not None
-    shared, _ = found
-    model = final_model.build_final_model(config, shared).eval()
+    model = final_model.load_finished_run(run, plain=False).model
     with torch.no_grad():
         return (model.best() if isinstance(model, Alrao) else model)(x)
 

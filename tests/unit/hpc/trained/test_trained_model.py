@@ -17,7 +17,7 @@ from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank as run
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
-from structlearn.hpc.trained.predictions import predict, write_predictions
+from structlearn.hpc.trained.predictions import predict, predict_to_file
 from structlearn.hpc.trained.score_samples import evaluate
 
 COLUMNS = ["a", "b", "c"]
@@ -274,22 +274,22 @@ def test_images_need_no_folders_of_classes(run_of, tmp_path):
 
 def test_a_table_for_a_spreadsheet_has_no_formulas(run_of, tmp_path):
     found = predict(run_of("classes"), X, probabilities=True)
-    write_predictions(found, tmp_path / "answers.csv")
+    predict_to_file(run_of("classes"), X, tmp_path / "answers.csv", probabilities=True)
     with (tmp_path / "answers.csv").open(newline="") as file:
         heads, *rows = csv.reader(file)
     assert heads == ["sample", "class", "probability", *(f"probabilities.{name}" for name in found["outputs"])]
     assert {row[1] for row in rows} == {"'=1+1", "low", "-3"}
     assert [float(row[2]) for row in rows] == pytest.approx(found["probability"], rel=1e-6)
-    write_predictions(found, tmp_path / "answers.npz")
+    predict_to_file(run_of("classes"), X, tmp_path / "answers.npz", probabilities=True)
     with np.load(tmp_path / "answers.npz", allow_pickle=False) as file:
         assert all((file[key] == found[key]).all() for key in found)
 
 
 def test_a_sequence_has_a_column_for_each_place_and_no_csv_for_more(run_of, tmp_path):
-    write_predictions(predict(run_of("text")), tmp_path / "answers.csv")
+    predict_to_file(run_of("text"), None, tmp_path / "answers.csv", probabilities=False)
     assert (tmp_path / "answers.csv").read_text().startswith("sample,class.0,class.1,")
     with pytest.raises(ConfigError, match=r"give a file .npz"):
-        write_predictions(predict(run_of("text"), probabilities=True), tmp_path / "answers.csv")
+        predict_to_file(run_of("text"), None, tmp_path / "answers.csv", probabilities=True)
 
 
 @pytest.mark.parametrize(

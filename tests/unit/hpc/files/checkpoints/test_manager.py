@@ -21,8 +21,8 @@ from structlearn.hpc.run_folder import MANIFEST_FILE
 from structlearn.hpc.runtime.errors import RunError
 
 
-def at(folder: Path, *, run_id: str = "abc", keep: int = 2, tell: Callable[[str], None] = print) -> CheckpointManager:
-    return CheckpointManager(folder, SingleProcess(), run_id, keep, tell)
+def at(folder: Path, *, run_id: str = "abc", keep: int = 2) -> CheckpointManager:
+    return CheckpointManager(folder, SingleProcess(), run_id, keep)
 
 
 def shared(step: int) -> dict[str, Any]:
@@ -414,7 +414,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.runtime.errors import RunError
 
 folder, numbers = Path(sys.argv[1]), int(sys.argv[2])
-checkpoints = CheckpointManager(folder, SingleProcess(), "abc", 2, print)
+checkpoints = CheckpointManager(folder, SingleProcess(), "abc", 2)
 checkpoints.save(1, 0, {"step": 1}, {})
 LIMIT
 many = {f"k{place}": torch.zeros(3) for place in range(50)}
