@@ -6,6 +6,7 @@ never fail, instead of its own driver. The first error is stored, and raised onc
 passes its buffers without a copy.
 """
 
+import io
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -42,7 +43,7 @@ def create_hdf5_file(path: Path, newest: str = "v110", packed: IO[bytes] | None 
         os.fsync(raw.fileno())
 
 
-class _DeferredErrorFile:
+class _DeferredErrorFile(io.RawIOBase):
     """A file for h5py whose writes never fail: ``failure`` keeps the first error."""
 
     def __init__(self, raw: IO[bytes]) -> None:
@@ -52,20 +53,14 @@ class _DeferredErrorFile:
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         return self._raw.seek(offset, whence)
 
-    def tell(self) -> int:
-        return self._raw.tell()
-
-    def read(self, size: int) -> bytes:
-        raise NotImplementedError  # h5py only checks that there is such a method; it reads with readinto
-
-    def readinto(self, buffer: memoryview) -> int:
+    def readinto(self, buffer: Any) -> int:
         """Read into a buffer. Bytes that were not written read as zeros, as with HDF5's own driver."""
         start = self._raw.tell()
         found = os.pread(self._raw.fileno(), len(buffer), start)
         buffer[:] = found + bytes(len(buffer) - len(found))
         return len(buffer)
 
-    def write(self, data: memoryview) -> None:
+    def write(self, data: Any) -> None:
         left = memoryview(data)
         try:
             while left and self.failure is None:
@@ -73,12 +68,9 @@ class _DeferredErrorFile:
         except OSError as error:
             self.failure = error
 
-    def truncate(self, size: int) -> None:
+    def truncate(self, size: int) -> None:  # type: ignore[override]
         try:
             if self.failure is None:
                 self._raw.truncate(size)
         except OSError as error:
             self.failure = error
-
-    def flush(self) -> None:
-        """Do nothing: there is no buffer."""

@@ -8,7 +8,6 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -59,6 +58,7 @@ class FolderNode:
     folders: list[str] = field(default_factory=list)
     images: int = 0
     legacy: bool = False
+    _children: dict[str, "FolderNode"] = field(default_factory=dict, repr=False, compare=False)
 
     @classmethod
     def scan(cls, path: Path, *, legacy: bool = False) -> "FolderNode":
@@ -80,10 +80,6 @@ class FolderNode:
         if name not in self._children:
             self._children[name] = FolderNode.scan(self.path / name, legacy=self.legacy)
         return self._children[name]
-
-    @cached_property
-    def _children(self) -> dict[str, "FolderNode"]:
-        return {}
 
 
 def scan_images(root: Path, folder: Path, *, legacy: bool = False) -> ScanResult:

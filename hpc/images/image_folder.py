@@ -18,11 +18,10 @@ from structlearn.hpc.images.file_scan import (
     scan_images,
     skipped_note,
 )
-from structlearn.hpc.images.image_source import ImageListing, NameArray
+from structlearn.hpc.images.image_source import PART_ORDER, ImageListing, NameArray
 from structlearn.hpc.images.split_folders import find_layout, normalize_name
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
-PART_ORDER: Final = ("train", "valid", "test")
 _LISTING_THREADS: Final = 8
 """Folders that are listed concurrently. On a network file system each listing waits for a server."""
 

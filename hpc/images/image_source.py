@@ -8,10 +8,12 @@ import json
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Final, Protocol
 
 import numpy as np
 import numpy.typing as npt
+
+PART_ORDER: Final = ("train", "valid", "test")
 
 
 @dataclass(frozen=True, eq=False)

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from structlearn.hpc.images.file_scan import format_some
-from structlearn.hpc.images.image_folder import PART_ORDER, ClassGroup, build_listing
-from structlearn.hpc.images.image_source import ImageListing, NameArray
+from structlearn.hpc.images.image_folder import ClassGroup, build_listing
+from structlearn.hpc.images.image_source import PART_ORDER, ImageListing, NameArray
 from structlearn.hpc.images.split_folders import normalize_name, split_from_name
 from structlearn.hpc.runtime.errors import ConfigError
 

@@ -22,7 +22,7 @@ from typing import Any, Final, Literal
 
 import numpy as np
 
-from structlearn.hpc.images.packed_file import PackedFile, is_same_file
+from structlearn.hpc.images.packed_file import PackedFile, is_same_file, read_at, write_at
 from structlearn.hpc.images.thread_map import map_in_threads
 from structlearn.hpc.locks.flock import acquire_flock
 from structlearn.hpc.runtime.console import format_bytes
@@ -178,10 +178,7 @@ def _write_copy(packed: PackedFile, path: Path, descriptor: int, on_progress: Ca
 
 def _copy_block(source: int, target: int, begin: int) -> None:
     """Copy one block. Many are copied concurrently, because a parallel file system has many servers."""
-    left = memoryview(os.pread(source, BLOCK_BYTES, begin))
-    while left:
-        written = os.pwrite(target, left, begin)
-        left, begin = left[written:], begin + written
+    write_at(target, read_at(source, BLOCK_BYTES, begin), begin)
 
 
 def _is_complete_copy(path: Path, packed: PackedFile) -> bool:

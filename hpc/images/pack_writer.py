@@ -6,7 +6,7 @@ unfinished file never looks finished. This relies on HDF5 putting the first larg
 ``IMAGES_OFFSET``, which the alignment settings ensure.
 """
 
-import errno
+import io
 import json
 import os
 import time
@@ -24,11 +24,11 @@ import numpy.typing as npt
 
 from structlearn.hpc.images.content_hash import keys_checksum
 from structlearn.hpc.images.image_source import ImageListing
-from structlearn.hpc.images.packed_file import is_same_file
+from structlearn.hpc.images.packed_file import is_same_file, read_at, write_at
 from structlearn.hpc.images.thread_map import map_in_threads
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.locks.flock import acquire_flock
-from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import DISK_FULL_ERRNOS, ConfigError, RunError
 
 IMAGES_OFFSET: Final = 4096
 """Offset of the first image in the file."""
@@ -73,7 +73,7 @@ def open_writer(out: Path, attributes: dict[str, Any], report: Callable[[str], N
         descriptors.append(os.open(journal, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666))
         yield PackWriter(out, path, journal, descriptors[0], descriptors[1], attributes, report)
     except OSError as error:
-        if error.errno in {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}:
+        if error.errno in DISK_FULL_ERRNOS:
             raise RunError(
                 f"{path}: {error.strerror} after {os.fstat(descriptors[0]).st_size:,} bytes; free some space, and "
                 f"run the same command again: it resumes from there"
@@ -107,10 +107,7 @@ class PackWriter:
     def resume(self, stamp: Callable[[int], int], count: int) -> int:
         """Find what was written before, and return the number of images that need not be written again."""
         self._head = json.dumps(self.attributes | {"entry": JOURNAL_ENTRY.names}).encode() + b"\n"
-        size = os.fstat(self.entries_file).st_size
-        content = os.pread(self.entries_file, size, 0)
-        while len(content) < size and (more := os.pread(self.entries_file, size - len(content), len(content))):
-            content += more
+        content = read_at(self.entries_file, os.fstat(self.entries_file).st_size, 0)
         if not os.fstat(self.images).st_size:  # the journal of a file that was finished
             content = b""
         if content.startswith(self._head):
@@ -133,7 +130,7 @@ class PackWriter:
             self.report(f"{self.out}: the images or the options have changed since it was stopped; starting over")
         if not len(self.entries):
             os.ftruncate(self.entries_file, 0)
-            _write_at(self.entries_file, self._head, 0)
+            write_at(self.entries_file, self._head, 0)
         os.ftruncate(self.entries_file, len(self._head) + self.entries.nbytes)
         os.fsync(self.entries_file)  # before other images overwrite those whose entries were discarded
         self._next = time.monotonic() + COMMIT_S
@@ -143,7 +140,7 @@ class PackWriter:
 
     def add(self, image: PreparedImage) -> None:
         """Write an image."""
-        _write_at(self.images, image.data, self.end)
+        write_at(self.images, image.data, self.end)
         self._new.append((len(image.data), zlib.crc32(image.data), image.stamp, image.key, image.source_key))
         self.end += len(image.data)
         if time.monotonic() >= self._next:
@@ -153,7 +150,7 @@ class PackWriter:
         """Flush the new images to the disk, then append their entries to the journal."""
         os.fdatasync(self.images)
         new = np.array(self._new, JOURNAL_ENTRY)
-        _write_at(self.entries_file, new.tobytes(), len(self._head) + self.entries.nbytes)
+        write_at(self.entries_file, new.tobytes(), len(self._head) + self.entries.nbytes)
         self.entries, self._new = np.concatenate([self.entries, new]), []
         self._next = time.monotonic() + COMMIT_S
 
@@ -163,8 +160,8 @@ class PackWriter:
         end = max(self.end, 2 * IMAGES_OFFSET)  # HDF5 would put a smaller dataset elsewhere
         tables = _SparseBuffer(IMAGES_OFFSET, end)
         _write_tables(tables, tables.end - IMAGES_OFFSET, self.attributes, listing, self.entries, sizes > 0)
-        _write_at(self.images, tables.before, 0)
-        _write_at(self.images, tables.after, tables.end)
+        write_at(self.images, tables.before, 0)
+        write_at(self.images, tables.after, tables.end)
         size = tables.end + len(tables.after)
         os.ftruncate(self.images, size)
         os.fsync(self.images)
@@ -172,13 +169,6 @@ class PackWriter:
         sync_folder(self.out.parent)
         self.journal.unlink()
         return size
-
-
-def _write_at(descriptor: int, data: "bytes | bytearray", offset: int) -> None:
-    left = memoryview(data)
-    while left:
-        written = os.pwrite(descriptor, left, offset)
-        left, offset = left[written:], offset + written
 
 
 def _write_tables(
@@ -213,7 +203,7 @@ def _write_tables(
             parts.attrs[part] = starts[[each.start, each.stop]].astype("<i8")
 
 
-class _SparseBuffer:
+class _SparseBuffer(io.RawIOBase):
     """An in-memory file for HDF5, with a hole where the images are. Nothing is read or written in the hole.
 
     HDF5 never touches the disk, because a disk error inside it would end the process (``hpc/files/hdf5_create.py``).
@@ -228,22 +218,14 @@ class _SparseBuffer:
         self._position = offset + (0, self._position, self._size)[whence]
         return self._position
 
-    def tell(self) -> int:
-        """Return the position."""
-        return self._position
-
-    def read(self, size: int) -> bytes:
-        """Never called: h5py requires this method, but reads with `readinto`."""
-        raise NotImplementedError
-
-    def readinto(self, buffer: memoryview) -> int:
+    def readinto(self, buffer: Any) -> int:
         """Read into a buffer. Bytes that were not written read as zeros."""
         segment, start = self._segment()
         found = segment[start : start + len(buffer)]
         buffer[:] = found + bytes(len(buffer) - len(found))
         return len(buffer)
 
-    def write(self, data: memoryview) -> int:
+    def write(self, data: Any) -> int:
         """Write at the current position."""
         segment, start = self._segment()
         segment.extend(bytes(max(0, start - len(segment))))
@@ -251,13 +233,10 @@ class _SparseBuffer:
         self._size = max(self._size, self._position + len(data))
         return len(data)
 
-    def truncate(self, size: int) -> None:
+    def truncate(self, size: int) -> None:  # type: ignore[override]
         """Set the size."""
         self._size = size
         self.after.extend(bytes(max(0, size - self.end - len(self.after))))
-
-    def flush(self) -> None:
-        """Do nothing: there is no buffer."""
 
     def _segment(self) -> tuple[bytearray, int]:
         assert self._position < len(self.before) or self._position >= self.end, "HDF5 reaches for the images"

@@ -39,13 +39,12 @@ import h5py
 import numpy as np
 import numpy.typing as npt
 
-from structlearn.hpc.images.image_source import ImageListing, NameArray
+from structlearn.hpc.images.image_source import PART_ORDER, ImageListing, NameArray
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 FORMAT: Final = "structlearn images"
 VERSION: Final = 1
-PARTS: Final = ("train", "valid", "test")
 _DAMAGED: Final = (OSError, RuntimeError, KeyError, ValueError, TypeError)
 """Errors that h5py raises for a damaged file."""
 
@@ -98,7 +97,9 @@ class PackedFile:
         self.keys: npt.NDArray[np.uint64] | None = file["keys"][:] if "keys" in file else None
         names = NameArray(file["names"][:], file["name_offsets"][:].astype(np.int64))
         classes = tuple(os.fsdecode(name) for name in file["classes"][:])
-        bounds = {part: tuple(map(int, file["parts"].attrs[part])) for part in PARTS if part in file["parts"].attrs}
+        bounds = {
+            part: tuple(map(int, file["parts"].attrs[part])) for part in PART_ORDER if part in file["parts"].attrs
+        }
         wrong = (
             begin is None
             or {len(self.crc32), len(names), len(offsets) - 1} != {len(labels)}
@@ -124,9 +125,7 @@ class PackedFile:
         """Return an encoded image."""
         begin, size = int(self._offsets[index]), int(self.sizes[index])
         try:
-            data = os.pread(self._descriptor, size, begin)
-            while len(data) < size and (more := os.pread(self._descriptor, size - len(data), begin + len(data))):
-                data += more
+            data = read_at(self._descriptor, size, begin)
         except OSError as error:
             raise RunError(f"{self.describe(index)}: cannot be read ({error.strerror or error})") from error
         if len(data) < size:
@@ -168,6 +167,22 @@ def open_packed(path: Path, *, imagenet: bool = False) -> PackedFile:
         renamed = {"test" if part == "valid" else part: indices for part, indices in parts.items()}
         packed.listing = replace(packed.listing, parts=renamed)
     return packed
+
+
+def read_at(descriptor: int, size: int, offset: int) -> bytes:
+    """Read as `os.pread` does, but return fewer bytes only at the end of the file."""
+    data = os.pread(descriptor, size, offset)
+    while len(data) < size and (more := os.pread(descriptor, size - len(data), offset + len(data))):
+        data += more
+    return data
+
+
+def write_at(descriptor: int, data: bytes | bytearray, offset: int) -> None:
+    """Write as `os.pwrite` does, but all of the bytes."""
+    left = memoryview(data)
+    while left:
+        written = os.pwrite(descriptor, left, offset)
+        left, offset = left[written:], offset + written
 
 
 def is_same_file(descriptor: int, path: Path) -> bool:
