@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, Final
 
 import torch
@@ -22,13 +23,18 @@ def to_flat_state(state: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str
     return copies, {NESTED_METADATA_KEY: json.dumps({"skeleton": skeleton, "parts": list(parts)})} if nested else {}
 
 
-def from_flat_state(tensors: dict[str, Tensor], metadata: Mapping[str, str]) -> dict[str, Any]:
-    """Return the `state_dict` that :func:`to_flat_state` was given."""
+def read_safetensors(path: Path | str) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the `state_dict` in a file, as :func:`to_flat_state` was given it, and the file's metadata."""
+    from safetensors import safe_open
+
+    with safe_open(path, "pt") as file:
+        tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - not a dict
+        metadata = file.metadata() or {}
     if NESTED_METADATA_KEY not in metadata:
-        return tensors
+        return tensors, metadata
     about = json.loads(metadata[NESTED_METADATA_KEY])
-    nested: dict[str, Any] = unflatten_state(about["skeleton"], tensors)
-    return {name: each for name, each in tensors.items() if name not in about["parts"]} | nested
+    plain = {name: tensor for name, tensor in tensors.items() if name not in about["parts"]}
+    return plain | unflatten_state(about["skeleton"], tensors), metadata
 
 
 def _is_supported(value: Any) -> bool:

@@ -41,7 +41,7 @@ from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.config.sections.pruning import budget_sizes
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
-from structlearn.hpc.reporting.live_scores import live_scores
+from structlearn.hpc.reporting.live_scores import finite_or_none, live_scores
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.task.task import Task
@@ -84,7 +84,7 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
         **_scores(components, selected),
         **({"answer_epoch": epoch} if (epoch := selected.get("epoch", 0)) < progress.epoch else {}),
         **({"sizes": _summarize_sizes(components, state.record)} if len(state.record["sizes"]) else {}),
-        **({"rank_accuracies": [_finite_or_none(accuracy) for accuracy in single]} if single else {}),
+        **({"rank_accuracies": [finite_or_none(accuracy) for accuracy in single]} if single else {}),
         "seconds": round(progress.seconds, 3),
         "world_size": len(rows["rank"]),
         "exchange": {key: sum(rows[key]) for key in ("sent", "received", "skipped", "bytes_sent", "mass")},
@@ -109,7 +109,7 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
 def _scores(components: Components, row: Mapping[str, float]) -> dict[str, Any]:
     """Return the scores and metrics in a row of /epochs."""
     keys = (*_SCORE_KEYS, *(TOP5_KEYS if shows_top5(components.task) else ()))
-    return {key: _finite_or_none(row.get(key)) for key in keys} | summarize_metrics(components, row)
+    return {key: finite_or_none(row.get(key)) for key in keys} | summarize_metrics(components, row)
 
 
 def _summarize_sizes(components: Components, record: Record) -> list[dict[str, Any]]:
@@ -133,7 +133,7 @@ def summarize_metrics(components: Components, row: Mapping[str, float]) -> dict[
     keys = [f"{part}_{name}" for name in components.metrics.modes for part in ("valid", "test")]
     monitor = components.config.monitor
     keys += [*metric_scores(row), *([monitor.name] if monitor else [])]
-    return ({"monitor": monitor.name} if monitor else {}) | {key: _finite_or_none(row.get(key)) for key in keys}
+    return ({"monitor": monitor.name} if monitor else {}) | {key: finite_or_none(row.get(key)) for key in keys}
 
 
 def summarize_learning(components: Components, record: Record, step_loss: float = math.nan) -> dict[str, Any]:
@@ -147,8 +147,3 @@ def summarize_learning(components: Components, record: Record, step_loss: float 
 
 def _count_or_none(value: float) -> int | None:
     return None if math.isnan(value) else int(value)
-
-
-def _finite_or_none(value: float | None) -> float | None:
-    """Return None in place of nan and infinity, which JSON does not have."""
-    return value if value is not None and math.isfinite(value) else None

@@ -31,7 +31,7 @@ def live_scores(series: Mapping[str, Sequence[float]], monitor: str = "") -> dic
     metric = monitor or _first_match((*_MONITOR_NAMES, r".*"), others)
     shown = [name for name in (loss, metric) if name in names]
     return {
-        "latest": {name: _finite_or_none(series[name][-1]) for name in shown},
+        "latest": {name: finite_or_none(float(series[name][-1])) for name in shown},
         "curves": {name: shorten_curve(series[name], CURVE_POINTS) for name in shown},
     }
 
@@ -40,12 +40,13 @@ def shorten_curve(values: Sequence[float], points: int) -> list[float | None]:
     """Return the means of at most `points` equal stretches of `values`, to five digits; None where not finite."""
     count = min(points, len(values))
     stretches = (values[len(values) * index // count : len(values) * (index + 1) // count] for index in range(count))
-    return [_finite_or_none(float(f"{sum(stretch) / len(stretch):.5g}")) for stretch in stretches]
+    return [finite_or_none(float(f"{sum(stretch) / len(stretch):.5g}")) for stretch in stretches]
 
 
 def _first_match(patterns: Sequence[str], names: Collection[str]) -> str | None:
     return next((name for pattern in patterns for name in names if re.fullmatch(pattern, name, re.IGNORECASE)), None)
 
 
-def _finite_or_none(value: float) -> float | None:
-    return float(value) if math.isfinite(value) else None
+def finite_or_none(value: float | None) -> float | None:
+    """Return None in place of nan and infinity, which JSON does not have."""
+    return value if value is not None and math.isfinite(value) else None

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from difflib import get_close_matches
 from functools import cached_property
 from math import ceil
 from pathlib import Path
@@ -10,12 +11,9 @@ from typing import Any, Final
 import numpy as np
 
 from structlearn import spectrum
-from structlearn.arguments.checks import check_choice
-from structlearn.hpc import data
 from structlearn.hpc.data.calibration_batch import FixedBatches
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
-from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.trained.trained_model import TrainedModel
@@ -53,11 +51,7 @@ class RunSpectra:
         self._network = network = TrainedModel(run_dir)
         self._task = network.tensor_task("spectrum")
         config, self._seed = network.config.data, seed
-        dataset = network.data(config)
-        if dataset is None:
-            raise RunError(
-                f"data: the samples of {config.name} are not those that the run was trained on; put them back"
-            )
+        dataset = network.original_data("put them back")
         source = dataset.parts()[part]
         if len(source) < (samples or 1):
             wanted = f"--samples: got {samples:,}, but the" if len(source) else "--part: the"
@@ -66,10 +60,7 @@ class RunSpectra:
             )
         self.available, self.samples = len(source), samples or min(DEFAULT_SAMPLES, len(source))
         config = replace(config, batch_size=min(config.batch_size, self.samples), placement="host")
-        loader = data.build_loader(
-            replace(dataset, train=source, scaler=network.scaler), config, network.device, seed=0, rank=0,
-            world_size=1, cores=count_cpu_cores(), deadline_s=network.config.compute.deadline_s,
-        )  # fmt: skip
+        loader = network.loader(replace(dataset, train=source, scaler=network.scaler), config)
         order = make_generator(seed, "spectrum", 1).permutation(len(source))[: self.samples]
         self.batches = FixedBatches(loader, np.array_split(order, -(-self.samples // config.batch_size)))
         self.title = f"{network.config.model.name} on {config.name}"
@@ -164,10 +155,10 @@ class RunSpectra:
 
     def _layer_size(self, name: str, size: str) -> int:
         """Return a layer's `parameters`, `units` or `values`. Raises ConfigError if it has none."""
-        try:
-            check_choice("layer", name, self.layers)
-        except ValueError as error:
-            raise ConfigError(f"--layer: {str(error).partition('; use one of')[0]}; --list shows the layers") from None
+        if name not in self.layers:
+            near = get_close_matches(name, self.layers, n=1)
+            hint = f" (did you mean {near[0]!r}?)" if near else ""
+            raise ConfigError(f"--layer: unknown layer {name!r}{hint}; --list shows the layers")
         if not (p := getattr(self.layers[name], size)):
             why = "has no trained parameters" if size == "parameters" else "has not one output for each sample"
             raise ConfigError(f"--layer: {name} {why}; --list shows the layers that have")

@@ -56,7 +56,7 @@ from torch import Tensor, nn
 
 from structlearn.folding.batch_norm_merging import MergedBatchNorm
 from structlearn.folding.output_equivalence import ReferenceOutputs
-from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
+from structlearn.hpc.files.safetensors_state import read_safetensors, to_flat_state
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.methods.pretrained.load_weights import (
     BATCH_NORMS_KEY,
@@ -209,6 +209,15 @@ def _output_names(program: torch.export.ExportedProgram) -> list[str]:
     return ["output"] if count == 1 else [f"output_{number}" for number in range(count)]
 
 
+def onnx_session(path: Path, threads: int) -> Any:
+    """Return a silent session of ONNX Runtime on the CPU."""
+    import onnxruntime
+
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads, options.log_severity_level = threads, 4
+    return onnxruntime.InferenceSession(path, options, ["CPUExecutionProvider"])
+
+
 def load_onnx(network: ExportableModel, path: Path) -> tuple[RunFile, list[str]]:
     """Load an ONNX model by ONNX Runtime.
 
@@ -216,11 +225,7 @@ def load_onnx(network: ExportableModel, path: Path) -> tuple[RunFile, list[str]]
     """
     notes = []
     try:
-        import onnxruntime
-
-        options = onnxruntime.SessionOptions()
-        options.intra_op_num_threads, options.log_severity_level = torch.get_num_threads(), 4
-        session = onnxruntime.InferenceSession(path, options, ["CPUExecutionProvider"])
+        session = onnx_session(path, torch.get_num_threads())
     except Exception as error:  # noqa: BLE001 - its errors have no common class
         import onnx
         from onnx.reference import ReferenceEvaluator
@@ -265,11 +270,7 @@ def write_safetensors(network: ExportableModel, path: Path) -> str:
 
 def load_safetensors(network: ExportableModel, path: Path) -> tuple[RunFile, list[str]]:
     """Load a file's weights into the network."""
-    from safetensors import safe_open
-
-    with safe_open(path, "pt") as file:
-        tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118  not a dict
-        state = from_flat_state(tensors, file.metadata())
+    state, _ = read_safetensors(path)
     unsaved = resized_buffers(network.model).keys() - network.model.state_dict().keys()
     network.model.load_state_dict({name: each for name, each in state.items() if name not in unsaved})
     return lambda reference: reference.outputs_of(network.model), []

@@ -15,7 +15,6 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 import onnx
-import onnxruntime
 import torch
 from onnxruntime import quantization
 from torch import Tensor
@@ -26,7 +25,7 @@ from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.trained.export_check import root_cause, write_most_dynamic
-from structlearn.hpc.trained.export_formats import ExportableModel, export_context
+from structlearn.hpc.trained.export_formats import ExportableModel, export_context, onnx_session
 from structlearn.hpc.trained.export_inputs import ModelSignature
 from structlearn.hpc.trained.export_model import ExportResult, load_exportable, preprocessor_folder
 from structlearn.hpc.trained.latency import LATENCY_BATCH_SIZE, MAX_CPU_SAMPLE_MS, MAX_CPU_SAMPLE_VALUES, processor_name
@@ -85,7 +84,7 @@ def export_int8(run_dir: Path, out: Path, size: float | str | None = None) -> In
             raise RunError("--int8: weights of 2 GiB or more are not quantized; leave --int8 out")
         try:
             _quantize(paths["float"], paths["int8"], feeds)
-            sessions = {name: _session(path) for name, path in paths.items()}
+            sessions = {name: onnx_session(path, threads=1) for name, path in paths.items()}
             times = time_sessions(sessions, feeds[0])
         except (RunError, OSError):
             raise
@@ -114,11 +113,7 @@ def export_int8(run_dir: Path, out: Path, size: float | str | None = None) -> In
 def _calibration_batches(network: TrainedModel) -> list[Batch]:
     """Return batches of training samples without augmentation: a random choice, or the first ones of a stream."""
     config, seed = network.config.data, network.config.seed
-    if (dataset := network.data(config)) is None:
-        raise RunError(
-            f"data: the samples of {config.name} are not those that the run was trained on, and --int8 calibrates on "
-            f"them; put them back"
-        )
+    dataset = network.original_data("--int8 calibrates on them, so put them back")
     if isinstance(dataset.train, StreamSamples):
         loader = data.build_loader(dataset, config, network.device, seed=seed, rank=0, world_size=1, cores=1)
         batches: Iterable[Batch] = islice(loader.training_batches(0), -(-CALIBRATION_SAMPLES // config.batch_size))
@@ -191,12 +186,6 @@ def _silenced() -> Iterator[None]:
             yield
     finally:
         logging.getLogger().removeHandler(handler)
-
-
-def _session(path: Path) -> Any:
-    options = onnxruntime.SessionOptions()
-    options.intra_op_num_threads, options.log_severity_level = 1, 4
-    return onnxruntime.InferenceSession(path, options, ["CPUExecutionProvider"])
 
 
 def time_sessions(sessions: dict[str, Any], feed: Feed) -> dict[str, dict[str, Any]]:

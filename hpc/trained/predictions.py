@@ -93,9 +93,7 @@ def predict_batches(
         return _predict_ensemble(find_members(run_dir), inputs, size, probabilities=probabilities)
     network = TrainedModel(expand_user_path(run_dir), size=size)
     if inputs is None:
-        config = network.config.data
-        if (dataset := network.data(config)) is None:
-            raise RunError(f"data: the samples of {config.name} are not those that the run was trained on; name inputs")
+        dataset = network.original_data("name inputs")
         if not len(dataset.test):
             raise ConfigError("the run has no test samples; name inputs")
         inputs = _TestSamples(dataset.test, np.arange(len(dataset.test)))

@@ -39,7 +39,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 from structlearn.folding.output_equivalence import ReferenceOutputs
-from structlearn.hpc.files.safetensors_state import from_flat_state, to_flat_state
+from structlearn.hpc.files.safetensors_state import read_safetensors, to_flat_state
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.trained.preprocessors import PreprocessorSource, save_preprocessor
 from structlearn.hpc.trained.transformers_folder import (
@@ -287,11 +287,11 @@ def _read(path: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     try:
         with safe_open(path, "pt") as file:
             metadata = file.metadata() or {}
-            if PRUNED_KEY not in metadata:
-                return {}, {}
-            about = dict(json.loads(metadata[PRUNED_KEY]))
-            number = about["format"]
-            state = from_flat_state({name: file.get_tensor(name) for name in file.keys()}, metadata)  # noqa: SIM118
+        if PRUNED_KEY not in metadata:
+            return {}, {}
+        about = dict(json.loads(metadata[PRUNED_KEY]))
+        number = about["format"]
+        state, _ = read_safetensors(path)
     except (SafetensorError, ValueError, TypeError, KeyError) as error:
         raise ValueError(f"{path} is damaged ({error}); save the model again") from None
     if number != FORMAT:

@@ -16,6 +16,7 @@ from structlearn.hpc.accelerator.gpu_check import default_device
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.config.user_code import describe_user_error
+from structlearn.hpc.data import BatchLoader
 from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.standardization import TargetScaler
@@ -141,6 +142,14 @@ class TrainedModel:
         found = data.load_dataset(config, self.config.seed, prior, check_files=False, limits=self.read_limits)
         return found if fingerprints_match(found.fingerprint(), self.fingerprint) else None
 
+    def original_data(self, advice: str) -> DataSet:
+        """Return :meth:`data` as the run configures them. Raises RunError, with `advice`, if they have changed."""
+        config = self.config.data
+        dataset = self.data(config)
+        if dataset is None:
+            raise RunError(f"data: the samples of {config.name} are not those that the run was trained on; {advice}")
+        return dataset
+
     @cached_property
     def history(self) -> SampleHistory | None:
         """The samples that the weights have seen, also in earlier runs; None if they are not known."""
@@ -167,8 +176,12 @@ class TrainedModel:
             about.get("input_type", "int64" if about["task"] == "sequence" else "float32"), scaler=scaler,
         )  # fmt: skip
         config = replace(config, batch_size=min(config.batch_size, len(samples)), placement="host")
-        loader = data.build_loader(
-            dataset, config, self.device, seed=0, rank=0, world_size=1, cores=count_cpu_cores(),
+        loader = self.loader(dataset, config)
+        return loader.evaluation_batches("test", whole=True, batch_size=self.evaluation_batch_size)
+
+    def loader(self, dataset: DataSet, config: DataConfig, seed: int = 0) -> BatchLoader:
+        """Return a loader for the model's device, which uses all cores of this process."""
+        return data.build_loader(
+            dataset, config, self.device, seed=seed, rank=0, world_size=1, cores=count_cpu_cores(),
             deadline_s=self.config.compute.deadline_s,
         )  # fmt: skip
-        return loader.evaluation_batches("test", whole=True, batch_size=self.evaluation_batch_size)

@@ -4,7 +4,6 @@ Classes are found before the split (``target_classes``). Categories and medians 
 samples (``column_encoding``). Regression targets keep the file's values here; ``load_dataset`` standardizes them.
 """
 
-import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -26,7 +25,7 @@ from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
 from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError, format_count
 from structlearn.hpc.data.tables.table_file import Table, read_table
 from structlearn.hpc.data.tables.target_classes import check_classes, class_indices, distinct_classes, spell_as_trained
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 MAX_ONE_HOT_BYTES: Final = 8 << 30
@@ -69,7 +68,7 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     inputs = {part: encode_table(table) if known else table.inputs for part, table in tables.items()}
     for table in tables.values() if prior.evaluated else ():
         if skipped := table.row_notes():
-            print_line(f"structlearn: {table.path}: {'; '.join(skipped)}", sys.stderr)
+            print_notice(f"{table.path}: {'; '.join(skipped)}")
     notes = list(main.notes)
     for table in list(tables.values())[1:]:
         notes += [f"{table.path.name}: {note}" for note in table.notes if note not in main.notes]
@@ -141,7 +140,7 @@ def encode_table(table: Table) -> npt.NDArray[Any]:
         return table.inputs
     rows, unknown = encode_rows(table.inputs, table.columns, table.columns)
     if unknown:
-        print_line(f"structlearn: {table.path}: {_unseen_values_note(unknown)}", sys.stderr)
+        print_notice(f"{table.path}: {_unseen_values_note(unknown)}")
     return rows
 
 

@@ -19,7 +19,7 @@ from structlearn.hpc.config.checks.pretrained_checks import check_pretrained_wei
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.files.safetensors_state import from_flat_state
+from structlearn.hpc.files.safetensors_state import read_safetensors
 from structlearn.hpc.methods.build_model import pretrained_path
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained.output_matching import OutputMatcher
@@ -319,12 +319,10 @@ def _take_scaler(tensors: dict[str, Tensor]) -> TargetScaler | None:
 
 def _read_file_weights(given: str) -> PretrainedWeights:
     """Return the weights in a file."""
-    from safetensors import SafetensorError, safe_open
+    from safetensors import SafetensorError
 
     try:
-        with safe_open(given, "pt") as file:
-            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118  not a dict
-            about = file.metadata() or {}
+        tensors, about = read_safetensors(given)
     except (SafetensorError, OSError) as error:
         raise ConfigError(f"model.weights: {given} cannot be read ({error}); make the file again") from None
     if RECONFIGURED_KEY in about:
@@ -332,7 +330,6 @@ def _read_file_weights(given: str) -> PretrainedWeights:
             f"model.weights: {given} has layers that were renumbered or rescaled for its own config.json; give the "
             f"run's folder, or build the model by from_pretrained"
         )
-    tensors = from_flat_state(tensors, about)
     scaler = _take_scaler(tensors)
     trained = (
         unmerge_batch_norms(tensors, decode_merged_norms(about[BATCH_NORMS_KEY]))

@@ -20,9 +20,8 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.data.dataset import PartName, fingerprints_match
 from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.files.checkpoints.snapshot import take_snapshot
-from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.runtime.console import format_bytes, print_notice
-from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.trained.landscape.request import LandscapeRequest
@@ -84,11 +83,7 @@ class PointEvaluator:
         except ValueError as error:
             raise ConfigError(f"{', '.join(request.runs)}: {error}") from None
         self.slice.keep_eval[:] = self._first.keep_eval  # the loaded networks are wholly in evaluation mode
-        if (dataset := self._first.data(self._first.config.data)) is None:
-            raise RunError(
-                f"{request.runs[0]}: the samples of {self._first.config.data.name} are not those that the run was "
-                f"trained on; put the data back"
-            )
+        dataset = self._first.original_data(f"put the data of {request.runs[0]} back")
         self._dataset, self._seed = dataset, options.get("seed", 0)
         self.batches = self._select_batches(request.part, request.samples)
         self._calibration: list[Batch] = []
@@ -113,12 +108,7 @@ class PointEvaluator:
 
     def training_batches(self, step: int) -> Iterator[Batch]:
         """Return training batches from a step on, with the first run's batch size and augmentation."""
-        config, device = self._first.config.data, self._first.device
-        loader = data.build_loader(
-            self._dataset, config, device, seed=self._seed, rank=0, world_size=1, cores=count_cpu_cores(),
-            deadline_s=self._first.config.compute.deadline_s,
-        )  # fmt: skip
-        return loader.training_batches(step)
+        return self._first.loader(self._dataset, self._first.config.data, self._seed).training_batches(step)
 
     def _iter_until_stop(self, stop: StopRequest, batches: Iterable[Batch]) -> Iterator[Batch]:
         for batch in batches_on_device(batches, self.slice.network):

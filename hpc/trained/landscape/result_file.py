@@ -20,7 +20,7 @@ A path also has `bend.safetensors`, with its trained point: `middle.NAME` for ea
 import io
 import json
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 from pathlib import Path
@@ -29,6 +29,7 @@ from typing import Any, Final, Self
 import numpy as np
 
 from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.reporting.live_scores import finite_or_none
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 LANDSCAPE_FILE: Final = "landscape.h5"
@@ -139,14 +140,10 @@ class LandscapeResult:
         """Return the main numbers of a complete result; None stands for a number that is not finite."""
         grid = np.reshape([self.scores[point][0] for point in product(*self.axes)], [len(each) for each in self.axes])
         finite = grid[np.isfinite(grid)].tolist()
-        runs = [
-            {
-                "run_dir": run,
-                "place": position,
-                **_finite_or_none(dict(zip(("loss", "accuracy"), self.scores[position], strict=True))),
-            }
-            for run, position in zip(self.runs, self.marks, strict=True)
-        ]
+        runs = []
+        for run, position in zip(self.runs, self.marks, strict=True):
+            loss, accuracy = map(finite_or_none, self.scores[position])
+            runs.append({"run_dir": run, "place": position, "loss": loss, "accuracy": accuracy})
         numbers = {"lowest": min(finite, default=math.nan), "highest": max(finite, default=math.nan)}
         if len(self.marks) == 2 and any(0 < x < 1 for x in self.axes[0]):
             between = grid[[0 <= x <= 1 for x in self.axes[0]]].reshape(-1, grid.size // len(grid))
@@ -155,8 +152,4 @@ class LandscapeResult:
                 rises = between.max(0, initial=higher) - higher
             numbers |= dict(zip(("barrier", "bent_barrier"), rises.tolist(), strict=False))
         counts = {"samples": self.samples, "not_finite": grid.size - len(finite)}
-        return self.options | counts | {"runs": runs} | _finite_or_none(numbers)
-
-
-def _finite_or_none(numbers: Mapping[str, float]) -> dict[str, float | None]:
-    return {key: value if math.isfinite(value) else None for key, value in numbers.items()}
+        return self.options | counts | {"runs": runs} | {key: finite_or_none(value) for key, value in numbers.items()}
