@@ -40,9 +40,8 @@ from structlearn.hpc.exchange import PauseSchedule
 from structlearn.hpc.exchange.gossip_peers import matrix_checksum
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
 from structlearn.hpc.files.heartbeat import Heartbeat, remove_heartbeats_from
-from structlearn.hpc.files.record import Record
-from structlearn.hpc.files.record_writer import RecordWriter
-from structlearn.hpc.files.software_versions import software_versions
+from structlearn.hpc.files.record import Record, RecordWriter
+from structlearn.hpc.files.record_file import software_versions
 from structlearn.hpc.methods.build_model import is_sized_by_data
 from structlearn.hpc.methods.pretrained import data_inheritance, load_weights
 from structlearn.hpc.methods.run_model import build_run_model

@@ -29,7 +29,7 @@ from benchmarks.measure import (
     publish_table,
     run_on_ranks,
 )
-from structlearn.hpc.callbacks.gradient_noise import MULTI_RANK_INTERVAL, SINGLE_RANK_INTERVAL
+from structlearn.hpc.callbacks.gradient_statistics import MULTI_RANK_INTERVAL, SINGLE_RANK_INTERVAL
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.config.frozen_config import freeze_config

@@ -44,7 +44,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.files.record_writer import RecordWriter
+from structlearn.hpc.files.record import RecordWriter
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components

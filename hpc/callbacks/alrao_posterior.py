@@ -8,7 +8,7 @@ from torch.nn.functional import pad
 
 from structlearn.alrao import Alrao, PerUnit
 from structlearn.hpc.callbacks.callback import CallbackContext
-from structlearn.hpc.callbacks.recording_callback import RecordingCallback
+from structlearn.hpc.callbacks.callback_list import RecordingCallback
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.optimizer import Alrao as AlraoConfig
 from structlearn.hpc.config.sections.optimizer import AlraoAdam

@@ -9,11 +9,9 @@ from torch.optim import Optimizer
 from structlearn.alrao import Alrao, PerUnit
 from structlearn.hpc.callbacks.alrao_posterior import AlraoCallback
 from structlearn.hpc.callbacks.callback import CallbackContext
-from structlearn.hpc.callbacks.callback_list import CallbackList
+from structlearn.hpc.callbacks.callback_list import CallbackList, RecordingCallback
 from structlearn.hpc.callbacks.custom_callback import CustomCallback
-from structlearn.hpc.callbacks.gradient_noise import GradientNoiseCallback
-from structlearn.hpc.callbacks.loss_smoothness import SmoothnessCallback
-from structlearn.hpc.callbacks.recording_callback import RecordingCallback
+from structlearn.hpc.callbacks.gradient_statistics import GradientNoiseCallback, SmoothnessCallback
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.optimizer import Alrao as AlraoConfig
 from structlearn.hpc.config.sections.optimizer import AlraoAdam

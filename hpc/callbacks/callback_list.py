@@ -8,16 +8,30 @@ from typing import Any, Final
 
 import torch
 
-from structlearn.hpc.callbacks.callback import HOOKS, CallbackContext, implements
-from structlearn.hpc.callbacks.custom_callback import CustomCallback
-from structlearn.hpc.callbacks.optimizer_edits import OptimizerEdits
-from structlearn.hpc.callbacks.recording_callback import RecordingCallback
+from structlearn.hpc.callbacks.callback import HOOKS, Callback, CallbackContext, implements
+from structlearn.hpc.callbacks.custom_callback import CustomCallback, OptimizerEdits
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.files.record import Record
 from structlearn.pruning.cut_decision import Decision
 
 ENDED_BY_CALLBACK: Final = "callback"
 _OUTSIDE_STEPS: Final = frozenset({"on_train_start", "on_epoch_start", "on_epoch_end"})
+
+
+class RecordingCallback(Callback):
+    """A built-in callback, whose measurements go into the record. Its hooks must not synchronize with the device."""
+
+    def record(self, record: Record) -> None:
+        """Record what was measured since the last call. Used before a checkpoint, and at an epoch's end."""
+
+    @contextmanager
+    def consensus(self, comm: Communicator) -> Iterator[None]:
+        """Extend the consensus of all ranks to model state other than weights, inside this context. Collective."""
+        yield
+
+    def decision(self) -> Decision:
+        """Return the cut decided at the end of the last epoch, the same on all ranks."""
+        return Decision()
 
 
 class CallbackList:

@@ -1,11 +1,16 @@
-"""The user's callbacks: build and check them, and report their errors by name and line."""
+"""The user's callbacks, as a run calls them.
+
+They are checked when they are built, and their errors are reported by name and line. The learning rates that their
+hooks set last; other edits of the optimizer, which would be lost, are refused.
+"""
 
 import difflib
 import inspect
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from structlearn.hpc.callbacks.callback import HOOKS, implements
+from structlearn.hpc.callbacks.callback import HOOKS, CallbackContext, implements
 from structlearn.hpc.config.sections.callbacks import CallbackSection
 from structlearn.hpc.config.user_code import call_user_function, describe_user_error
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
@@ -25,6 +30,10 @@ _OTHER_NAMES: Final = {
 }
 """Our hook for those of Lightning and transformers whose spelling would not suggest it."""
 _ARGUMENTS: Final = dict.fromkeys(HOOKS, ("context",)) | {"state_dict": (), "load_state_dict": ("state",)}
+_UNFREEZE_ADVICE: Final = (
+    "to train parameters only from some step on, give them an entry of optimizer.groups with lr: 0, and let the "
+    "callback set that group's lr"
+)
 
 
 class CustomCallback:
@@ -104,3 +113,52 @@ def _accepts(method: Any, arguments: tuple[str, ...]) -> bool:
     except ValueError:  # some C functions have no signature
         return True
     return True
+
+
+class OptimizerEdits:
+    """Keeps the learning rates that hooks have set, which the schedule would overwrite.
+
+    A group's new rate, divided by the schedule's factor at that time, takes the place of its configured one.
+
+    Args:
+        context: the argument of the hooks.
+    """
+
+    def __init__(self, context: CallbackContext) -> None:
+        self._context = context
+        self._frozen = {name: each for name, each in context.model.named_parameters() if not each.requires_grad}
+        self._factor = 1.0
+        self._rates: dict[int, float] = {}
+
+    def call(self, name: str, hook: Callable[[CallbackContext], None], context: CallbackContext) -> None:
+        """Call a hook of the callback ``name``, and note the rates that it sets."""
+        before = [group["lr"] for group in context.optimizer.param_groups]
+        hook(context)
+        if len(groups := context.optimizer.param_groups) != len(before):
+            raise RunError(f"callbacks: {name} has changed the number of parameter groups; {_UNFREEZE_ADVICE}")
+        for number, group in enumerate(groups):
+            if group["lr"] != before[number]:
+                group["lr"] = float(group["lr"])
+                self._rates[number] = group["lr"] / (self._factor or 1.0)
+
+    def follow_schedule(self, factor: float) -> None:
+        """Apply the schedule's factor to the hooks' rates, after it was applied to the configured ones."""
+        self._factor = factor
+        for number, rate in self._rates.items():
+            self._context.optimizer.param_groups[number]["lr"] = rate * factor
+
+    def check_still_frozen(self) -> None:
+        """Raise RunError if a frozen parameter now requires a gradient: the optimizer would never update it."""
+        if name := next((name for name, each in self._frozen.items() if each.requires_grad), None):
+            raise RunError(
+                f"callbacks: {name} was frozen when the run began, so the optimizer does not have it, but now it "
+                f"requires a gradient; {_UNFREEZE_ADVICE}"
+            )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the hooks' rates by the number of their group, and the schedule's latest factor."""
+        return {"rates": dict(self._rates), "factor": self._factor}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore what :meth:`state_dict` returned; an empty state restores the configured rates."""
+        self._rates, self._factor = dict(state.get("rates", {})), state.get("factor", 1.0)

@@ -28,9 +28,7 @@ from structlearn.hpc.data.reading.prefetch import PendingBatch, pin_batch
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import configured_mean_std
 from structlearn.hpc.images.bit_depth import PixelRanges, describe_ranges, range_fits
-from structlearn.hpc.images.color import JITTER_DRAWS, LookupNormalizer, color_jitter
 from structlearn.hpc.images.content_hash import Keys, content_keys, keys_checksum
-from structlearn.hpc.images.crop import CROP_DRAWS, center_box, random_box
 from structlearn.hpc.images.decode import ImageError, Values, decode_box, to_bytes
 from structlearn.hpc.images.file_scan import IMAGE_EXTENSIONS, MAX_NAMES_SHOWN, is_image, scan_images, skipped_note
 from structlearn.hpc.images.image_folder import ImageFolder
@@ -45,7 +43,16 @@ from structlearn.hpc.images.open_dataset import (
 )
 from structlearn.hpc.images.packed_file import PackedFile
 from structlearn.hpc.images.split_folders import normalize_name
-from structlearn.hpc.images.trivial_augment import TRIVIAL_DRAWS, trivial_augment
+from structlearn.hpc.images.transforms import (
+    CROP_DRAWS,
+    JITTER_DRAWS,
+    TRIVIAL_DRAWS,
+    LookupNormalizer,
+    center_box,
+    color_jitter,
+    random_box,
+    trivial_augment,
+)
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.torch_utils.buffer_pool import BufferPool

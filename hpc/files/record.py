@@ -12,9 +12,12 @@ variable-length strings without a checksum.
 
 import json
 import math
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import torch
@@ -27,6 +30,11 @@ from structlearn.hpc.files.record_tables import (
     SparsityTable,
     StructureTable,
 )
+from structlearn.hpc.files.writer_thread import WriterThread
+from structlearn.hpc.runtime.errors import RunError
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 OPTIONAL_TABLES: Final = frozenset({"steps", "consensus", "ranks", "resized", "lost", "noise", "smoothness", "sizes"})
 """Tables that are left out of the file while they are empty."""
@@ -36,6 +44,8 @@ ADDED_TABLES: Final = frozenset({"noise", "smoothness", "sizes"})
 
 ADDED_COLUMNS: Final = OPTIONAL_COLUMNS | {"valid_top5_accuracy", "test_top5_accuracy"}
 """Columns that checkpoints of earlier versions lack. A run that resumes from one has nan there."""
+MIN_WRITE_INTERVAL_S: Final = 2.0
+"""Minimum seconds between two writes during training. One takes 10 ms, and checkpoints hold all rows anyway."""
 
 
 class Table:
@@ -186,3 +196,66 @@ class Record:
     def write(self, path: Path, attributes: Mapping[str, Any]) -> None:
         """Replace the record's file; see :meth:`RecordContents.write`."""
         self.contents(attributes).write(path)
+
+
+class RecordWriter:
+    """Writes the record of a run: during training in the background, and rate-limited when epochs are short.
+
+    Args:
+        path: the file; None on a rank that does not write it.
+        attributes: returns the file's attributes for (record, state, ended_by).
+        deadline_s: longest wait for the disk.
+    """
+
+    def __init__(
+        self, path: Path | None, attributes: Callable[[Record, str, str], Mapping[str, Any]], deadline_s: float
+    ) -> None:
+        self._path, self._attributes, self._writer = path, attributes, WriterThread(path, deadline_s)
+        self._writing: Future[None] | None = None
+        self._unwritten: RecordContents | None = None
+        self._next = 0.0
+
+    @property
+    def failed(self) -> bool:
+        """Whether a file could not be written. :meth:`write` then raises the error."""
+        return self._writer.failed
+
+    def write_if_due(self, record: Record) -> None:
+        """Start writing the record in the background, unless the last write is recent or still in progress."""
+        self._capture(record, "running", "")
+        if time.monotonic() >= self._next and (self._writing is None or self._writing.done()):
+            self._start_write()
+
+    def write(self, record: Record, state: str, ended_by: str) -> None:
+        """Write the record, and wait until it is on disk. Raises RunError if this or an earlier write failed."""
+        self._capture(record, state, ended_by)
+        self._flush()
+
+    def flush_quietly(self) -> None:
+        """Write the latest record if possible, ignoring errors. Called when the run has already failed."""
+        with suppress(Exception):
+            self._flush()
+
+    def _capture(self, record: Record, state: str, ended_by: str) -> None:
+        if self._path is not None:
+            self._unwritten = record.contents(self._attributes(record, state, ended_by))
+
+    def _flush(self) -> None:
+        try:
+            self._start_write()
+            self._wait()
+        finally:
+            self._writer.close()
+
+    def _start_write(self) -> None:
+        self._wait()
+        if self._unwritten is not None and self._path is not None:
+            self._writing = self._writer.submit(partial(self._unwritten.write, self._path))
+            self._unwritten, self._next = None, time.monotonic() + MIN_WRITE_INTERVAL_S
+
+    def _wait(self) -> None:
+        try:
+            if self._writing is not None:
+                self._writer.wait(self._writing)
+        except OSError as error:
+            raise RunError(f"{self._path} could not be written ({error}); make room and start again") from error

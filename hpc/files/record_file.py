@@ -1,6 +1,8 @@
 """The columns of a record, and the writing of its file, without torch. `record_layout.py` describes the format."""
 
 import io
+import platform
+from importlib import metadata
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -50,3 +52,14 @@ class RecordContents(NamedTuple):
                 group = file.create_group(name)
                 for column, array in arrays.items():
                     group.create_dataset(column, data=array, fletcher32=len(array) > 0)
+
+
+def software_versions(mpi: str) -> dict[str, str]:
+    """Return the versions of Python, of the libraries a run uses, and of the MPI library."""
+    found = {"python": platform.python_version(), "machine": platform.machine(), "mpi": mpi}
+    for name in ("structlearn", "torch", "numpy", "h5py", "mpi4py"):
+        try:
+            found[name] = metadata.version(name)
+        except metadata.PackageNotFoundError:
+            found[name] = "not installed"
+    return found

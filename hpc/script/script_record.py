@@ -34,8 +34,13 @@ from urllib.parse import quote
 import numpy as np
 
 from structlearn.hpc.config.sections.metrics import mode_by_name
-from structlearn.hpc.files.record_file import COLUMNS, OPTIONAL_COLUMNS, SCHEMA_VERSION, RecordContents
-from structlearn.hpc.files.software_versions import software_versions
+from structlearn.hpc.files.record_file import (
+    COLUMNS,
+    OPTIONAL_COLUMNS,
+    SCHEMA_VERSION,
+    RecordContents,
+    software_versions,
+)
 from structlearn.hpc.reporting.live_scores import live_scores
 from structlearn.hpc.run_folder import CONFIG_COPY, RECORD_FILE
 from structlearn.hpc.script.protocol import Row, ScriptLog

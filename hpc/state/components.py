@@ -19,7 +19,7 @@ from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.heartbeat import Heartbeat
-from structlearn.hpc.files.record_writer import RecordWriter
+from structlearn.hpc.files.record import RecordWriter
 from structlearn.hpc.methods.run_inputs import RunInputs
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.task import Task

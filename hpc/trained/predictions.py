@@ -22,8 +22,7 @@ from structlearn.hpc.data.trees.class_numbering import RENUMBERED_KEY
 from structlearn.hpc.data.trees.prediction_samples import JSON_LINES, SampleCollator, open_samples
 from structlearn.hpc.data.trees.tree_dataset import load_collate
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.hpc.trained.ensemble import Ensemble
-from structlearn.hpc.trained.ensemble_members import RunFolders, find_members
+from structlearn.hpc.trained.ensemble import Ensemble, RunFolders, find_members
 from structlearn.hpc.trained.output_mean import OutputMean
 from structlearn.hpc.trained.prediction_columns import Predictor
 from structlearn.hpc.trained.prediction_files import Arrays, PredictionBatches, pad_batches, write_batches

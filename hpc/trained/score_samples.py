@@ -6,8 +6,7 @@ from typing import Any
 
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.runtime.console import print_notice
-from structlearn.hpc.trained.ensemble import score_ensemble
-from structlearn.hpc.trained.ensemble_members import RunFolders, find_members
+from structlearn.hpc.trained.ensemble import RunFolders, find_members, score_ensemble
 from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score
 from structlearn.hpc.trained.trained_model import TrainedModel
 

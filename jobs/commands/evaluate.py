@@ -123,7 +123,7 @@ def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], size: str | None,
 
 def _evaluate_settings(sweep: Path, data: dict[str, Any], size: str | None, *, as_json: bool) -> int:
     """Evaluate one ensemble for each setting of a sweep. Return 1 if one of several cannot be evaluated."""
-    from structlearn.hpc.trained.ensemble_members import group_seeds
+    from structlearn.hpc.trained.ensemble import group_seeds
     from structlearn.hpc.trained.score_samples import evaluate
 
     settings, scored, errors = group_seeds(sweep), [], []

@@ -40,7 +40,7 @@ def predict_command(
     if out.suffix.lower() not in OUTPUT_SUFFIXES or out.is_dir():
         raise ConfigError(f"--out: got {out}; give a file that ends in {' or '.join(OUTPUT_SUFFIXES)}")
     check_ensemble_options(others, ensemble=ensemble)
-    from structlearn.hpc.trained.ensemble_members import find_members
+    from structlearn.hpc.trained.ensemble import find_members
     from structlearn.hpc.trained.predictions import predict_to_file
 
     members = find_members([run_dir, *others] if others else run_dir) if ensemble or others else []

@@ -7,11 +7,17 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from structlearn.hpc.data.tables import csv_parquet_reader, header_detection, thousands
-from structlearn.hpc.data.tables.cells import column_decimal_mark, missing_cells, parse_number, strip_units
+from structlearn.hpc.data.tables.cells import (
+    DecimalMark,
+    column_decimal_mark,
+    infer_decimal_marks,
+    missing_cells,
+    parse_number,
+    strip_units,
+)
 from structlearn.hpc.data.tables.column_roles import TableSchema
 from structlearn.hpc.data.tables.csv_dialect import FIRST_ROWS
 from structlearn.hpc.data.tables.csv_parquet_reader import CellSelection, Frame
-from structlearn.hpc.data.tables.decimal_marks import DecimalMark, infer_decimal_marks
 from structlearn.hpc.data.tables.header_detection import Header, Row
 from structlearn.hpc.runtime.errors import RunError
 

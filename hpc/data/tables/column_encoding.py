@@ -14,8 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from structlearn.hpc.data.tables import cells, dates
-from structlearn.hpc.data.tables.cells import ColumnCells, Floats, TextColumn
-from structlearn.hpc.data.tables.decimal_marks import DecimalMark
+from structlearn.hpc.data.tables.cells import ColumnCells, DecimalMark, Floats, TextColumn
 
 Rows = npt.NDArray[np.float32]
 MAX_CATEGORIES: Final = 100

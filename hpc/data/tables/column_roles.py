@@ -4,9 +4,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from structlearn.hpc.data.tables.cells import fold_spelling
+from structlearn.hpc.data.tables.cells import DecimalMark, fold_spelling
 from structlearn.hpc.data.tables.column_encoding import Column
-from structlearn.hpc.data.tables.decimal_marks import DecimalMark
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 UNNAMED: Final = "Unnamed: "

@@ -14,14 +14,15 @@ from typing import IO, Final, cast
 
 from structlearn.hpc.config.data_files.text_decoding import detect_wide_encoding
 from structlearn.hpc.data.tables import header_detection
-from structlearn.hpc.data.tables.cells import fold_spelling, strip_units
-from structlearn.hpc.data.tables.column_roles import TableSchema
-from structlearn.hpc.data.tables.decimal_marks import (
+from structlearn.hpc.data.tables.cells import (
     DecimalMark,
     ambiguous_number_advice,
+    fold_spelling,
     infer_decimal_marks,
     is_number,
+    strip_units,
 )
+from structlearn.hpc.data.tables.column_roles import TableSchema
 from structlearn.hpc.data.tables.header_detection import Row
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 

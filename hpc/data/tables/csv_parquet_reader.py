@@ -15,10 +15,9 @@ import numpy.typing as npt
 import pandas as pd
 
 from structlearn.hpc.data.tables import csv_dialect, thousands
-from structlearn.hpc.data.tables.cells import as_text_column, cells_from_series, missing_cells
+from structlearn.hpc.data.tables.cells import DecimalMark, as_text_column, cells_from_series, missing_cells
 from structlearn.hpc.data.tables.column_roles import UNNAMED, TableSchema, format_names
 from structlearn.hpc.data.tables.csv_dialect import BLANKS, COMMENT, DECIMAL_COMMAS, Dialect
-from structlearn.hpc.data.tables.decimal_marks import DecimalMark
 from structlearn.hpc.data.tables.header_detection import SKIPPED
 from structlearn.hpc.runtime.errors import RunError
 

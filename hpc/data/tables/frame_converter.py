@@ -9,11 +9,10 @@ import numpy.typing as npt
 
 from structlearn.hpc.config.sections.data import DataConfig, Tabular
 from structlearn.hpc.data.tables import cells, column_encoding
-from structlearn.hpc.data.tables.cells import CellError, ColumnCells, Floats, TextColumn, quote_short
+from structlearn.hpc.data.tables.cells import CellError, ColumnCells, DecimalMark, Floats, TextColumn, quote_short
 from structlearn.hpc.data.tables.column_encoding import Column, Rows
 from structlearn.hpc.data.tables.column_roles import UNNAMED, ColumnRoles, format_names
 from structlearn.hpc.data.tables.csv_parquet_reader import Frame
-from structlearn.hpc.data.tables.decimal_marks import DecimalMark
 from structlearn.hpc.runtime.errors import RunError
 
 T = TypeVar("T")

@@ -6,11 +6,10 @@ from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from structlearn.hpc.data.tables.cells import fold_spelling, is_amount, is_missing, quote_short
+from structlearn.hpc.data.tables.cells import fold_spelling, is_amount, is_missing, is_number, quote_short
 from structlearn.hpc.data.tables.column_encoding import match_labels
 from structlearn.hpc.data.tables.column_roles import UNNAMED, TableSchema
 from structlearn.hpc.data.tables.dates import is_date
-from structlearn.hpc.data.tables.decimal_marks import is_number
 from structlearn.hpc.runtime.errors import RunError
 
 SKIPPED: Final = "skipped"

@@ -9,10 +9,17 @@ import statistics
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from structlearn.hpc.data.tables.cells import fold_spelling, is_amount, is_missing, strip_units
+from structlearn.hpc.data.tables.cells import (
+    DecimalMark,
+    ambiguous_number_advice,
+    fold_spelling,
+    infer_decimal_marks,
+    is_amount,
+    is_missing,
+    strip_units,
+)
 from structlearn.hpc.data.tables.column_encoding import Column
 from structlearn.hpc.data.tables.column_roles import TableSchema
-from structlearn.hpc.data.tables.decimal_marks import DecimalMark, ambiguous_number_advice, infer_decimal_marks
 
 AMBIGUOUS: Final = "the ambiguous"
 """The start of a note on numbers that may be misread."""

@@ -69,7 +69,7 @@ def _measure_landscape(
 ) -> bool:
     set_up_process("structlearn.hpc.trained.landscape.point_evaluator")
     from structlearn.hpc.accelerator import device_setup
-    from structlearn.hpc.trained.landscape import path_training, work_sharing
+    from structlearn.hpc.trained.landscape import work_sharing
     from structlearn.hpc.trained.landscape.point_evaluator import PointEvaluator
 
     device_setup.configure_torch(compute, comm)
@@ -95,10 +95,10 @@ def _measure_landscape(
             if earlier := LandscapeResult.read(folder):
                 result.check_same(earlier, folder)
                 result.axes, result.marks = earlier.axes, earlier.marks  # another device may round them differently
-                if evaluator.bend is None or (folder / path_training.BEND_FILE).exists() or not earlier.missing():
+                if evaluator.bend is None or (folder / work_sharing.BEND_FILE).exists() or not earlier.missing():
                     result.scores = earlier.scores  # a path that is trained again may be another
             else:
-                (folder / path_training.BEND_FILE).unlink(missing_ok=True)  # without a result, its origin is unknown
+                (folder / work_sharing.BEND_FILE).unlink(missing_ok=True)  # without a result, its origin is unknown
                 result.write(folder)
         known = None if comm.rank else [result.axes, result.marks, list(result.scores.items())]
         result.axes, marks, done = comm.all_gather(known, "read the result")[0]
@@ -106,7 +106,7 @@ def _measure_landscape(
         if not result.missing():
             return True
         notify(f"{len(result.missing()):,} points to measure, on {result.samples:,} samples and {comm.size} rank(s)")
-        if evaluator.bend and not path_training.train_path(evaluator, folder, notify, comm, stop):
+        if evaluator.bend and not work_sharing.train_path(evaluator, folder, notify, comm, stop):
             return False
         return work_sharing.measure_in_rounds(
             result, partial(evaluator.score, stop=stop), save, comm, stop, compute.deadline_s

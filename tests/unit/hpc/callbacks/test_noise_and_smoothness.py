@@ -154,7 +154,7 @@ def test_by_default_every_sync_run_measures_its_noise_and_no_other_does(tmp_path
 def test_code_of_ones_own_is_called_a_second_time_only_if_one_asks_for_it(key, tmp_path, monkeypatch):
     (tmp_path / "own_stateful.py").write_text(STATEFUL)
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr("structlearn.hpc.callbacks.gradient_noise.SINGLE_RANK_INTERVAL", 5)
+    monkeypatch.setattr("structlearn.hpc.callbacks.gradient_statistics.SINGLE_RANK_INTERVAL", 5)
     own = {key: {"name": "own_stateful:Net" if key == "model" else "own_stateful:Loss"}}
     never, auto, asked = (trained(tmp_path / str(each), {"noise_every": each}, **own) for each in (None, "auto", 5))
     torch.testing.assert_close(auto.components.model.state_dict(), never.components.model.state_dict(), rtol=0, atol=0)

@@ -14,7 +14,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.files import record_writer, writer_thread
+from structlearn.hpc.files import writer_thread
 from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.checkpoints.snapshot import take_snapshot
@@ -185,7 +185,7 @@ def test_a_writers_error_ends_the_run_at_the_next_step(owner, said, engine, monk
 
 
 def test_a_run_that_fails_leaves_its_last_checkpoint_and_all_rows(engine, tmp_path, monkeypatch):
-    monkeypatch.setattr(record_writer, "MIN_WRITE_INTERVAL_S", math.inf)
+    monkeypatch.setattr("structlearn.hpc.files.record.MIN_WRITE_INTERVAL_S", math.inf)
 
     def fail():
         engine.components.record_file._wait()

@@ -8,8 +8,8 @@ import h5py
 import numpy as np
 import torch
 
-from structlearn.hpc.files import software_versions as module
-from structlearn.hpc.files.software_versions import software_versions
+from structlearn.hpc.files import record_file as module
+from structlearn.hpc.files.record_file import software_versions
 
 
 def test_they_are_those_of_what_is_imported():

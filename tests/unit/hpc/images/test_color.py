@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageEnhance
 
-from structlearn.hpc.images.color import LookupNormalizer, color_jitter
+from structlearn.hpc.images.transforms import LookupNormalizer, color_jitter
 
 PIXELS = np.random.default_rng(4).integers(90, 150, (12, 10, 3), dtype=np.uint8)
 

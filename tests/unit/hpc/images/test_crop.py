@@ -4,7 +4,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from structlearn.hpc.images.crop import CROP_DRAWS, center_box, random_box
+from structlearn.hpc.images.transforms import CROP_DRAWS, center_box, random_box
 
 SIDES = st.integers(1, 3000)
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageEnhance, ImageOps
 
-from structlearn.hpc.images.trivial_augment import OPERATIONS, trivial_augment
+from structlearn.hpc.images.transforms import OPERATIONS, trivial_augment
 
 PIXELS = np.random.default_rng(1).integers(20, 200, (9, 11, 3), dtype=np.uint8).repeat(4, 0).repeat(4, 1)
 PICTURE = Image.fromarray(PIXELS)

@@ -195,7 +195,7 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy
     from structlearn.hpc.files.checkpoints.manager import CheckpointManager
     from structlearn.hpc.files.heartbeat import Heartbeat
-    from structlearn.hpc.files.record_writer import RecordWriter
+    from structlearn.hpc.files.record import RecordWriter
     from structlearn.hpc.reporting.progress_display import SilentDisplay
     from structlearn.hpc.runtime.stop_signals import StopRequest
     from structlearn.hpc.state.components import Components

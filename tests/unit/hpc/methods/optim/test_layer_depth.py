@@ -6,7 +6,7 @@ import pytest
 from torch import nn
 
 from structlearn import models
-from structlearn.hpc.methods.optim.layer_depth import layers_above
+from structlearn.hpc.methods.optim.parameter_groups import layers_above
 
 
 def above_by_name(model):

@@ -1,6 +1,8 @@
-"""The gradient noise scale of a synchronous run: the record's /noise.
+"""Callbacks that measure the gradient during a run.
 
-With several ranks, their gradients are compared, so a measurement costs two norms. A single rank compares the two
+The record's /smoothness has the smoothness of the loss along it, and /noise its noise scale in a synchronous run.
+
+For the noise, several ranks compare their gradients, so a measurement costs two norms. A single rank compares the two
 halves of its batch in an extra pass, after which buffers, attributes and random generators are restored.
 Rejected: a second backward pass through the step's graph, because custom backward functions and compiled code may free
 what they have saved; and gradients of successive steps, which oppose each other at high learning rates.
@@ -12,11 +14,12 @@ from typing import Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.gradients import Trained, sample_variance
+from structlearn.gradients import Smoothness, Trained, sample_variance, smoothness
 from structlearn.gradients.trainable_parameters import squared_norm
 from structlearn.hpc.callbacks.callback import CallbackContext
-from structlearn.hpc.callbacks.recording_callback import RecordingCallback
+from structlearn.hpc.callbacks.callback_list import RecordingCallback
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.task.task import Task
@@ -106,4 +109,42 @@ class GradientNoiseCallback(RecordingCallback):
             variance = (local / self._ranks - whole) * self._batch / (self._ranks - 1)
         for (step, _), each, norm in zip(self._pending, variance.tolist(), whole.tolist(), strict=True):
             record["noise"].append(step=step, batch=self._batch, signal=norm - each / self._batch, variance=each)
+        self._pending.clear()
+
+
+class SmoothnessCallback(RecordingCallback):
+    """Periodically measures the loss along the gradient of a step's first batch.
+
+    Synchronous ranks measure together, on all their samples. Otherwise each rank has its own model, and the record has
+    the rows of rank 0.
+
+    Args:
+        every: steps between two measurements.
+        model: the model.
+        task: its task.
+        exchange: the distributed strategy.
+        rate: returns the current learning rate.
+    """
+
+    def __init__(self, every: int, model: nn.Module, task: Task, exchange: Exchange, rate: Callable[[], float]) -> None:
+        self._every, self._model, self._task, self._rate = every, model, task, rate
+        self._mean = exchange.merge_weight_averages if exchange.replicated and exchange.comm.size > 1 else None
+        self._pending: list[tuple[int, float, Tensor]] = []
+
+    def on_step_start(self, context: CallbackContext) -> None:
+        """Take a measurement if one is due; the result stays on the device."""
+        if context.step % self._every:
+            return
+        lr, forward, batch = self._rate(), context.forward, context.batch
+        found = smoothness(
+            self._model, lambda: self._task.total_loss(forward, map_tensors(torch.clone, batch))[0], lr, mean=self._mean
+        )
+        self._pending.append((context.step, lr, torch.stack(found)))
+
+    def record(self, record: Record) -> None:
+        """Record the steps that were measured since the last call."""
+        for step, lr, numbers in self._pending:
+            record["smoothness"].append(
+                step=step, lr=lr, **dict(zip(Smoothness._fields, numbers.tolist(), strict=True))
+            )
         self._pending.clear()
