@@ -34,7 +34,7 @@ from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.data.split_overlap import overlap_warnings
-from structlearn.hpc.data.split_summary import describe_split
+from structlearn.hpc.data.train_test_split import describe_split
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import PauseSchedule
 from structlearn.hpc.exchange.gossip_peers import matrix_checksum

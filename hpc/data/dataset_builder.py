@@ -37,8 +37,7 @@ from structlearn.hpc.config.sections.data import (
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.data.dataset import DataSet, InputType, RawDataset, Samples, TensorSamples
-from structlearn.hpc.data.pretrained_data import PretrainedData
-from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PretrainedData, PriorTraining
 from structlearn.hpc.data.split_overlap import mark_overlap
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
 from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset

@@ -32,15 +32,9 @@ from structlearn.hpc.images.content_hash import Keys, content_keys, keys_checksu
 from structlearn.hpc.images.decode import ImageError, Values, decode_box, to_bytes
 from structlearn.hpc.images.file_scan import IMAGE_EXTENSIONS, MAX_NAMES_SHOWN, is_image, scan_images, skipped_note
 from structlearn.hpc.images.image_folder import ImageFolder
-from structlearn.hpc.images.image_source import NameArray
+from structlearn.hpc.images.image_source import ImageListing, ImageSource, NameArray
 from structlearn.hpc.images.inspection import find_obviously_damaged, measure_ranges
-from structlearn.hpc.images.open_dataset import (
-    ImageListing,
-    ImageSource,
-    describe_listing,
-    open_images,
-    open_unlabelled,
-)
+from structlearn.hpc.images.open_dataset import describe_listing, open_images, open_unlabelled
 from structlearn.hpc.images.packed_file import PackedFile
 from structlearn.hpc.images.split_folders import normalize_name
 from structlearn.hpc.images.transforms import (

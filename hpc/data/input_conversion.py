@@ -4,7 +4,6 @@ Equal values give equal model inputs. The exception is pixels, which come either
 values show that training used one form and the inputs have the other, they are converted.
 """
 
-import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal
 
@@ -13,7 +12,7 @@ from torch import Tensor
 
 from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
 from structlearn.hpc.config.sections.data_images import ImageFolders
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 
 ValueRange = Literal["bytes", "bytes/255", "unit"]
@@ -69,25 +68,21 @@ def input_converter(
     if ranges := metadata.get("pixel_ranges"):
         black, white = min(ranges.values(), key=lambda each: abs(each[1] - float(examples.max())))
         if examples.dtype != torch.uint8 and (white <= 1 or given not in {"unit", "bytes/255"}):
-            print_line(
-                f"structlearn: {what} are scaled with {black:g} as black and {white:g} as white, as in training",
-                sys.stderr,
-            )
+            print_notice(f"{what} are scaled with {black:g} as black and {white:g} as white, as in training")
             return lambda inputs: ((inputs.double() - black) * (255 / (white - black))).float()
     if trained == "bytes" and examples.numel() and (examples.min() < 0 or examples.max() > 255):
-        print_line(
-            f"structlearn: {what} are from {float(examples.min()):g} to {float(examples.max()):g}, but the training "
-            f"inputs were from 0 to 255; they are used as they are, so give them on that scale, not normalized",
-            sys.stderr,
+        print_notice(
+            f"{what} are from {float(examples.min()):g} to {float(examples.max()):g}, but the training "
+            f"inputs were from 0 to 255; they are used as they are, so give them on that scale, not normalized"
         )
     if given and (trained == "bytes") != (given == "bytes"):
         ours, theirs = ("0 to 1", "0 to 255") if trained == "bytes" else ("0 to 255", "0 to 1")
-        differ = f"structlearn: {what} are from {ours}, but the training inputs were from {theirs}"
+        differ = f"{what} are from {ours}, but the training inputs were from {theirs}"
         if given == "bytes/255":
-            print_line(f"{differ}, so they are multiplied by 255", sys.stderr)
+            print_notice(f"{differ}, so they are multiplied by 255")
             return lambda inputs: (inputs.float() * 255).round_()
         if trained == "bytes/255":
-            print_line(f"{differ}, so they are divided by 255", sys.stderr)
+            print_notice(f"{differ}, so they are divided by 255")
             return lambda inputs: inputs.float() / 255
-        print_line(f"{differ}; they are used as they are, so scale them if they mean the same", sys.stderr)
+        print_notice(f"{differ}; they are used as they are, so scale them if they mean the same")
     return lambda inputs: inputs if inputs.dtype == torch.uint8 else inputs.float()

@@ -1,6 +1,5 @@
 """Inputs without targets for a trained model's predictions, from files or arrays."""
 
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,7 +22,7 @@ from structlearn.hpc.data.tables.column_roles import TableSchema
 from structlearn.hpc.data.tables.frame_converter import TableOptions, format_count
 from structlearn.hpc.data.tables.table_file import Table, read_table, table_from_frame
 from structlearn.hpc.data.tables.tabular_dataset import encode_table
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 
 
@@ -76,7 +75,7 @@ def _encode_table(table: Table) -> npt.NDArray[Any]:
     if table.columns and (empty := int(np.isnan(table.inputs).all(axis=1).sum())):
         notes.append(f"{format_count(empty, 'row')} without any value, predicted as for missing cells")
     if notes:
-        print_line(f"structlearn: {table.path}: {'; '.join(notes)}", sys.stderr)
+        print_notice(f"{table.path}: {'; '.join(notes)}")
     return encode_table(table)
 
 
@@ -137,5 +136,5 @@ def _image_inputs(path: Path, config: ImageFolders, metadata: dict[str, Any]) ->
 
     items, notes = read_unlabelled_images(path, config, metadata)
     for note in notes:
-        print_line(f"structlearn: {note}", sys.stderr)
+        print_notice(note)
     return PredictionInputs(items, np.array([items.source.listing.name(number) for number in range(len(items))]))

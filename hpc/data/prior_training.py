@@ -1,10 +1,129 @@
 """What a model has already been trained on. Data that are read for it must stay consistent with that."""
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, fields
 from typing import Any, Final, Self
 
-from structlearn.hpc.data.pretrained_data import PretrainedData
+import torch
+from torch import Tensor
+
+from structlearn.hpc.config.sections.data import CustomData, DataConfig, InMemoryImages
+from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.data.sample_history import SampleHistory
+from structlearn.hpc.data.standardization import TargetScaler
+
+Scaling = tuple[Tensor, Tensor]
+"""Mean and standard deviation."""
+MAX_SCALE_RATIO: Final = 20.0
+"""Unnamed inputs that are typically this many times larger or smaller than before count as different quantities."""
+
+
+@dataclass(frozen=True, eq=False)
+class PretrainedData:
+    """The data that the weights of ``model.weights`` were trained on.
+
+    A run inherits their split, input scaling, columns and class names.
+
+    Attributes:
+        source: the run's folder or the exported file, for messages.
+        metadata: the result of ``DataSet.metadata`` in that run, with the key ``split``.
+        history: the samples that the weights have seen; None if unknown.
+        scaler: the standardization of the model's outputs, if it could not be folded into the last layer.
+    """
+
+    source: str
+    metadata: Mapping[str, Any]
+    history: SampleHistory | None = None
+    scaler: TargetScaler | None = None
+
+    def data_seed(self, config: DataConfig, seed: int) -> int:
+        """Return the seed for reading the data. A custom function may draw samples, or its own split, from it."""
+        both_custom = isinstance(config, CustomData) and ":" in self.metadata["name"]
+        return int(self.metadata.get("split", {}).get("data_seed", seed)) if both_custom else seed
+
+    def input_scaling(
+        self, config: DataConfig, configured: Scaling, measured: Scaling, columns: list[str]
+    ) -> tuple[Tensor, Tensor, tuple[str, ...]]:
+        """Return the mean and standard deviation that scale the new run's inputs, and notes for the user.
+
+        Args:
+            config: the ``data`` section of the new run.
+            configured: the scaling that this section alone would give.
+            measured: mean and standard deviation of the inputs.
+            columns: names of the inputs, if the data are a table.
+        """
+        mean, std = configured
+        if not self.metadata.get("input_type", "float32").startswith("float"):  # tokens
+            return mean, std, ()
+        old_mean, old_std = torch.tensor(self.metadata["mean"]).float(), torch.tensor(self.metadata["std"]).float()
+        old_columns = self.metadata.get("columns", [])
+        renamed = _has_names(columns) and _has_names(old_columns) and columns != old_columns
+        if _equal_values(mean, old_mean) and _equal_values(std, old_std) and not renamed:
+            return mean, std, ()
+        if _is_unscaled(mean, std) and _is_unscaled(old_mean, old_std):  # bytes in one run, floats in the other
+            now_bytes = float(std) == 255
+            if now_bytes or float(torch.maximum(*measured).median()) < 255 / MAX_SCALE_RATIO:  # or from 0 to 1
+                note = (
+                    f"model.weights: bytes are divided by 255, but {self.source} took its inputs as they were; if "
+                    f"those were from 0 to 255, return float32"
+                )
+                return mean, std, (note,) if now_bytes and "input_range" not in self.metadata else ()
+        if obstacle := self._scaling_obstacle(config, *measured, old_mean, old_std, columns):
+            return mean, std, (f"model.weights: inputs are not scaled as in {self.source}: {obstacle}",)
+        if renamed:
+            same = torch.tensor([new == old for new, old in zip(columns, old_columns, strict=True)])
+            first = int((~same).nonzero()[0])
+            note = (
+                f"model.weights: {int((~same).sum())} of the columns are not those of {self.source} and are matched by "
+                f"position ({columns[first]!r} for {old_columns[first]!r}); these inputs are scaled by their own "
+                f"statistics. If they hold the same quantities, give them the same names"
+            )
+            return torch.where(same, old_mean, mean), torch.where(same, old_std, std), (note,)
+        return old_mean, old_std, (f"model.weights: inputs are scaled as in {self.source}",)
+
+    def target_scaling(self, scaler: TargetScaler | None, labels: Sequence[str]) -> TargetScaler | None:
+        """Return the standardization of the new run's targets: its own, unless the weights cannot be adapted to it."""
+        if (
+            scaler is None
+            or self.scaler is None
+            or list(labels) != self.metadata.get("target_names", self.metadata["labels"])
+        ):
+            return scaler
+        return self.scaler if self.scaler.mean.shape == scaler.mean.shape else scaler
+
+    def _scaling_obstacle(
+        self, config: DataConfig, mean: Tensor, std: Tensor, old_mean: Tensor, old_std: Tensor, columns: list[str]
+    ) -> str:
+        """Return why the earlier scaling cannot be used; empty if it can."""
+        normalize = getattr(config, "normalize", "channel")
+        default = next((each.default for each in fields(config) if each.name == "normalize"), "channel")
+        if normalize not in ("channel", default):
+            return "data.normalize asks for another scaling; leave it out to keep that of the weights"
+        if mean.dim() and old_mean.dim() and mean.shape != old_mean.shape:
+            return f"its samples have the shape {tuple(self.metadata['input_shape'])}"
+        if (
+            isinstance(config, InMemoryImages | ImageFolders) and config.name == self.metadata["name"]
+        ):  # pixels in the same units
+            return ""
+        if not (_has_names(columns) and _has_names(self.metadata.get("columns", []))):
+            spread, offset = float((std / old_std).median()), float(((mean - old_mean) / old_std).abs().median())
+            if _is_unscaled(old_mean, old_std):
+                return "" if max(spread, offset) < MAX_SCALE_RATIO else "it did not scale them, and these are large"
+            if max(spread, 1 / spread, offset) > MAX_SCALE_RATIO:
+                return "their values are of another magnitude"
+        return ""
+
+
+def _equal_values(new: Tensor, old: Tensor) -> bool:
+    return (new.shape == old.shape or not new.dim() or not old.dim()) and bool((new == old).all())
+
+
+def _is_unscaled(mean: Tensor, std: Tensor) -> bool:
+    return not mean.dim() and float(mean) == 0 and float(std) in {1, 255}
+
+
+def _has_names(columns: list[str]) -> bool:
+    return not all(map(str.isdecimal, columns))
 
 
 @dataclass(frozen=True)

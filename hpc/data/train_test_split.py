@@ -7,19 +7,22 @@ same samples in the same order, but files grow, are shuffled and are renamed.
 
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
 
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.data import DataConfig, TextFiles
-from structlearn.hpc.data.dataset import RawDataset, Samples, Task
-from structlearn.hpc.data.pretrained_data import PretrainedData
+from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, Task
+from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.sample_history import Roles, SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices, Split, hold_out
 from structlearn.torch_utils.seeding import make_generator
+
+FEW_VALIDATION_SAMPLES: Final = 100
+"""Below this number, one sample changes the accuracy by more than a point."""
 
 
 class Partition(NamedTuple):
@@ -219,3 +222,16 @@ def _without_trained(
                 f"{name} samples; {result}"
             )
     return cleaned, warnings
+
+
+def describe_split(dataset: DataSet) -> str:
+    """Return the sizes of the splits, with advice if the validation is too small to rely on."""
+    valid, test = len(dataset.valid), len(dataset.test)
+    train = "a stream" if dataset.train.is_stream else f"{len(dataset.train):,}"
+    text = f"samples: {train} for training, {valid:,} for validation, {test:,} for the test"
+    if 0 < valid < FEW_VALIDATION_SAMPLES and dataset.task in {"classification", "regression"}:
+        text += (
+            "\nwith so few validation samples, scores and the best epoch are noisy; "
+            "add some, or hold out more with data.validation"
+        )
+    return text

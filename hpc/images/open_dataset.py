@@ -22,8 +22,6 @@ from structlearn.hpc.images.split_folders import split_from_name
 from structlearn.hpc.images.tar_shards import TarShards, find_shards
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
-__all__ = ["ImageListing", "ImageSource", "describe_listing", "open_images", "open_unlabelled"]
-
 Source = TypeVar("Source", ImageFolder, PackedFile)
 
 _SPLITS = {"train": "training", "valid": "validation", "test": "test"}

@@ -16,7 +16,7 @@ from structlearn.hpc import data
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.data.dataset import fingerprints_match
-from structlearn.hpc.data.pretrained_data import PretrainedData
+from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.locks.atomic_write import write_atomically

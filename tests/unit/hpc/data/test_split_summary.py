@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from structlearn.hpc.data.dataset import DataSet, TensorSamples
-from structlearn.hpc.data.split_summary import describe_split
+from structlearn.hpc.data.train_test_split import describe_split
 from structlearn.hpc.data.trees.stream import StreamSamples
 
 

@@ -16,7 +16,7 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import config_to_dict, resolve_config
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data import DataSet, PriorTraining, build_loader, limit_evaluation_samples, load_dataset
-from structlearn.hpc.data.pretrained_data import PretrainedData
+from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.tasks.batch_tree import describe_tree
