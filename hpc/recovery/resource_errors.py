@@ -4,13 +4,14 @@ import errno
 import re
 import traceback
 from dataclasses import fields
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.model import CustomModel
 from structlearn.hpc.runtime.console import format_bytes
 from structlearn.hpc.runtime.errors import DISK_FULL_ERRNOS, RunError
 from structlearn.hpc.runtime.stack_activity import Activity, classify_stack, find_user_line
+
+if TYPE_CHECKING:  # every command imports this module, and the schema would slow down --help
+    from structlearn.hpc.config.run_config import Config
 
 _NO_MEMORY: Final = re.compile(
     r"can't allocate memory|not enough memory|out of memory|bad_alloc|ALLOC_FAILED|size calculation overflowed"
@@ -21,7 +22,7 @@ _AMOUNT: Final = re.compile(r"allocate ([\d.]+ \w+)")
 _SIZE_KEYS: Final = ("widths", "channels", "hidden", "embedding", "layers", "width")
 
 
-def explain_memory_error(error: BaseException, config: Config | None = None) -> RunError | None:
+def explain_memory_error(error: BaseException, config: "Config | None" = None) -> RunError | None:
     """Return the error to show if an allocation has failed, also inside another error; else None.
 
     Args:
@@ -59,7 +60,7 @@ def _is_allocation_error(error: BaseException) -> bool:
     return isinstance(error, RuntimeError | ValueError) and _NO_MEMORY.search(str(error)) is not None
 
 
-def _memory_advice(activity: Activity, config: Config) -> str:
+def _memory_advice(activity: Activity, config: "Config") -> str:
     """Return advice on the keys that reduce the memory use of an activity."""
     model = f"use a smaller model ({_describe_model_size(config)})"
     sample = next((key for key in ("size", "length") if hasattr(config.data, key)), "")
@@ -84,8 +85,10 @@ def _memory_advice(activity: Activity, config: Config) -> str:
             return f"{batch}, or {model}"
 
 
-def _describe_model_size(config: Config) -> str:
+def _describe_model_size(config: "Config") -> str:
     """Return the keys that set the model's size, with their values."""
+    from structlearn.hpc.config.sections.model import CustomModel
+
     model = config.model
     if isinstance(model, CustomModel):
         sizes = {"name": model.name, **model.options}

@@ -43,6 +43,10 @@ def methods(names: set[str]) -> set[str]:
     return {name for name in names - OPTIONS if name.startswith("structlearn.") and name.split(".")[1] not in rest}
 
 
+def test_the_help_does_not_wait_for_the_schema() -> None:
+    assert "pydantic" not in loaded_by("structlearn.jobs.cli")
+
+
 def test_the_command_line_loads_neither_torch_nor_mpi() -> None:
     names = modules_of("structlearn.jobs")
     assert {"structlearn.jobs.cli", "structlearn.jobs.ranks.start_training", "structlearn.jobs.commands.doctor"} <= set(
