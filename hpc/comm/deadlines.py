@@ -24,10 +24,7 @@ class ConnectionLostError(RuntimeError):
 
 def rank_timeout(waited_s: float, label: str, deadline_s: float) -> RankTimeoutError:
     """Return the error of a wait that has passed its deadline."""
-    return RankTimeoutError(
-        f"waited {waited_s:.0f} s for another rank in: {label} (compute.deadline_s: "
-        f"{deadline_s:g}; raise it if steps can take that long)"
-    )
+    return RankTimeoutError(f"waited {waited_s:.0f} s for another rank in: {label}", deadline_s)
 
 
 def call_with_deadline(call: Callable[[], T], label: str, deadline_s: float) -> T:

@@ -50,10 +50,9 @@ class ExitGuard:
         try:
             with torch.cuda.device(self.device) if self.device.type == "cuda" else nullcontext():
                 yield
-        except RankTimeoutError as error:
-            self._error = RankTimeoutError(str(error).replace("compute.deadline_s", "deadline_s of prepare"))
-            raise self._error from None
         except BaseException as error:
+            if isinstance(error, RankTimeoutError):
+                error.deadline_option = "deadline_s of prepare"
             self._error = error
             raise
 

@@ -34,6 +34,22 @@ class ConfigError(RunError):
 
 
 class RankTimeoutError(RunError):
-    """Another rank did not respond in time. The exit code is 75 if a checkpoint makes the run resumable."""
+    """Another rank did not respond in time. The exit code is 75 if a checkpoint makes the run resumable.
+
+    Args:
+        message: what this rank has waited for.
+        deadline_s: the deadline that has passed; None if a longer one would not help.
+    """
 
     exit_code = EXIT_STOPPED
+
+    def __init__(self, message: str, deadline_s: float | None = None) -> None:
+        super().__init__(message)
+        self.message, self.deadline_s = message, deadline_s
+        self.deadline_option = "compute.deadline_s"
+        """Where the user sets the deadline."""
+
+    def __str__(self) -> str:
+        if self.deadline_s is None:
+            return self.message
+        return f"{self.message} ({self.deadline_option}: {self.deadline_s:g}; raise it if steps can take that long)"

@@ -148,10 +148,7 @@ class Transport(ABC):
 
     def _check_deadline(self, since: float, label: str) -> None:
         if (waited := time.monotonic() - since) > self._deadline_s:
-            raise RankTimeoutError(
-                f"waited {waited:.0f} s for another rank to {label} (compute.deadline_s: {self._deadline_s:g}; "
-                f"raise it if steps can take that long)"
-            )
+            raise RankTimeoutError(f"waited {waited:.0f} s for another rank to {label}", self._deadline_s)
 
     def _poll_until(self, done: Callable[[], bool], apply_received: Callable[[], None], label: str) -> None:
         since = time.monotonic()
