@@ -7,10 +7,15 @@ JSON, never pickles.
 
 from __future__ import annotations  # import torch lazily: ranks connect before loading it, which takes seconds
 
+import math
+from abc import ABC, abstractmethod
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 
+from structlearn.hpc.comm.deadlines import ConnectionLostError, set_exit_alarm
+
 if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
+    from collections.abc import Callable, Iterator
 
     import numpy as np
     import torch
@@ -18,12 +23,21 @@ if TYPE_CHECKING:
     Buffer = np.ndarray[Any, np.dtype[Any]]
 
 
-class PendingMax(Protocol):
-    """Handle of a maximum over ranks that is in flight."""
+class PendingMax:
+    """Handle of a maximum over ranks that is in flight.
+
+    Args:
+        buffer: its only element becomes the maximum. The handle keeps it alive.
+        wait: waits until it has.
+    """
+
+    def __init__(self, buffer: Buffer | torch.Tensor | list[int], wait: Callable[[], None]) -> None:
+        self._buffer, self._wait = buffer, wait
 
     def wait(self) -> int:
         """Wait for the maximum and return it."""
-        ...
+        self._wait()
+        return int(self._buffer[0])
 
 
 class PendingMean(Protocol):
@@ -102,7 +116,7 @@ class AllToAll(Protocol):
         ...
 
 
-class Communicator(Protocol):
+class Communicator(ABC):
     """The process group of one run.
 
     All ranks call the collectives in the same order. ``abort``, ``is_rank_failure``, ``supports_device`` and
@@ -113,36 +127,39 @@ class Communicator(Protocol):
     size: int
     local_rank: int
     local_size: int
-    vendor: str
+    vendor = "none"
     transport: str
     """The path that tensors take; ``select_backend`` adds the reason."""
-    has_channels: bool
+    has_channels = False
     """Whether :meth:`open_channel` works: only with MPI."""
-    device_pointers: bool
+    device_pointers = False
     """Whether sums and means accept CUDA tensors; False until ``cuda_aware_mpi.py`` has tested it."""
+    _deadline_s = math.inf
 
     def cuda_aware(self) -> bool:
         """Return whether the MPI library reports CUDA support."""
-        ...
+        return False
 
     def supports_device(self, device: torch.device) -> bool:
         """Return whether sums and means accept tensors on this device. If not, copy them to the host first."""
-        ...
+        return device.type == "cpu" or self.device_pointers
 
     def is_stream_ordered(self, device: torch.device) -> bool:
         """Return whether sums and means on this device are queued behind the current stream, and need no polling.
 
         The kernels that write their tensor then need not have finished, and ``wait`` blocks only the current stream.
+        MPI is unaware of streams, and makes progress only when it is polled.
         """
-        ...
+        return False
 
+    @abstractmethod
     def all_reduce_(self, values: torch.Tensor, label: str) -> None:
         """Sum a contiguous tensor over ranks, in place. The result is bit-identical on all ranks.
 
         :meth:`supports_device` must accept the tensor's device, and all kernels that write it must have finished.
         """
-        ...
 
+    @abstractmethod
     def start_mean(self, values: torch.Tensor, label: str) -> PendingMean:
         """Start averaging a contiguous tensor over ranks, in place. The result is bit-identical on all ranks.
 
@@ -150,59 +167,68 @@ class Communicator(Protocol):
         The tensor belongs to MPI until the mean is ready. MPI adds values in rank order. 16-bit values are added and
         divided in float32 and rounded once; those that are infinite before or after rounding become nan.
         """
-        ...
 
+    @abstractmethod
     def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
         """Broadcast a contiguous CPU tensor from rank ``root``, in place."""
-        ...
 
+    @abstractmethod
     def start_max(self, value: int, label: str) -> PendingMax:
         """Start computing the maximum of an integer over ranks, without blocking."""
-        ...
 
+    @abstractmethod
     def all_gather(self, value: Any, label: str) -> list[Any]:
         """Return every rank's JSON-serializable value, in rank order, on all ranks."""
-        ...
 
+    @abstractmethod
     def barrier(self, label: str) -> None:
         """Wait until every rank has called this."""
-        ...
 
+    @abstractmethod
     def subgroup(self, members: list[int]) -> Communicator:
         """Return a communicator of some ranks, given in rising order. Only these call it, right after a collective."""
-        ...
 
+    @abstractmethod
     def open_channel(self, *, threaded: bool = True) -> Channel:
         """Open a channel that is isolated from all other messages. ``threaded``: a second thread will use it."""
-        ...
 
+    @abstractmethod
     def open_all_to_all(self) -> AllToAll:
         """Open a group for all-to-all collectives. It may be that of an earlier call, whose user must be done."""
-        ...
 
-    def limit_deadline(self, seconds: float) -> AbstractContextManager[None]:
+    @contextmanager
+    def limit_deadline(self, seconds: float) -> Iterator[None]:
         """Return a context that caps every wait for another rank at ``seconds``. Not collective."""
-        ...
+        before, self._deadline_s = self._deadline_s, min(seconds, self._deadline_s)
+        try:
+            yield
+        finally:
+            self._deadline_s = before
 
     def is_rank_failure(self, error: BaseException) -> bool:
         """Return whether an error means that another rank, or the connection to it, has failed."""
-        ...
+        return isinstance(error, ConnectionLostError)
 
     def agree(self, label: str, *, fine: bool) -> bool:
         """Return whether ``fine`` is true on every rank. All ranks get the same result, even if some have failed."""
-        ...
+        self.barrier(label)  # an error on any rank ends all of them, so those that get here are fine
+        return fine
 
     def set_exit_deadline(self) -> None:
-        """Set a deadline for the last wait for other ranks, at process exit."""
-        ...
+        """Set a deadline for the last wait for other ranks, at process exit.
+
+        ``MPI_Finalize`` and the shutdown of torch's groups have none. A rank that is stopped, or hangs during torch's
+        shutdown, would block the others forever.
+        """
+        set_exit_alarm(self._deadline_s)
 
     def claim_error_report(self) -> bool:
         """Return whether this rank is to report its error: not if another rank is known to have done so. Local."""
-        ...
+        return True  # the first rank to abort ends the others before they can report
 
+    @abstractmethod
     def abort(self, code: int) -> None:
         """Terminate all ranks with an exit code. Does not return if there are other ranks."""
-        ...
 
 
 def uses_nccl(comm: Communicator, device: torch.device) -> bool:

@@ -4,16 +4,15 @@ import json
 import os
 import socket
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any, Final
 
 import torch
 
 from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
-from structlearn.hpc.comm.deadlines import ConnectionLostError, call_with_deadline, set_exit_alarm
+from structlearn.hpc.comm.deadlines import call_with_deadline
 from structlearn.hpc.comm.rendezvous import Rendezvous
-from structlearn.hpc.comm.torch_group import GroupAllToAll, PendingWork, TorchGroup
+from structlearn.hpc.comm.torch_group import GroupAllToAll, TorchGroup
 from structlearn.hpc.machine.launcher import needs_mpi_message
 from structlearn.hpc.runtime.errors import ConfigError, RankTimeoutError
 
@@ -21,7 +20,7 @@ _CPU: Final = torch.device("cpu")
 _CLAIM_TIMEOUT_S: Final = 5.0
 
 
-class GlooCommunicator:
+class GlooCommunicator(Communicator):
     """The ranks of a gloo group, for tensors on the host. It has collectives, but no channels.
 
     Args:
@@ -29,8 +28,7 @@ class GlooCommunicator:
         launcher: its name, for messages.
     """
 
-    vendor, transport = "none", "gloo"
-    device_pointers = has_channels = False
+    transport = "gloo"
 
     def __init__(self, rendezvous: Rendezvous, launcher: str) -> None:
         self.rendezvous, self.launcher = rendezvous, launcher
@@ -45,14 +43,6 @@ class GlooCommunicator:
         return self.rendezvous.create_group(
             "gloo", _CPU, lambda group: TorchGroup(group, lambda: self._deadline_s), self._deadline_s
         )
-
-    def cuda_aware(self) -> bool:
-        """Return False: there is no MPI library."""
-        return False
-
-    def supports_device(self, device: torch.device) -> bool:
-        """Return whether the device is the CPU."""
-        return device.type == "cpu"
 
     def is_stream_ordered(self, device: torch.device) -> bool:
         """Return whether the device is the CPU, where gloo's threads make the progress."""
@@ -73,7 +63,7 @@ class GlooCommunicator:
     def start_max(self, value: int, label: str) -> PendingMax:
         """Start computing the maximum."""
         buffer = torch.tensor([value], dtype=torch.int64, device=_CPU)
-        return _PendingMax(self._group.start_max(buffer, label), buffer)
+        return PendingMax(buffer, self._group.start_max(buffer, label).wait)
 
     def all_gather(self, value: Any, label: str) -> list[Any]:
         """Exchange values as JSON text, padded to the longest: torch's ``all_gather_object`` pickles."""
@@ -102,28 +92,6 @@ class GlooCommunicator:
             self._all_to_all = GroupAllToAll(self._open_group())
         return self._all_to_all
 
-    @contextmanager
-    def limit_deadline(self, seconds: float) -> Iterator[None]:
-        """Shorten the deadline."""
-        before, self._deadline_s = self._deadline_s, min(seconds, self._deadline_s)
-        try:
-            yield
-        finally:
-            self._deadline_s = before
-
-    def is_rank_failure(self, error: BaseException) -> bool:
-        """Return whether the connection to another rank is lost."""
-        return isinstance(error, ConnectionLostError)
-
-    def agree(self, label: str, *, fine: bool) -> bool:
-        """Wait for all ranks. An error on any rank ends all of them, so those that get here are fine."""
-        self.barrier(label)
-        return fine
-
-    def set_exit_deadline(self) -> None:
-        """Set an alarm for the shutdown of the groups."""
-        set_exit_alarm(self._deadline_s)
-
     def claim_error_report(self) -> bool:
         """Count the ranks that have failed in the store. The launcher ends the others only with a stop signal."""
         try:
@@ -138,12 +106,3 @@ class GlooCommunicator:
             with suppress(AttributeError, OSError, ValueError):  # it is missing or closed
                 stream.flush()
         os._exit(code)
-
-
-class _PendingMax:
-    def __init__(self, work: PendingWork, buffer: torch.Tensor) -> None:
-        self._work, self._buffer = work, buffer
-
-    def wait(self) -> int:
-        self._work.wait()
-        return int(self._buffer[0])

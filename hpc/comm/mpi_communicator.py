@@ -11,28 +11,24 @@ from __future__ import annotations  # import torch lazily: ranks connect before 
 
 import json
 import os
-import sys
 import time
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from structlearn.hpc.comm.allreduce import PairwiseMean
 from structlearn.hpc.comm.allreduce_bruck import BruckMean, should_use_bruck
-from structlearn.hpc.comm.deadlines import ConnectionLostError, rank_timeout, set_exit_alarm
+from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
+from structlearn.hpc.comm.deadlines import rank_timeout
 from structlearn.hpc.comm.large_counts import split_for_mpi
 from structlearn.hpc.comm.mpi_all_to_all import MpiAllToAll
 from structlearn.hpc.comm.mpi_channel import MpiChannel
-from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi
+from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi, usable_cores
 from structlearn.hpc.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     import torch
 
-    from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
 
 _NUM_TAG_PAIRS = 2**14  # MPI guarantees 2^15 tags, and each mean uses two
 _SPIN_S = 1.0  # seconds of busy polling: large messages make progress only inside polls
@@ -44,7 +40,7 @@ _MAX_CORES = 4096  # more than any node has
 _OUTPUT_FLUSH_S = 0.2
 
 
-class MpiCommunicator:
+class MpiCommunicator(Communicator):
     """The ranks of an MPI communicator.
 
     Args:
@@ -59,13 +55,13 @@ class MpiCommunicator:
         node = comm.Split_type(mpi.COMM_TYPE_SHARED)
         self.local_rank, self.local_size = int(node.rank), int(node.size)
         cores = np.zeros(_MAX_CORES, np.uint8)
-        cores[sorted(os.sched_getaffinity(0)) if sys.platform == "linux" else range(os.cpu_count() or 1)] = 1
+        cores[usable_cores()] = 1
         node.Allreduce(mpi.IN_PLACE, cores, mpi.MAX)
         self._oversubscribed = int(cores.sum()) < self.local_size
         """Whether ranks share cores. Busy polling would then slow down the ranks that are being waited for."""
         node.Free()
         self.vendor = mpi.Get_library_version().split("\n")[0].strip("\x00 ").replace("\t", " ")
-        self.transport, self.has_channels, self.device_pointers = "MPI", True, False
+        self.transport, self.has_channels = "MPI", True
         self._stream: torch.cuda.Stream | None = None
         self._next_tag_pair = 0
         self._spare: dict[tuple[torch.dtype, int], list[torch.Tensor]] = {}
@@ -73,14 +69,6 @@ class MpiCommunicator:
     def cuda_aware(self) -> bool:
         """Return whether the MPI library that mpi4py has loaded reports CUDA support."""
         return is_cuda_aware_mpi(self._mpi.__file__)
-
-    def supports_device(self, device: torch.device) -> bool:
-        """Return whether MPI accepts the device's memory: always on the CPU."""
-        return device.type == "cpu" or self.device_pointers
-
-    def is_stream_ordered(self, device: torch.device) -> bool:
-        """Return False: MPI is unaware of streams, and makes progress only when it is polled."""
-        return False
 
     def all_reduce_(self, values: torch.Tensor, label: str) -> None:
         """Sum in place: the out-of-place form takes 50 % longer.
@@ -130,7 +118,7 @@ class MpiCommunicator:
         """Start computing the maximum. The handle keeps the request and its buffer alive."""
         buffer = np.array([value], np.int64)
         request = self._comm.Iallreduce(self._mpi.IN_PLACE, buffer, self._mpi.MAX)
-        return _MaxRequest(lambda: self._wait(request, label), buffer)
+        return PendingMax(buffer, lambda: self._wait(request, label))
 
     def all_gather(self, value: Any, label: str) -> list[Any]:
         """Exchange values as JSON text, lengths first: mpi4py's own gather pickles, and blocks without a deadline."""
@@ -170,20 +158,6 @@ class MpiCommunicator:
         self._wait(request, "open a channel")
         return copy
 
-    def agree(self, label: str, *, fine: bool) -> bool:
-        """Wait for all ranks. An error on any rank aborts all of them, so those that get here are fine."""
-        self.barrier(label)
-        return fine
-
-    @contextmanager
-    def limit_deadline(self, seconds: float) -> Iterator[None]:
-        """Shorten the deadline."""
-        before, self._deadline_s = self._deadline_s, min(seconds, self._deadline_s)
-        try:
-            yield
-        finally:
-            self._deadline_s = before
-
     def is_rank_failure(self, error: BaseException) -> bool:
         """Return whether an error means that another rank has failed.
 
@@ -191,23 +165,12 @@ class MpiCommunicator:
         Specific classes (message truncated, invalid argument) are local mistakes. An error in one of several requests
         that are tested together counts as generic.
         """
-        if isinstance(error, ConnectionLostError):  # from a group of torch.distributed among the same ranks
+        if super().is_rank_failure(error):  # from a group of torch.distributed among the same ranks
             return True
         mpi = self._mpi
         remote_errors = {mpi.ERR_OTHER, mpi.ERR_INTERN, mpi.ERR_UNKNOWN, mpi.ERR_IN_STATUS}
         remote_errors |= {mpi.ERR_PROC_FAILED, mpi.ERR_REVOKED}
         return isinstance(error, mpi.Exception) and error.Get_error_class() in remote_errors
-
-    def set_exit_deadline(self) -> None:
-        """Set an alarm for ``MPI_Finalize``, where ranks wait for each other without a deadline or failure detection.
-
-        Otherwise a rank that is stopped, or hangs during torch's shutdown, would block the others forever.
-        """
-        set_exit_alarm(self._deadline_s)
-
-    def claim_error_report(self) -> bool:
-        """Return True: the first rank to abort ends the others before they can report."""
-        return True
 
     def abort(self, code: int) -> None:
         """Call ``MPI_Abort``, so that the launcher terminates the other ranks.
@@ -232,12 +195,3 @@ class MpiCommunicator:
                 time.sleep(_OVERSUBSCRIBED_SLEEP_S)
             else:
                 os.sched_yield()
-
-
-class _MaxRequest:
-    def __init__(self, wait: Callable[[], None], buffer: np.ndarray[Any, np.dtype[np.int64]]) -> None:
-        self._wait, self._buffer = wait, buffer
-
-    def wait(self) -> int:
-        self._wait()
-        return int(self._buffer[0])

@@ -8,18 +8,10 @@ import os
 import time
 from typing import TYPE_CHECKING, Any
 
+from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
+
 if TYPE_CHECKING:
     import torch
-
-    from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
-
-
-class _CompletedMax:
-    def __init__(self, value: int) -> None:
-        self._value = value
-
-    def wait(self) -> int:
-        return self._value
 
 
 class _CompletedMean:
@@ -36,24 +28,11 @@ class _LocalAllToAll:
         return _CompletedMean()
 
 
-class SingleProcess:
+class SingleProcess(Communicator):
     """Communicator with world size 1: every collective is a no-op, and MPI is never loaded."""
 
     rank, size, local_rank, local_size = 0, 1, 0, 1
-    vendor = transport = "none"
-    device_pointers = has_channels = False
-
-    def cuda_aware(self) -> bool:
-        """Return False: there is no MPI library."""
-        return False
-
-    def supports_device(self, device: torch.device) -> bool:
-        """Return whether the device is the CPU."""
-        return device.type == "cpu"
-
-    def is_stream_ordered(self, device: torch.device) -> bool:
-        """Return False: nothing is queued."""
-        return False
+    transport = "none"
 
     def all_reduce_(self, values: torch.Tensor, label: str) -> None:
         """Do nothing: the sum over one rank is the value."""
@@ -69,7 +48,7 @@ class SingleProcess:
 
     def start_max(self, value: int, label: str) -> PendingMax:
         """Return a completed request that holds the value."""
-        return _CompletedMax(value)
+        return PendingMax([value], wait=lambda: None)
 
     def all_gather(self, value: Any, label: str) -> list[Any]:
         """Return ``[value]`` after a JSON round trip, as between real ranks (tuples become lists)."""
@@ -90,24 +69,8 @@ class SingleProcess:
         """Return an all-to-all that copies the only row."""
         return _LocalAllToAll()
 
-    def limit_deadline(self, seconds: float) -> contextlib.AbstractContextManager[None]:
-        """Return a null context: nothing waits."""
-        return contextlib.nullcontext()
-
-    def is_rank_failure(self, error: BaseException) -> bool:
-        """Return False: there is no other rank."""
-        return False
-
-    def agree(self, label: str, *, fine: bool) -> bool:
-        """Return ``fine``: there is no other rank."""
-        return fine
-
     def set_exit_deadline(self) -> None:
         """Do nothing: there is no other rank."""
-
-    def claim_error_report(self) -> bool:
-        """Return True: there is no other rank."""
-        return True
 
     def abort(self, code: int) -> None:
         """Terminate any peers that are waiting for this process in ``MPI_Init``. The caller exits by itself.

@@ -17,7 +17,7 @@ _TRIAL_SIZES: Final = (7, 2**20)
 _ABANDON_TIMEOUT_S: Final = 10.0
 
 
-class TorchCommunicator:
+class TorchCommunicator(Communicator):
     """Sums, means and all-to-alls on torch.distributed, beside a communicator for the host.
 
     That one carries what the host reads (votes, JSON, broadcasts) and the messages of asynchronous strategies. So a
@@ -30,8 +30,6 @@ class TorchCommunicator:
         device: where the tensors of the groups are.
         on_error: reports an error of a collective on the device and ends all ranks. Called from another thread.
     """
-
-    device_pointers = False
 
     def __init__(
         self,
@@ -158,12 +156,8 @@ class TorchCommunicator:
     @contextmanager
     def limit_deadline(self, seconds: float) -> Iterator[None]:
         """Shorten the deadline."""
-        before, self._deadline_s = self._deadline_s, min(seconds, self._deadline_s)
-        try:
-            with self.host.limit_deadline(seconds):
-                yield
-        finally:
-            self._deadline_s = before
+        with super().limit_deadline(seconds), self.host.limit_deadline(seconds):
+            yield
 
     def is_rank_failure(self, error: BaseException) -> bool:
         """Return whether an error means that another rank has failed."""
