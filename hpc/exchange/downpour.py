@@ -6,13 +6,10 @@ See Blot 2018, section 2.3.3.3, and Dean et al. 2012.
 from typing import Any
 
 import torch
-from torch import nn
 
-from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all, split_like
 from structlearn.hpc.config.sections.exchange import Downpour as DownpourConfig
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform, flatten_tensors
-from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.messages.server_transport import Floats
 from structlearn.hpc.exchange.parameter_server import ParameterServerExchange, replace_non_finite
 
@@ -33,23 +30,7 @@ class DownpourStrategy(ParameterServerExchange):
     and the worker adopts it. Momentum stays local, as in Blot 2018.
     """
 
-    def __init__(
-        self,
-        comm: Communicator,
-        model: nn.Module,
-        config: DownpourConfig,
-        pause_schedule: PauseSchedule,
-        *,
-        seed: int,
-        deadline_s: float,
-    ) -> None:
-        super().__init__(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)
-        self._update_scale = 1.0 if config.updates == "sum" else 1 / self.num_workers
-        self._base_weights: torch.Tensor | None = None
-        """b_m, flat, on the device of the weights."""
-
-    def _delta_base(self) -> torch.Tensor | None:
-        return self._base_weights
+    _config: DownpourConfig
 
     def resume(self, epoch: int, step: int) -> None:
         """Start training with no accumulated update, or resume after a pause. Collective."""
@@ -75,7 +56,8 @@ class DownpourStrategy(ParameterServerExchange):
     def _update_center(self, center: Floats, message: Floats) -> None:
         weights, statistics = self._split_statistics(center)
         accumulated, measured = self._split_statistics(message)
-        weights += accumulated * self._update_scale
+        scale = 1.0 if self._config.updates == "sum" else 1 / self.num_workers
+        weights += accumulated * scale
         accumulated[:] = weights
         statistics += (measured - statistics) / self.num_workers
         replace_non_finite(statistics, measured)

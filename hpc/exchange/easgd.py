@@ -43,6 +43,8 @@ class SyncEasgdStrategy(SynchronousExchange):
         seed: the run's seed.
     """
 
+    has_center = True
+
     def __init__(
         self, comm: Communicator, model: nn.Module, config: EasgdConfig, pause_schedule: PauseSchedule, *, seed: int
     ) -> None:
@@ -113,10 +115,6 @@ class SyncEasgdStrategy(SynchronousExchange):
         """Replace values by the center, which every rank holds once training has started."""
         self.copy_center_into(self.state_dict(), values)
 
-    def _merge_averages(self, values: list[torch.Tensor]) -> None:
-        """Average over the workers: the center has no weight average."""
-        self._average_over_workers(values)
-
     def copy_center_into(self, state: dict[str, Any], values: list[torch.Tensor]) -> None:
         """Copy the center into values. A single rank has none."""
         if state["centre"]:
@@ -152,18 +150,11 @@ class AsyncEasgdStrategy(ParameterServerExchange):
     ``s_m <- s_m + a (s_0 - s_m)``. Both remain convex combinations.
     """
 
-    def __init__(
-        self,
-        comm: Communicator,
-        model: nn.Module,
-        config: EasgdConfig,
-        pause_schedule: PauseSchedule,
-        *,
-        seed: int,
-        deadline_s: float,
-    ) -> None:
-        super().__init__(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)
-        self._alpha = moving_rate(config, self.num_workers)
+    _config: EasgdConfig
+
+    @property
+    def _alpha(self) -> float:
+        return moving_rate(self._config, self.num_workers)
 
     def _update_center(self, center: Floats, message: Floats) -> None:
         weights, statistics = self._split_statistics(center)

@@ -4,6 +4,7 @@ The method is GoSGD (Blot 2018, algorithms 3 and 4). ``messages/gossip_transport
 """
 
 import math
+import time
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -34,7 +35,6 @@ from structlearn.hpc.exchange.messages.message_format import (
     Payload,
     SliceLayout,
     Workspace,
-    now_ns,
 )
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.messages.progress_thread import TransportOptions
@@ -161,7 +161,7 @@ class GossipStrategy(AsynchronousExchange):
         self.push_sum_weights[part], given = push_sum.split_weight(self.push_sum_weights[part])
         self._bindings.restore()
         transport.outbox = self._outboxes[self.counters.sent % len(self._outboxes)]
-        transport.outbox.pack(MessageHeader(given, step, part, now_ns(), self.comm.rank, self.structure_version))
+        transport.outbox.pack(MessageHeader(given, step, part, time.time_ns(), self.comm.rank, self.structure_version))
         size = transport.outbox.size(part)
         transport.push(to, size)
         self.counters.sent += 1
@@ -192,7 +192,7 @@ class GossipStrategy(AsynchronousExchange):
             if self._config.momentum == "reset" and part * given % len(self.push_sum_weights) < given:
                 zero_optimizer_state(self._optimizer)
             if self.deliveries is not None:
-                self.deliveries.append((header.sent_ns, message.arrived_ns, now_ns()))
+                self.deliveries.append((header.sent_ns, message.arrived_ns, time.time_ns()))
             transport.release(message)
             self.counters.received += 1
             self._update_weight_counter()

@@ -3,6 +3,7 @@
 ``messages/server_transport.py`` gives the order of their messages.
 """
 
+import time
 from abc import abstractmethod
 from typing import Any, Final, Literal
 
@@ -27,7 +28,7 @@ from structlearn.hpc.exchange.messages.flat_layout import (
     flatten_tensors,
     tensors_by_key,
 )
-from structlearn.hpc.exchange.messages.message_format import HostBuffer, Message, MessageHeader, now_ns
+from structlearn.hpc.exchange.messages.message_format import HostBuffer, Message, MessageHeader
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.messages.progress_thread import TransportOptions
 from structlearn.hpc.exchange.messages.server_transport import SERVER_RANK, Floats, ParameterServer, ServerTransport
@@ -51,6 +52,8 @@ class ParameterServerExchange(AsynchronousExchange):
     The consensus model, which is evaluated and is the run's result, is w_0. A single rank trains without any exchange.
     """
 
+    has_center = True
+
     def __init__(
         self,
         comm: Communicator,
@@ -63,7 +66,7 @@ class ParameterServerExchange(AsynchronousExchange):
     ) -> None:
         super().__init__(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)
         self.counters.mass = float(comm.rank == SERVER_RANK)
-        self._tau = config.tau
+        self._config = config
         self._step = 0
         self._transport: ServerTransport | None = None
         self._read_layout()
@@ -71,6 +74,8 @@ class ParameterServerExchange(AsynchronousExchange):
         self._payload: Literal["float32", "float64"] = "float64" if self._dtype == torch.float64 else "float32"
         self._center: torch.Tensor | None = None
         """w_0, flat, in host memory; only on rank 0."""
+        self._base_weights: torch.Tensor | None = None
+        """Flat, on the device of the weights. If a subclass sets them, a request holds the weights minus these."""
         self.events: list[tuple[str, int]] | None = None
         """If set to a list, collects ("request", step) for each request and ("reply", step) for each reply."""
 
@@ -97,10 +102,6 @@ class ParameterServerExchange(AsynchronousExchange):
     def _apply_reply(self, weights: list[torch.Tensor], statistics: list[torch.Tensor]) -> None:
         """On a worker: apply a reply, given as views that match the worker's own."""
 
-    def _delta_base(self) -> torch.Tensor | None:
-        """Return the values to subtract from the weights before sending, or None to send the weights themselves."""
-        return None
-
     def _split_statistics(self, flat: Floats) -> tuple[Floats, Floats]:
         """Return (weights, statistics) of a flat vector."""
         return flat[: self._weight_numel], flat[self._weight_numel :]
@@ -111,7 +112,7 @@ class ParameterServerExchange(AsynchronousExchange):
         """Apply the server's reply if it has arrived, and send a request if one is due."""
         self._step = step
         self._apply_received()
-        if step % self._tau == 0:
+        if step % self._config.tau == 0:
             self._send_request(step)
 
     def serve(self) -> None:
@@ -129,7 +130,7 @@ class ParameterServerExchange(AsynchronousExchange):
             return
         self._bindings.restore()
         transport.buffer.pack(
-            MessageHeader(0, step, 0, now_ns(), self.comm.rank, self.structure_version), self._delta_base()
+            MessageHeader(0, step, 0, time.time_ns(), self.comm.rank, self.structure_version), self._base_weights
         )
         transport.send_request()
         self.counters.sent += 1
@@ -205,10 +206,6 @@ class ParameterServerExchange(AsynchronousExchange):
         self.copy_center_into(self.state_dict(), values)
         for flat in self._host_parts(values):
             self.comm.broadcast_(flat, "broadcast the center", SERVER_RANK)
-
-    def _merge_averages(self, values: list[torch.Tensor]) -> None:
-        """Average over the workers: the center has no weight average."""
-        self._average_over_workers(values)
 
     def copy_center_into(self, state: dict[str, Any], values: list[torch.Tensor]) -> None:
         """Copy the center, which excludes unsent updates, into values. A single rank has none."""

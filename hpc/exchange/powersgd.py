@@ -82,7 +82,6 @@ class PowerSgdStrategy(Exchange):
         self._config, self._extra_sums, self._seed = config, extra_sums, seed
         self._uses_nccl = any(uses_nccl(comm, parameter.device) for parameter in model.parameters())
         self._means = OrderedMeans(comm, config.nccl_bucket_bytes if self._uses_nccl else config.bucket_bytes)
-        self._hooks: list[Any] = []
         self._is_last_pass = True
         self._residual_scale = 1.0
         """The loss scale of the gradients in the residuals."""
@@ -147,11 +146,6 @@ class PowerSgdStrategy(Exchange):
                 self._copies[0].append(gradient := torch.empty_like(like))
                 self._copies[1].append(mean)
             self._gradients.append((parameter, _as_gradient(gradient, parameter)))
-
-    def _remove_hooks(self) -> None:
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks = []
 
     # --- one step --------------------------------------------------------------------------------------
 
@@ -237,11 +231,6 @@ class PowerSgdStrategy(Exchange):
 
     def after_step(self, step: int) -> None:
         """Do nothing: the models are already identical."""
-
-    def close(self) -> None:
-        """Shut down, and remove the hooks from the model. Collective."""
-        super().close()
-        self._remove_hooks()
 
     # --- state -----------------------------------------------------------------------------------------
 

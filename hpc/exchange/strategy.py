@@ -25,7 +25,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import torch
 from torch import nn
@@ -47,6 +47,9 @@ from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.restore_state import preserve_values
 from structlearn.torch_utils.spectral_norm import spectral_norms
+
+if TYPE_CHECKING:
+    from torch.utils.hooks import RemovableHandle
 
 # Steps between two votes on whether to stop. A vote is started at one such step and read at the next. So a rank
 # that is less than 4 steps ahead does not block, as it would with a collective in every step.
@@ -89,6 +92,8 @@ class Exchange(ABC):
     """Whether all ranks hold the same parameters and optimizer state after every step, which a checkpoint then stores
     only once.
     """
+    has_center: ClassVar[bool] = False
+    """Whether the consensus model is a center variable, which takes no steps and so has no weight average."""
 
     def __init__(self, comm: Communicator, model: nn.Module, pause_schedule: PauseSchedule) -> None:
         self.comm = comm
@@ -107,6 +112,8 @@ class Exchange(ABC):
         """(step, estimate of sum_m ||w_m - mean(w)||^2) since the engine last read them; the same on every rank."""
         self._stop_vote: PendingMax | None = None
         self._stop_deferred = False
+        self._hooks: list[RemovableHandle] = []
+        """A subclass's hooks on the model. :meth:`close` removes them."""
         self._spectral_norms = spectral_norms(model)
         self._bindings = BufferBindings(model)
 
@@ -193,7 +200,7 @@ class Exchange(ABC):
             values: the :meth:`rank_local_tensors`, after each rank has loaded its weight average into its model.
                 Strategies do not exchange these averages during training.
         """
-        self._merge(values, self._merge_averages)
+        self._merge(values, self._average_over_workers if self.has_center else self._to_consensus)
 
     def rank_local_tensors(self) -> list[torch.Tensor]:
         """Return the model's tensors that may differ between ranks."""
@@ -226,10 +233,6 @@ class Exchange(ABC):
     def _to_consensus(self, values: list[torch.Tensor]) -> None:
         """Replace values by those of the consensus model."""
         self._average(self._coalesce(values), values, "evaluate the mean of all ranks")
-
-    def _merge_averages(self, values: list[torch.Tensor]) -> None:
-        """Merge the values of the ranks' weight averages, in place."""
-        self._to_consensus(values)
 
     def _average_over_workers(self, values: list[torch.Tensor]) -> None:
         """Average values over the ranks that train, in place."""
@@ -331,6 +334,11 @@ class Exchange(ABC):
         if self._stop_vote is not None:
             self._stop_vote.wait()
             self._stop_vote = None
+        self._remove_hooks()
+
+    def _remove_hooks(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
 
     def _coalesce(self, values: list[torch.Tensor]) -> CoalescedTensors:
         """Return a coalescing buffer for averaging values over the ranks."""

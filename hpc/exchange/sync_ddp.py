@@ -6,7 +6,7 @@ See Blot 2018, algorithm 1.
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 from torch import nn
@@ -52,7 +52,6 @@ class SyncStrategy(Exchange):
         super().__init__(comm, model, pause_schedule)
         self._config, self._extra_sums = config, extra_sums
         self._buckets: GradientReducer | None = None
-        self._hooks: list[Any] = []
         self.single_round = True
         """Whether the last step needed only one round, that is, no gradient arrived late."""
         if comm.size > 1:
@@ -69,11 +68,6 @@ class SyncStrategy(Exchange):
             self._hooks.append(
                 parameter.register_post_accumulate_grad_hook(partial(_on_gradient_ready, self._buckets, index))
             )
-
-    def _remove_hooks(self) -> None:
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks = []
 
     def observe_gradients(self, observer: GradientObserver) -> None:
         """Pass this step's local gradients to ``observer`` before they are averaged. Does nothing on a single rank."""
@@ -99,11 +93,6 @@ class SyncStrategy(Exchange):
 
     def after_step(self, step: int) -> None:
         """Do nothing: the models are already identical."""
-
-    def close(self) -> None:
-        """Shut down, and remove the hooks from the model. Collective."""
-        super().close()
-        self._remove_hooks()
 
     def restructure(self, carry: CutTransform) -> None:
         """Rebuild the buckets and hooks for the pruned model."""

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from structlearn.hpc.comm.communicator import Communicator, PendingMean
-from structlearn.hpc.exchange.messages.consensus_monitor import ConsensusMonitor, SketchSum
+from structlearn.hpc.exchange.messages.consensus_monitor import ConsensusMonitor
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.strategy import Exchange
@@ -75,17 +75,12 @@ class SynchronousExchange(Exchange):
         elif self._pending_sketch_mean is not None:
             self._pending_sketch_mean[0].done()  # drives MPI's progress
         monitor.sketch_if_due(step, step)
-        self._start_sketch_mean(
-            monitor.take_summand(wait=True)
-        )  # in the same step on all ranks: means are matched by their order
-
-    def _start_sketch_mean(self, summand: SketchSum | None) -> None:
+        summand = monitor.take_summand(wait=True)  # in the same step on all ranks: means are matched by their order
         if summand is not None:
             values = torch.from_numpy(summand)
             self._pending_sketch_mean = self.comm.start_mean(values, _CONSENSUS_LABEL), values
 
     def _finish_measurement(self, monitor: ConsensusMonitor) -> None:
-        self._start_sketch_mean(monitor.take_summand(wait=True))
         if self._pending_sketch_mean is not None:
             mean, values = self._pending_sketch_mean
             with self._count_blocked_time():

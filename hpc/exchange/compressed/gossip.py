@@ -5,6 +5,7 @@ compressed weights, because weights do not compress to one bit; and CHOCO-SGD's 
 with a common clock.
 """
 
+import time
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -24,7 +25,6 @@ from structlearn.hpc.exchange.messages.message_format import (
     Message,
     MessageHeader,
     Workspace,
-    now_ns,
 )
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.messages.progress_thread import DUTY_EXPECTING, TransportOptions
@@ -183,7 +183,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
             )
             rows[bucket.rows] = self._codec.encode(expected)
         transport.outbox.set_slices([[rows.view(-1)]])
-        transport.outbox.pack(MessageHeader(0, self._step, 0, now_ns(), self.comm.rank, self.structure_version))
+        transport.outbox.pack(MessageHeader(0, self._step, 0, time.time_ns(), self.comm.rank, self.structure_version))
         transport.push(to, size := transport.outbox.size(0))
         self._credit -= 1
         self.counters.sent += 1

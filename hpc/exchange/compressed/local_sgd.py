@@ -6,7 +6,7 @@ or at a pause, results would depend on timing and on checkpoints.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -20,9 +20,6 @@ from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.methods.exchange import local_sgd
-
-if TYPE_CHECKING:
-    from torch.utils.hooks import RemovableHandle
 
 POLLS_PER_BACKWARD: Final = 16
 """How often a backward pass drives the transfer. MPI moves a message only while both sides call it."""
@@ -72,7 +69,6 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         self._change = torch.empty(0)
         """This rank's change in the latest round. It is rounded to bfloat16; the rest stays in the weights."""
         self._round: _Round | None = None
-        self._hooks: list[RemovableHandle] = []
         device = next(model.parameters()).device
         self._nccl_stream = torch.cuda.Stream(device) if uses_nccl(comm, device) else None
 
@@ -208,9 +204,3 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         """Shut down, and remove the hooks from the model. Collective."""
         self._complete_transfer()
         super().close()
-        self._remove_hooks()
-
-    def _remove_hooks(self) -> None:
-        for hook in self._hooks:
-            hook.remove()
-        self._hooks = []

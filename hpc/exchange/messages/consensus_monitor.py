@@ -133,7 +133,7 @@ class ConsensusMonitor:
         self._sketched = self._submitted = False
 
     def resume(self, global_step: int) -> None:
-        """Resume at a step of the run."""
+        """Schedule the next measurement after a step of the run."""
         self._next_step = (global_step // self.every + 1) * self.every
 
     def is_idle(self, global_step: int) -> bool:
@@ -150,11 +150,8 @@ class ConsensusMonitor:
         if not self._sketched and not self._submitted and global_step >= self._next_step:
             if self._sketch is not None:
                 self._sketch.compute()
-            self._sketch_step, self._sketched, self._next_step = (
-                step,
-                True,
-                (global_step // self.every + 1) * self.every,
-            )
+            self._sketch_step, self._sketched = step, True
+            self.resume(global_step)
 
     def take_summand(self, *, wait: bool = False) -> SketchSum | None:
         """Return this rank's summand once, when its sketch is ready; otherwise None.

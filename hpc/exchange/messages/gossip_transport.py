@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from structlearn.hpc.exchange.messages.message_format import Message, now_ns
+from structlearn.hpc.exchange.messages.message_format import Message
 from structlearn.hpc.exchange.messages.progress_thread import (
     DUTY_EXPECTING,
     DUTY_IDLE,
@@ -121,7 +121,7 @@ class GossipTransport(Transport):
         found, duty_cycle = pop_completed_receives(self._posted)
         for message in found:
             self._received += 1
-            message.arrived_ns = now_ns()
+            message.arrived_ns = time.time_ns()
             message.start_device_copy()
             self.arrived.append(message)
         return duty_cycle

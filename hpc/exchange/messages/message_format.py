@@ -7,7 +7,6 @@ that were overwritten while being read, and ranks whose models differ.
 """
 
 import math
-import time
 import zlib
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
@@ -375,8 +374,3 @@ def _interleave_views(trained: torch.Tensor, untrained: torch.Tensor, layout: Sl
         views.append(rest[kind][:length])
         rest[kind] = rest[kind][length:]
     return views
-
-
-def now_ns() -> int:
-    """Return the time that goes into a header."""
-    return time.time_ns()

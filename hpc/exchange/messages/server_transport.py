@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from structlearn.hpc.exchange.messages.message_format import HostBuffer, Message, MessageHeader, now_ns
+from structlearn.hpc.exchange.messages.message_format import HostBuffer, Message, MessageHeader
 from structlearn.hpc.exchange.messages.progress_thread import (
     DUTY_EXPECTING,
     DUTY_IDLE,
@@ -72,7 +72,7 @@ class ParameterServer:
         with np.errstate(invalid="ignore"):  # inf - inf, in masks
             self._rule(self.center, numbers)
         buffer.write_header(
-            MessageHeader(0, header.step, 0, now_ns(), structure=self._structure_version), len(buffer.bytes)
+            MessageHeader(0, header.step, 0, time.time_ns(), structure=self._structure_version), len(buffer.bytes)
         )
         if self.events is not None:
             self.events.append((header.sender, header.step))
