@@ -25,8 +25,7 @@ from torch import nn
 
 from benchmarks.measure import interleave, is_rank, make_parser, pin_rank, publish_table, run_on_ranks
 from structlearn.hpc import exchange
-from structlearn.hpc.comm.allreduce import PairwiseMean
-from structlearn.hpc.comm.allreduce_bruck import BruckMean, should_use_bruck
+from structlearn.hpc.comm.allreduce import BruckMean, PairwiseMean, should_use_bruck
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.config.loading import validate_config
 

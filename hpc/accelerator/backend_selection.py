@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import torch
 from torch import distributed
@@ -12,13 +12,15 @@ from structlearn.hpc.accelerator.cuda_aware_mpi import (
     devices_mutually_visible,
     uses_allreduce,
 )
-from structlearn.hpc.accelerator.device_setup import device_identity
+from structlearn.hpc.accelerator.device_setup import device_identity, select_device
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.gloo_communicator import GlooCommunicator
+from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.rendezvous import Library, start_store
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.checks.backend_checks import launcher_problems
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.machine.interconnect import SLINGSHOT_ADVICE, slingshot_problem
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RankTimeoutError, RunError
@@ -31,6 +33,8 @@ _HIDDEN_GPUS: Final = (
     "the ranks of a node cannot see each other's GPUs, which rules out direct copies between them: add "
     "--gpu-bind=none to srun"
 )
+
+_PROBE_DEADLINE_S: Final = 60.0
 
 
 def select_backend(
@@ -158,3 +162,16 @@ def _describe(error: Exception) -> str:
 def _print_and_abort(comm: Communicator, error: Exception) -> None:
     print_notice(f"rank {comm.rank}: {error}")
     comm.abort(EXIT_STOPPED)
+
+
+def find_transport(mpi: Any) -> str:
+    """Return the path that a run's tensors would take, on the ranks of ``doctor``. Collective.
+
+    It chooses devices and a backend as a run with ``exchange: sync`` does, with its trials.
+
+    Args:
+        mpi: the module ``mpi4py.MPI``.
+    """
+    config = Config(compute=Compute(deadline_s=_PROBE_DEADLINE_S))
+    comm = MpiCommunicator(mpi, mpi.COMM_WORLD.Dup(), _PROBE_DEADLINE_S)
+    return select_backend(config, comm, select_device(config.compute, comm)).transport

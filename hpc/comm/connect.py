@@ -1,10 +1,10 @@
 """Creation of the communicator. Only this file imports mpi4py, and only inside a function: the import starts MPI."""
 
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.deadlines import Watchdog
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.pmi_relay import short_pmi_lines
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.comm.watchdog import Watchdog
 from structlearn.hpc.machine.launcher import LaunchInfo, detect_launch, world_size_mismatch
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 

@@ -16,13 +16,12 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from structlearn.hpc.comm.allreduce import PairwiseMean
-from structlearn.hpc.comm.allreduce_bruck import BruckMean, should_use_bruck
+from structlearn.hpc.comm.allreduce import BruckMean, PairwiseMean, should_use_bruck
 from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
 from structlearn.hpc.comm.deadlines import rank_timeout
 from structlearn.hpc.comm.large_counts import split_for_mpi
-from structlearn.hpc.comm.mpi_all_to_all import MpiAllToAll
 from structlearn.hpc.comm.mpi_channel import MpiChannel
+from structlearn.hpc.comm.transfer import MpiAllToAll
 from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi, usable_cores
 from structlearn.hpc.runtime.errors import ConfigError
 

@@ -14,8 +14,7 @@ import torch
 from torch import Tensor, distributed
 
 from structlearn.hpc.comm.communicator import AllToAll, PendingMean
-from structlearn.hpc.comm.deadlines import SIGNAL_CHECK_S, ConnectionLostError, rank_timeout
-from structlearn.hpc.comm.device_watchdog import DeviceWatchdog, WorkState
+from structlearn.hpc.comm.deadlines import SIGNAL_CHECK_S, ConnectionLostError, DeviceWatchdog, WorkState, rank_timeout
 
 _CONNECTION_ERROR: Final = re.compile(r"by peer|by remote|broken pipe|read error|socket|connect", re.IGNORECASE)
 _WAIT_SLICE: Final = timedelta(seconds=SIGNAL_CHECK_S)

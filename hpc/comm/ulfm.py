@@ -23,9 +23,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from structlearn.hpc.comm.deadlines import set_exit_alarm
+from structlearn.hpc.comm.deadlines import Watchdog, set_exit_alarm
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
-from structlearn.hpc.comm.watchdog import Watchdog
 from structlearn.hpc.runtime.errors import ConfigError
 
 FT_ENABLE_VARIABLE: Final = "OMPI_MCA_mpi_ft_enable"

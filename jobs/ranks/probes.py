@@ -48,7 +48,7 @@ os.write(1, json.dumps({"rank": MPI.COMM_WORLD.rank, "size": MPI.COMM_WORLD.size
 
 TRANSPORT_PROBE: Final = """
 from mpi4py import MPI
-from structlearn.hpc.accelerator.backend_probe import find_transport
+from structlearn.hpc.accelerator.backend_selection import find_transport
 transport = find_transport(MPI)
 if MPI.COMM_WORLD.rank == 0:
     print(json.dumps({"transport": transport}))
@@ -92,7 +92,7 @@ say(slingshot=slingshot_problem(MPI.Get_library_version()))
 world.Barrier()
 if "torch" in sys.modules and torch.cuda.device_count():
     try:
-        from structlearn.hpc.accelerator.backend_probe import find_transport
+        from structlearn.hpc.accelerator.backend_selection import find_transport
         say(transport=find_transport(MPI))
     except Exception as error:
         say(transport=None, transport_problem=f"{type(error).__name__}: {error}")

@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
-from structlearn.hpc.exchange.compressed.last_step import LastStep
 from structlearn.hpc.exchange.compressed.neighbors import OfferSchedule, neighbors_of
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, frozen_names
@@ -43,6 +42,36 @@ Momentum makes the next steps similar to the last one. On 16 simulated ranks, 1 
 """
 _MAX_CREDIT: Final = 2.0
 """Messages that a rank can save up while it has to skip them."""
+
+
+class LastStep:
+    """Measures the change of the weights between :meth:`begin` and :meth:`end`, in two bytes a weight.
+
+    A step is too small a part of a weight to survive rounding to bfloat16. So this stores the weights' difference from
+    an anchor, which is the size of a few steps.
+
+    Args:
+        weights: the weights. The first step begins now.
+        anchor: blocks that are close to them, and do not change during a step.
+
+    Attributes:
+        change: the blocks of the change, from :meth:`end` until the next :meth:`begin`.
+    """
+
+    def __init__(self, weights: FlatWeights, anchor: Tensor) -> None:
+        self._weights, self._anchor = weights, anchor
+        self.change = weights.zeros(torch.bfloat16)
+        self.begin()
+
+    def begin(self) -> None:
+        """Note the weights before a step."""
+        for bucket in self._weights.buckets:
+            self.change[bucket.rows] = self._weights.difference(bucket, self._anchor)
+
+    def end(self) -> None:
+        """Compute the change."""
+        for bucket in self._weights.buckets:
+            self.change[bucket.rows] = self._weights.difference(bucket, self._anchor).sub_(self.change[bucket.rows])
 
 
 class _SwapTransport(GossipTransport):

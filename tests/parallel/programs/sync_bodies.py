@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from structlearn import models
-from structlearn.hpc.comm import allreduce, allreduce_bruck, transfer
+from structlearn.hpc.comm import allreduce, transfer
 from structlearn.hpc.comm.coalesce import MIN_DIRECT_BYTES_PER_RANK, CoalescedTensors
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
@@ -85,9 +85,9 @@ def a_relay_changes_no_bit(comm: Communicator) -> None:
     with pytest.MonkeyPatch.context() as patch:
         for values, fewest, kind in (
             (direct, comm.size + 1, allreduce.PairwiseMean),
-            (passed, 2, allreduce_bruck.BruckMean),
+            (passed, 2, allreduce.BruckMean),
         ):
-            patch.setattr(allreduce_bruck, "MIN_RANKS", fewest)
+            patch.setattr(allreduce, "BRUCK_MIN_RANKS", fewest)
             for each in [comm.start_mean(row, "test") for row in values]:
                 assert type(each) is kind
                 each.wait()

@@ -8,8 +8,7 @@ import pytest
 import torch
 
 from structlearn.hpc.accelerator import cuda_aware_mpi
-from structlearn.hpc.comm.allreduce import PairwiseMean
-from structlearn.hpc.comm.allreduce_bruck import BruckMean, should_use_bruck
+from structlearn.hpc.comm.allreduce import BruckMean, PairwiseMean, should_use_bruck
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.compute import Compute

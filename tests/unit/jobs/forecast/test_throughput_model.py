@@ -15,7 +15,7 @@ WORK = Workload(parameters=2_000_000, step_s=0.02, spread=0.2)
 
 
 def test_the_constants_are_those_of_the_exchanges() -> None:
-    from structlearn.hpc.comm import allreduce_bruck
+    from structlearn.hpc.comm import allreduce
     from structlearn.hpc.config.sections.exchange import Sync
     from structlearn.hpc.exchange import strategy
     from structlearn.hpc.exchange.messages import gradient_buckets, progress_thread
@@ -26,8 +26,8 @@ def test_the_constants_are_those_of_the_exchanges() -> None:
         progress_thread.DUTY_IDLE,
     )
     assert (throughput_model.RELAY_MIN_RANKS, throughput_model.RELAY_MAX_BYTES) == (
-        allreduce_bruck.MIN_RANKS,
-        allreduce_bruck.MAX_FORWARDED_BYTES,
+        allreduce.BRUCK_MIN_RANKS,
+        allreduce.MAX_FORWARDED_BYTES,
     )
     assert Workload().bucket_mb * 2**20 == Sync().bucket_bytes
 
