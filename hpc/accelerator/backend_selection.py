@@ -18,7 +18,7 @@ from structlearn.hpc.comm.gloo_communicator import GlooCommunicator
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.rendezvous import Library, start_store
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
-from structlearn.hpc.config.checks.backend_checks import launcher_problems
+from structlearn.hpc.config.checks.distributed_checks import launcher_problems
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.machine.interconnect import SLINGSHOT_ADVICE, slingshot_problem

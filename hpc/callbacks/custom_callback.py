@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from structlearn.hpc.callbacks.callback import HOOKS, CallbackContext, implements
-from structlearn.hpc.config.sections.callbacks import CallbackSection
+from structlearn.hpc.config.sections.custom_code import CallbackSection
 from structlearn.hpc.config.user_code import call_user_function, describe_user_error
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.hpc.runtime.errors import ConfigError, RunError

@@ -25,19 +25,14 @@ _FIRST_KERNELS: Final = {"alexnet": 11, "densenet121": 7, "googlenet": 7, "resne
 """Side of the first convolution's filters in the form for ImageNet."""
 
 
-def stem_follows_weights(config: Config) -> bool:
-    """Return whether the model has pretrained weights and ``stem: auto``."""
-    model = config.model
-    return isinstance(model, AlexNet | Vgg | Convolutional) and model.stem == "auto" and model.weights is not None
-
-
 def stem_for_weights(config: Config) -> str | None:
     """Return the stem of the model's pretrained weights; None if it is unknown or the image size implies it anyway."""
-    if not stem_follows_weights(config):
+    model = config.model
+    if not isinstance(model, AlexNet | Vgg | Convolutional) or model.stem != "auto" or model.weights is None:
         return None
-    path = Path(str(getattr(config.model, "weights", "")))
+    path = Path(model.weights)
     try:
-        found = _stem_of_run(path, config.model.name) if path.is_dir() else _stem_of_file(path, config.model.name)
+        found = _stem_of_run(path, model.name) if path.is_dir() else _stem_of_file(path, model.name)
     except (ConfigError, OSError, ValueError, LookupError, TypeError, AttributeError):  # loading them reports that
         return None
     return None if found == _stem_for_dataset(config.data.name, getattr(config.data, "size", None)) else found

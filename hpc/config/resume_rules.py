@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
@@ -109,14 +109,7 @@ def _epochs_objection(ended_by: str, epochs_done: int, before: Config, now: Conf
             f"epochs: got {now.epochs}, but {epochs_done} of {before.epochs} are done in {now.run_dir}; "
             f"give {epochs_done} or more"
         )
-    changed = config_changes(before, now)
-    if now.total_epochs > epochs_done and (now.epochs > before.epochs or _removes_reason(ended_by, changed)):
-        return ""
-    remedy = f"to continue, raise epochs: --epochs {max(epochs_done, before.epochs) + 1} or more"
-    return (
-        f"run_dir: {now.run_dir} is done ({ended_by}, after {epochs_done} epochs), and nothing is left to train with "
-        f"{describe_changes(changed)}; {'give another run_dir' if now.total_epochs > now.epochs else remedy}"
-    )
+    return _finished_objection(ended_by, "epochs", epochs_done, before, now)
 
 
 def _steps_objection(ended_by: str, steps_done: int, before: Config, now: Config) -> str:
@@ -141,13 +134,19 @@ def _steps_objection(ended_by: str, steps_done: int, before: Config, now: Config
             f"steps: got {now.steps}, but {steps_done} of {before.steps} are done in {now.run_dir}; "
             f"give {steps_done + 1} or more"
         )
+    return _finished_objection(ended_by, "steps", steps_done, before, now)
+
+
+def _finished_objection(ended_by: str, unit: Literal["epochs", "steps"], done: int, before: Config, now: Config) -> str:
+    """Return :func:`resume_objection` for a run that has finished after ``done`` epochs or steps."""
+    old_length, new_length = getattr(before, unit), getattr(now, unit)
     changed = config_changes(before, now)
-    if steps_left and (now.steps > before.steps or _removes_reason(ended_by, changed)):
+    if new_length * now.levels > done and (new_length > old_length or _removes_reason(ended_by, changed)):
         return ""
-    remedy = f"to continue, raise steps: --steps {max(steps_done, before.steps) + 1} or more"
+    remedy = f"to continue, raise {unit}: --{unit} {max(done, old_length) + 1} or more"
     return (
-        f"run_dir: {now.run_dir} is done ({ended_by}, after {steps_done} steps), and nothing is left to train with "
-        f"{describe_changes(changed)}; {'give another run_dir' if has_levels else remedy}"
+        f"run_dir: {now.run_dir} is done ({ended_by}, after {done} {unit}), and nothing is left to train with "
+        f"{describe_changes(changed)}; {'give another run_dir' if now.levels > 1 else remedy}"
     )
 
 

@@ -7,15 +7,13 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator
 
 from structlearn.hpc.config.default_sets import check_defaults_version, latest_defaults_version
-from structlearn.hpc.config.sections.callbacks import CallbackConfig
 from structlearn.hpc.config.sections.checkpoint import Checkpoint
 from structlearn.hpc.config.sections.compute import Compute
-from structlearn.hpc.config.sections.custom_code import CustomSection
+from structlearn.hpc.config.sections.custom_code import CallbackConfig, CustomSection, Loss, TaskSection
 from structlearn.hpc.config.sections.data import DataConfig, Digits
 from structlearn.hpc.config.sections.evaluation import EarlyStopping, Evaluation, default_every_steps
 from structlearn.hpc.config.sections.exchange import ExchangeConfig, Sync
 from structlearn.hpc.config.sections.loggers import LoggersConfig
-from structlearn.hpc.config.sections.loss import Loss
 from structlearn.hpc.config.sections.lr_schedule import ConstantSchedule, ScheduleConfig
 from structlearn.hpc.config.sections.metrics import MetricConfig, MonitorConfig
 from structlearn.hpc.config.sections.model import Mlp, ModelConfig
@@ -23,7 +21,6 @@ from structlearn.hpc.config.sections.optimizer import OptimizerConfig, Sgd, cust
 from structlearn.hpc.config.sections.pruning import NoPruning, PruningConfig, SparsityConfig, budget_sizes, count_levels
 from structlearn.hpc.config.sections.record import RecordConfig
 from structlearn.hpc.config.sections.regularization import PenaltyConfig, RegularizerConfig
-from structlearn.hpc.config.sections.task import TaskSection
 from structlearn.hpc.config.sections.weight_averaging import Ema, Swa
 from structlearn.methods.facts import MethodFacts
 from structlearn.methods.options import Count, Natural, PathText, section

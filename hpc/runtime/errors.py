@@ -1,7 +1,7 @@
 """User-facing errors: each is shown as one message without a traceback, and has an exit code."""
 
 import errno
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 EXIT_STOPPED: Final = 75
@@ -53,3 +53,11 @@ class RankTimeoutError(RunError):
         if self.deadline_s is None:
             return self.message
         return f"{self.message} ({self.deadline_option}: {self.deadline_s:g}; raise it if steps can take that long)"
+
+
+def collect_problems(run_check: Callable[[], object]) -> Iterator[str]:
+    """Run a check that raises ConfigError, and yield its problems, so that all are reported at once."""
+    try:
+        run_check()
+    except ConfigError as error:
+        yield from error.problems

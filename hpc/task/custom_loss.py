@@ -7,7 +7,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.hpc.config.sections.loss import Loss
+from structlearn.hpc.config.sections.custom_code import Loss
 from structlearn.hpc.config.user_code import (
     call_user_function,
     describe_user_error,

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.task import TaskSection
+from structlearn.hpc.config.sections.custom_code import TaskSection
 from structlearn.hpc.config.user_code import call_user_function, describe_user_error
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import build_custom_loss

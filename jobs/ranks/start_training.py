@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, TextIO
 
 from structlearn.hpc.config.checks.all_checks import check_config
-from structlearn.hpc.config.checks.backend_checks import launcher_problems
+from structlearn.hpc.config.checks.distributed_checks import launcher_problems
 from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config, load_frozen_config, resolve_run_config
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.config.loading import config_to_yaml, load_raw_values

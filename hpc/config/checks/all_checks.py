@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 
 from structlearn.hpc.config.checks import method_checks, pruning_checks, training_checks
-from structlearn.hpc.config.checks.backend_checks import backend_problems
 from structlearn.hpc.config.checks.data_checks import dataset_problems, model_data_problems, unused_data_key_problems
 from structlearn.hpc.config.checks.distributed_checks import (
+    backend_problems,
     device_problems,
     fault_tolerance_problems,
     gossip_matrix_problems,
@@ -13,11 +13,9 @@ from structlearn.hpc.config.checks.distributed_checks import (
 from structlearn.hpc.config.checks.metric_checks import metric_problems, monitor_problems
 from structlearn.hpc.config.checks.model_checks import architecture_problems, init_problems
 from structlearn.hpc.config.checks.optimizer_checks import optimizer_problems, precision_problems
-from structlearn.hpc.config.checks.pretrained_checks import pretrained_problems
-from structlearn.hpc.config.checks.problems import collect_problems
+from structlearn.hpc.config.checks.pretrained_checks import pretrained_problems, teacher_problems
 from structlearn.hpc.config.checks.pruning_checks import unit_pruning_problems
 from structlearn.hpc.config.checks.regularization_checks import penalty_problems, regularizer_problems
-from structlearn.hpc.config.checks.teacher_checks import teacher_problems
 from structlearn.hpc.config.checks.training_checks import combination_problems, evaluation_problems
 from structlearn.hpc.config.exchange_choice.candidates import CANDIDATES, Candidate
 from structlearn.hpc.config.frozen_config import check_run_folder
@@ -25,7 +23,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import missing_module_problem
 from structlearn.hpc.config.sections.exchange import AutoExchange, count_workers
 from structlearn.hpc.config.sections.loggers import logger_problems
-from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 
 
 def check_config(config: Config, local_ranks: int | None, world_size: int) -> None:

@@ -4,7 +4,6 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from structlearn.hpc.config.checks.problems import collect_problems
 from structlearn.hpc.config.data_files.dataset_metadata import DatasetMetadata, read_dataset_metadata
 from structlearn.hpc.config.data_files.image_roots import is_shard
 from structlearn.hpc.config.data_files.locate import is_table, locate_data_files
@@ -23,7 +22,7 @@ from structlearn.hpc.config.sections.model import (
     min_image_side,
     uses_small_stem,
 )
-from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 
 
 def unused_data_key_problems(config: Config) -> Iterator[str]:

@@ -1,17 +1,20 @@
-"""Check pretrained weights (``model.weights``) as far as possible without loading them."""
+"""Check the trained models that a run reads (``model.weights``, the teacher of ``distill``), without loading them."""
 
+import re
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.config.checks.problems import collect_problems
+from structlearn import methods
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.custom_code import IMPORT_PATH, missing_module_problem
 from structlearn.hpc.config.sections.model import (
     CustomModel,
 )
 from structlearn.hpc.run_folder import is_resumable, read_status
-from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 
 SAFETENSORS: Final = ".safetensors"
 PICKLE_SUFFIXES: Final = (".pt", ".pth", ".bin", ".ckpt", ".pkl", ".pickle", ".tar")
@@ -22,16 +25,7 @@ def check_pretrained_weights(given: str) -> None:
     """Raise ConfigError unless the path is a finished run or looks like a weights file."""
     path = Path(given)
     if path.is_dir():
-        if load_frozen_config(path) is None:
-            raise ConfigError(
-                f"model.weights: {given} holds no run (no config.yaml); give the folder of a run, or a file that ends "
-                f"in {SAFETENSORS}"
-            )
-        if (state := read_status(path).get("state", "not known")) != "done":
-            raise ConfigError(
-                f"model.weights: the run in {given} has not ended (its state is {state}); let it end first: the same "
-                f"structlearn train resumes it"
-            )
+        _check_finished_run("model.weights", given, f"give the folder of a run, or a file that ends in {SAFETENSORS}")
     elif not path.is_file():
         raise ConfigError(
             f"model.weights: there is no {given}; give the folder of a run that has ended, or a file that ends in "
@@ -52,3 +46,46 @@ def pretrained_problems(config: Config) -> Iterator[str]:
     given = None if isinstance(config.model, CustomModel) else config.model.weights  # a function may load them itself
     if given is not None and not is_resumable(Path(config.run_dir)):
         yield from collect_problems(lambda: check_pretrained_weights(given))
+
+
+def names_function(teacher: str) -> bool:
+    """Return whether a teacher is given as ``package.module:function``, and not as a folder."""
+    return re.match(IMPORT_PATH, teacher) is not None and not Path(teacher).exists()
+
+
+def _check_teacher(key: str, given: str) -> None:
+    """Raise ConfigError unless the teacher is a finished run, or a function whose module can be found."""
+    path, allowed = Path(given), "give the folder of a run that has ended, or module:function, which returns a model"
+    if names_function(given):
+        if problem := missing_module_problem(key, given):
+            raise ConfigError(problem)
+    elif not path.exists():
+        raise ConfigError(f"{key}: there is no {given}; {allowed}")
+    elif not path.is_dir():
+        raise ConfigError(f"{key}: {given} is a file, from which no model can be built without code; {allowed}")
+    else:
+        _check_finished_run(key, given, allowed)
+
+
+def _check_finished_run(key: str, given: str, allowed: str) -> None:
+    """Raise ConfigError unless a folder holds a run that has ended."""
+    if load_frozen_config(Path(given)) is None:
+        raise ConfigError(f"{key}: {given} holds no run (no config.yaml); {allowed}")
+    state = read_status(Path(given)).get("state", "not known")
+    if state != "done":
+        raise ConfigError(
+            f"{key}: the run in {given} has not ended (its state is {state}); let it end first: the same structlearn "
+            f"train resumes it"
+        )
+
+
+def teacher_problems(config: Config) -> Iterator[str]:
+    """Check the teacher, which a resumed run needs, too."""
+    for number, each in enumerate(config.regularizers):
+        if not isinstance(each, methods.distill):
+            continue
+        key, given = f"regularizers.{number}.teacher", str(each.teacher)
+        if Path(given).resolve() == Path(config.run_dir).resolve():
+            yield f"{key}: {given} is this run's own run_dir; give another run_dir"
+        else:
+            yield from collect_problems(partial(_check_teacher, key, given))

@@ -1,4 +1,4 @@
-"""The base class of sections that name a custom function or class, as ``package.module:function``."""
+"""Sections that name a custom function or class, as ``package.module:function``."""
 
 import importlib.util
 import sys
@@ -6,8 +6,9 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-from pydantic import Field, JsonValue, model_validator
+from pydantic import BeforeValidator, Field, JsonValue, model_validator
 
+from structlearn.hpc.config.sections.named_unions import name_to_section
 from structlearn.methods.options import Text, section
 
 IMPORT_PATH: Final = r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$"
@@ -51,3 +52,70 @@ def missing_module_problem(key: str, import_path: str) -> str | None:
         f"{key}: no module {top!r} is installed or lies in this folder; "
         f"install it, or start from the folder that holds {top}.py"
     )
+
+
+@section
+class Loss(CustomSection):
+    """A custom loss, which is minimized and recorded in place of the task's. All keys but `name` are passed to it.
+
+    A function is called as `function(outputs, targets, **keys)`. A class is constructed with the keys and then called
+    with outputs and targets: `loss: {name: "torch.nn:CrossEntropyLoss", weight: [1, 24]}`. Either returns a scalar
+    tensor. Alrao keeps its own loss.
+
+    Targets are class indices; regularizers and augmentations that change labels turn them into class probabilities. A
+    class that the loss ignores (`ignore_index`) is left out of the accuracy, too. Regression targets have the shape of
+    the outputs. They are passed as given unless `data.standardize_targets` is true (the default for torch's MSE and
+    L1); the recorded loss is then in standardized units. For several labels use `data.task: multilabel`: a regression
+    with `BCEWithLogitsLoss` has no accuracy, and predicts logits.
+
+    At the start, the run calls the loss on trial batches to find its reduction:
+
+    - **A mean, a sum or a weighted mean** (class weights, `ignore_index`, masks) is exact. `accumulate` and `sync` take
+      the step of one large batch, and evaluation reduces over all samples. A weighted mean is called twice for each
+      batch.
+    - **Any other loss** (Dice, RMSE, contrastive) is averaged over the batches of a step, with a warning. Evaluation
+      computes it on all samples at once, on every rank. Beyond 16,384 samples (4,096 for a loss of pairs) or 2^24
+      values in a tensor, it takes the mean over groups of that size.
+
+    A run of an earlier version resumes with sums and other losses averaged over batches, so that its epochs stay
+    comparable. `evaluate` follows the rules above.
+    """
+
+
+@section
+class TaskSection(CustomSection):
+    """A task of your own, which computes the loss from a model and a batch. All keys but `name` go to its class.
+
+    | method | returns |
+    |---|---|
+    | `loss(model, batch)` | the batch's mean, or `(sum, count)` if batches differ in their number of tokens |
+    | `metrics(model, batch)` | optional: a dict of such values, recorded as `valid_NAME` and `test_NAME` |
+    | `predict(model, batch)` | optional: outputs or `(outputs, targets)`, for metrics and `structlearn predict` |
+    | `state_dict()`, `load_state_dict(state)` | optional: state for checkpoints, such as a counter |
+
+    - The batch is on the model's device, and the methods run under the autocast of `compute.precision`.
+      `model.training` tells training from evaluation. `swa` calls `loss` to recompute BatchNorm statistics. The task is
+      tried on one batch before the first step. If it fails on a GPU, the modules and tensors among its attributes are
+      moved there, and it is tried again.
+    - Built-in data sets yield `(inputs, targets)`. Custom data arrive unchanged, unless you set `data.task`.
+    - A metric named `accuracy` is the run's accuracy. `metrics` may also be an attribute: a dict, list or
+      `MetricCollection` of custom metrics. Without `predict`, metrics get the model's logits.
+    - With `(sum, count)`, ranks and gradient accumulation compute the gradient of one large batch. Under `sync` this
+      costs one small all-reduce in each step, which goes through the host without NCCL.
+    - A loss that compares samples, such as a contrastive one, sees one batch of one rank at a time. Set
+      `evaluation.batch_size` to fix that size in evaluation.
+    - After a change of the number of ranks, all get the state of rank 0.
+    - Trainable parameters belong in the model. A task excludes the key `loss`, Alrao, regularizers that change the
+      targets, and sparsity scores that need data.
+    """
+
+
+@section
+class CallbackSection(CustomSection):
+    """A callback of your own. All keys but `name` are passed to its class; `structlearn.Callback` lists the hooks.
+
+    Callbacks are called in the order of the list. You may add or remove them when you resume a run.
+    """
+
+
+CallbackConfig = Annotated[CallbackSection, BeforeValidator(name_to_section)]

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final, Literal, get_args
 from pydantic import BeforeValidator, Field, Tag
 
 from structlearn.hpc.config.sections.custom_code import CustomSection
-from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
+from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator, name_to_section
 from structlearn.methods.options import Count, Flag, Fraction, Text, section
 
 Mode = Literal["min", "max"]
@@ -138,15 +138,10 @@ class CustomMetric(CustomSection, MetricSection):
     the batches as they are."""
 
 
-def _name_to_section(value: Any) -> Any:
-    """Let a name stand for a section that has no other key."""
-    return {"name": str(value)} if isinstance(value, str) else value
-
-
 def _name_to_metric(value: Any) -> Any:
     """Let a name stand for a metric without options. Built-in names may be in any letter case."""
     builtin = isinstance(value, str) and ":" not in value
-    return _name_to_section(re.sub(r"[- ]", "_", value.lower()) if builtin else value)
+    return name_to_section(re.sub(r"[- ]", "_", value.lower()) if builtin else value)
 
 
 _FAMILIES: Final = dict.fromkeys(get_args(ClassMetricName), "classes") | dict.fromkeys(
@@ -189,4 +184,4 @@ class Monitor:
         return self.name.removeprefix("valid_")
 
 
-MonitorConfig = Annotated[Monitor | None, BeforeValidator(_name_to_section)]
+MonitorConfig = Annotated[Monitor | None, BeforeValidator(name_to_section)]

@@ -38,6 +38,11 @@ def name_discriminator(
     return Discriminator(choose)
 
 
+def name_to_section(value: Any) -> Any:
+    """Let a name stand for a section that has no other key."""
+    return {"name": str(value)} if isinstance(value, str) else value
+
+
 def method_union(key: str, default: str = "", *others: type[MethodFacts], custom: type[Method] | None = None) -> Any:
     """Return the union of all methods that belong to a configuration key.
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from structlearn import methods
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
-from structlearn.hpc.config.checks.teacher_checks import names_function
+from structlearn.hpc.config.checks.pretrained_checks import names_function
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.user_code import describe_user_error, load_user_object
 from structlearn.hpc.data.dataset import DataSet, fingerprints_match

@@ -7,7 +7,7 @@ from structlearn.hpc.accelerator import backend_selection, cuda_aware_mpi
 from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
-from structlearn.hpc.config.checks.backend_checks import backend_problems, launcher_problems
+from structlearn.hpc.config.checks.distributed_checks import backend_problems, launcher_problems
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.machine import cores_and_mpi, interconnect
 from structlearn.hpc.runtime.errors import RunError

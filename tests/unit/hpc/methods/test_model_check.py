@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.custom_code import Loss
 from structlearn.hpc.config.sections.data import Digits
-from structlearn.hpc.config.sections.loss import Loss
 from structlearn.hpc.config.sections.model import CustomModel, Mlp
 from structlearn.hpc.methods.model_check import check_model
 from structlearn.hpc.runtime.errors import ConfigError

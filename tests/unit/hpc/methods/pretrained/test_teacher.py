@@ -8,7 +8,7 @@ import torch
 
 from structlearn.hpc import data
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.checks.teacher_checks import teacher_problems
+from structlearn.hpc.config.checks.pretrained_checks import teacher_problems
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
