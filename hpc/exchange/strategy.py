@@ -1,20 +1,22 @@
 """The base class of all exchange strategies.
 
-To add a strategy:
+To add a strategy, write one module and change two or three source files:
 
-1. Declare its options, facts and rules in one class. If `prepare` takes it too, that is an `ExchangeMethod` in
-   ``structlearn/methods/exchange.py``, with a line in ``structlearn/methods/__init__.py``. Otherwise it is an
-   `ExchangeOptions` in ``hpc/config/sections/exchange.py``, listed in `ExchangeConfig`.
+1. Declare its `name`, options, facts and rules in one `@section` class. If `prepare` takes it too, that is an
+   `ExchangeMethod` in ``structlearn/methods/exchange.py``, with a line in ``structlearn/methods/__init__.py``.
+   Otherwise it is an `ExchangeOptions` in ``hpc/config/sections/exchange.py``, listed in `ExchangeConfig`. If ranks do
+   not wait for each other, it derives from `AsynchronousOptions`; with a parameter server, from `ServerOptions`.
 2. Add a module here with a subclass of `SynchronousExchange`, `AsynchronousExchange`, `ParameterServerExchange` or
-   `Exchange`. Put its state into `state_dict`, count what it sends, and prune its copies of the model in `restructure`.
-   If the consensus is not the mean of the ranks, override `consensus_weights` and `copy_center_into`, so that another
-   number of ranks can resume.
+   `Exchange`. Put its state into `state_dict`, and count what it sends. Prune its copies of the model in `restructure`,
+   and discard them in `reset_to_model`. If the consensus is not the mean of the ranks, override `_to_consensus`. So
+   that another number of ranks can resume, then also override `consensus_weights`, or set `has_center` and override
+   `copy_center_into`. Pruning, weight averages and recovery reach every strategy through ``exchange_replicas.py``.
 3. Add a case to `build_exchange` in ``hpc/exchange/__init__.py``, and list the module among the independent strategies
-   in ``pyproject.toml``.
+   in ``.importlinter``.
 4. Add a row to `EXCHANGES` in ``tests/parallel/test_stop_and_resume.py``, where a resumed run must end bit-identical
    (asynchronous strategies: ``tests/parallel/test_gossip.py``). Add rows to ``tests/parallel/test_resize.py``,
-   ``tests/parallel/test_pruning.py`` and ``tests/unit/hpc/exchange/test_restructure.py``. Compare it with a plain loop
-   in ``tests/parallel/test_equivalence.py``.
+   ``tests/support/exchange_sections.py`` and ``tests/unit/hpc/exchange/test_restructure.py``, and its required options
+   to ``tests/contract/test_choices.py``. Compare it with a plain loop in ``tests/parallel/test_equivalence.py``.
 
 A new collective goes into ``hpc/comm/communicator.py`` and each communicator that it lists. Test it in
 ``tests/parallel/programs/bodies.py``, which runs on one, two and three ranks, and over gloo.

@@ -20,7 +20,7 @@ from structlearn.hpc.own_loop.exit_guard import ExitGuard
 from structlearn.hpc.own_loop.option_checks import check_exchange_options, check_transport, find_difference
 from structlearn.hpc.own_loop.rank_group import RankGroup
 from structlearn.hpc.own_loop.replica import Replica, allocate_sent_state
-from structlearn.methods.exchange import gossip, local_sgd
+from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.method import Method, Setting
 from structlearn.sparse.weight_scores import Batches
 from structlearn.torch_utils.averaging_rules import averaged_tensors, is_averaged
@@ -73,7 +73,7 @@ class DistributedTraining(Training):
         seed: int | None = None,
         deadline_s: float | None = None,
     ) -> None:
-        (method,) = (each for each in methods if isinstance(each, local_sgd | gossip))
+        (method,) = (method for method in methods if isinstance(method, ExchangeMethod))
         compute = Compute() if deadline_s is None else Compute(deadline_s=deadline_s)
         self._config = Config(exchange=method, compute=compute)
         self._world = connect_ranks(self._config.compute.deadline_s)

@@ -20,7 +20,7 @@ from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_s
 from structlearn.hpc.own_loop.broadcasts import broadcast_tensors
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
 from structlearn.hpc.own_loop.rank_group import FINISH, RankGroup
-from structlearn.methods.exchange import gossip, local_sgd
+from structlearn.methods.exchange import ExchangeMethod, gossip
 from structlearn.methods.sparsity import Sparsity
 from structlearn.torch_utils.averaging_rules import averaged_tensors
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
@@ -68,9 +68,8 @@ class Replica(UserLoop):
         self.config = replace(config, pruning=core.unit_removal or config.pruning, sparsity=sparsity)
         self.group: RankGroup | None = None
         self.is_finished = self._makes_cuts = False
-        method = config.exchange
-        assert isinstance(method, local_sgd | gossip)
-        self._has_anchor = method.compress != "none" or (isinstance(method, local_sgd) and method.has_outer_step)
+        assert isinstance(config.exchange, ExchangeMethod)
+        self._has_anchor = config.exchange.has_anchor
         self._has_loaded_weights = False
         self._unfrozen: list[str] = []
         """Names of the parameters that this rank waits to train."""
