@@ -103,7 +103,8 @@ def build_run_model(
         named.append(UserParameters(network))
 
     def typical_inputs() -> Any:
-        return plain[0].call.inputs((loader.example_inputs(), None))
+        call = plain[0].call
+        return call.inputs(loader.first_batch() if call.needs_labels else (loader.example_inputs(), None))
 
     with as_config_errors(methods):
         load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)

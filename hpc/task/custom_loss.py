@@ -16,11 +16,10 @@ from structlearn.hpc.config.user_code import (
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.attribute_mover import AttributeMover
+from structlearn.tasks.objective import CLASSES_SECOND
 
 _TENSOR_OPTIONS: Final = ("weight", "pos_weight")
 """Options of torch's losses that must be tensors, and that a configuration gives as lists."""
-_CLASSES_SECOND: Final = (nn.CrossEntropyLoss, nn.NLLLoss, nn.functional.cross_entropy, nn.functional.nll_loss)
-"""Losses of torch that take the classes on the second axis, where the outputs for a sequence have its positions."""
 
 
 class CustomLoss:
@@ -86,7 +85,7 @@ def build_custom_loss(section: Loss | None, device: torch.device, task: str = ""
         options |= {
             key: _option_to_tensor(key, options[key], device) for key in _TENSOR_OPTIONS if options.get(key) is not None
         }
-    flatten = task == "sequence" and function in _CLASSES_SECOND
+    flatten = task == "sequence" and function in CLASSES_SECOND
     if not isinstance(function, type):
         return CustomLoss(section.name, partial(function, **options), flatten=flatten)
     made = call_user_function("loss", section, {}, options)

@@ -12,10 +12,11 @@ from torch import Tensor
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
-from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task
+from structlearn.hpc.task.task import BatchReduction, Observer, Task
 from structlearn.tasks.attribute_mover import AttributeMover
 from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, split_batch
 from structlearn.tasks.model_call import ForwardFn
+from structlearn.tasks.objective import BatchLoss
 
 
 @dataclass(eq=False, kw_only=True)
@@ -66,7 +67,7 @@ class CustomTask(Task):
         if count is not None and self.typical_count is not None:
             loss = torch.where(count == 0, 0.0, loss / torch.where(count == 0, 1.0, count).to(loss.dtype))
             weight = count / self.typical_count
-        return BatchLoss(loss, loss.detach(), weight, targets=split_batch(batch)[1])
+        return BatchLoss(loss, self.regularizers, split_batch(batch)[1], weight)
 
     def user_loss(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Tensor | None]:
         """Return the user's loss of a batch as (sum, count), or as (mean, None)."""

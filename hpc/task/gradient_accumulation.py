@@ -37,17 +37,16 @@ class GradientAccumulator:
 
     def add(self, forward: ForwardFn, batch: Batch) -> Tensor:
         """Return the scaled loss of the next batch, to call ``backward`` on. Collective for the last one."""
-        regularizers = self._task.regularizers
-        loss, reported, weight, _, targets = self._task.batch_loss(forward, batch)
+        found = self._task.batch_loss(forward, batch)
         if self._task.batch_reduction == "sum":
-            loss = loss * (self._batches * self._comm.size)
-            reported = loss.detach()
-        self._losses.append(reported)
+            found.loss = found.loss * (self._batches * self._comm.size)
+        self._losses.append(found.reported)
+        loss, weight = found.loss, found.weight
         if weight is None:
-            total_loss = regularizers.added(loss, targets)
+            total_loss = found.total()
             return total_loss / self._batches if self._batches > 1 else total_loss
         self._weights.append(weight)
-        penalty = regularizers.added(torch.zeros_like(loss), targets)
+        penalty = found.terms()
         if len(self._weights) < self._batches:
             return (loss + penalty) * weight.to(loss.dtype)
         loss_share, penalty_share = self._normalize()

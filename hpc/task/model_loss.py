@@ -10,9 +10,10 @@ from torch import Tensor
 
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
-from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task, weighted_sum
+from structlearn.hpc.task.task import BatchReduction, Observer, Task, require_logits, weighted_sum
 from structlearn.tasks.batch_tree import Batch, count_samples, describe_tree, split_batch
 from structlearn.tasks.model_call import ForwardFn
+from structlearn.tasks.objective import BatchLoss
 from structlearn.tasks.target_kinds import TARGET_KINDS, TOP_K
 from structlearn.torch_utils.model_outputs import find_logits, output_field
 
@@ -42,12 +43,8 @@ class ModelLossTask(Task):
     def batch_loss(self, model: ForwardFn, batch: Batch) -> BatchLoss:
         """Run the forward pass on a training batch, and return its loss."""
         output = self.forward(model, batch)
-        loss, weight = _loss_of(output), None
-        if self.batch_reduction == "weighted":
-            weight = self._count(batch) / self.typical_count
-            loss = torch.where(weight == 0, 0.0, loss)
-        targets = self.call.targets(batch)
-        return BatchLoss(loss, loss.detach(), weight, find_logits(output), targets)
+        weight = self._count(batch) / self.typical_count if self.batch_reduction == "weighted" else None
+        return self.objective.of_own_loss(_loss_of(output), find_logits(output), split_batch(batch)[1], weight)
 
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
         """Return the model's logits for a batch, in float32, and the targets that they predict."""
@@ -76,16 +73,13 @@ class ModelLossTask(Task):
         return Score(total / count, correct / (num_targets or math.nan), top5_correct / (num_targets or math.nan))
 
     def _predictions(self, output: Any, batch: Batch) -> tuple[Tensor, Any]:
-        outputs = self.logits(output).float()
-        targets = self.call.targets(batch)
-        is_known = self.kind in TARGET_KINDS and targets is not None
-        return self.target_kind.align(outputs, targets) if is_known else (outputs, targets)
+        return self.objective.align(require_logits(output), self.call.targets(batch))
 
     def _count(self, batch: Batch) -> Tensor:
         """Return the number of terms in a batch's mean loss, float64."""
         if self.kind not in TARGET_KINDS:
             return torch.full((), count_samples(batch), dtype=torch.float64, device=self.device)
-        return self.call.count_targets(self.target_kind, split_batch(batch)[1]).double()
+        return self.objective.count(split_batch(batch)[1]).double()
 
 
 def _loss_of(output: Any) -> Tensor:

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -20,11 +21,11 @@ from structlearn.hpc.task.output_batches import (
     regroup_batches,
 )
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
-from structlearn.hpc.task.task import BatchLoss, BatchReduction, Observer, Task, weighted_sum
+from structlearn.hpc.task.task import BatchReduction, Observer, Task, require_logits, weighted_sum
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
-from structlearn.tasks.batch_tree import Batch
-from structlearn.tasks.losses import Criterion, select_loss
+from structlearn.tasks.batch_tree import Batch, split_batch
 from structlearn.tasks.model_call import ForwardFn
+from structlearn.tasks.objective import BatchLoss, Criterion, Objective
 from structlearn.tasks.target_kinds import TOP_K, RegressionKind, TargetShapeError
 from structlearn.torch_utils.model_traits import ModelTraits, model_traits
 from structlearn.torch_utils.reductions import upcast
@@ -52,6 +53,12 @@ class SupervisedTask(Task):
     padded: bool = False
     reduction: Reduction | None = None
     soft_reduction: Reduction | None = None
+
+    @property
+    def objective(self) -> Objective:
+        """The way from the model's output to the loss, in the model's present mode."""
+        mixture, is_half = self._training_mixture(), self.precision != torch.float32
+        return Objective(self.target_kind, self.call, self.regularizers, self.criterion, mixture, in_float32=is_half)
 
     @property
     def classes(self) -> int:
@@ -82,23 +89,20 @@ class SupervisedTask(Task):
 
     def predict(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Any]:
         """Return the model's outputs for a batch, in float32, and the targets that they predict."""
-        return self._align(self._compute_outputs(model, batch), self.call.targets(batch))
+        logits, targets = require_logits(self.forward(model, batch)), self.call.targets(batch)
+        self._check_outputs(logits, targets)
+        return self.objective.align(logits, targets)
 
-    def _compute_outputs(self, model: ForwardFn, batch: Batch) -> Tensor:
-        outputs = self.logits(self.forward(model, batch))
-        return outputs if self.precision == torch.float32 else outputs.float()
-
-    def _align(self, outputs: Tensor, targets: Tensor | None) -> tuple[Tensor, Any]:
+    def _check_outputs(self, outputs: Tensor, targets: Tensor | None) -> None:
         kind = self.target_kind
-        if targets is not None:
-            outputs, targets = kind.align(outputs, targets)
+        if targets is not None and outputs.dim() == 1:  # a single output may lack its axis
+            outputs, _ = kind.align(outputs, targets)
         if outputs.dim() < 2 or self._count_classes(outputs) < self.outputs:
             raise RunError(
                 f"model: its outputs have the shape {tuple(outputs.shape)}, but the "
                 f"{'last' if kind.class_axis == -1 else 'second'} dimension must hold {self.outputs} output(s) for "
                 f"each sample; fix the model"
             )
-        return outputs, targets
 
     def _training_mixture(self) -> ModelTraits | None:
         return model_traits(self.mixture) if self.mixture is not None and self.mixture.training else None
@@ -113,27 +117,30 @@ class SupervisedTask(Task):
 
     def batch_loss(self, model: ForwardFn, batch: Batch) -> BatchLoss:
         """Run the forward pass on a training batch, and return its loss."""
-        given = self.call.targets(batch)
-        changed = self.regularizers.targets(given)  # first: label noise and dropout draw from one generator
-        outputs, targets = self._align(self._compute_outputs(model, batch), changed)
+        objective = self.objective
+        targets = objective.step_targets(split_batch(batch)[1])  # first: label noise and dropout share one generator
+        logits = require_logits(self.forward(model, batch))
+        self._check_outputs(logits, targets.changed)
         if self.criterion is not None:
-            self.regularizers.observe_criterion(partial(self._loss_of_output, targets=changed))
-        weight = None
-        if self.batch_reduction == "weighted":
-            weight = self._weight(outputs, targets, given)
-            empty = weight == 0  # the mean over nothing is nan, and so may be its gradient
-            loss = torch.where(empty, 0.0, self.loss(torch.where(empty, outputs.detach(), outputs), targets))
-        else:
-            loss = self.loss(outputs, targets)
-        as_it_is = self.deviation is None or self.criterion is not None
-        reported = loss.detach() if as_it_is else self._unscaled_mse(outputs.detach(), targets)
-        return BatchLoss(loss, reported, weight, outputs, targets)
+            self.regularizers.observe_criterion(partial(self._loss_of_output, targets=targets.changed))
+        with self._checking_targets(logits, targets.changed):
+            found = objective.of_logits(logits, targets, self._weight if self.batch_reduction == "weighted" else None)
+        if self.deviation is not None and self.criterion is None:
+            assert found.outputs is not None
+            found.unscaled = self._unscaled_mse(found.outputs.detach(), found.targets)
+        return found
 
     def _loss_of_output(self, output: Any, targets: Tensor) -> Tensor:
-        return self.loss(*self._align(upcast(self.logits(output)), targets))
+        return self.loss(*self.target_kind.align(upcast(self.logits(output)), targets))
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the mean loss of outputs against targets, or against class probabilities of the same shape."""
+        with self._checking_targets(outputs, targets):
+            return self.objective.loss(outputs, targets)
+
+    @contextmanager
+    def _checking_targets(self, outputs: Tensor, targets: Tensor) -> Iterator[None]:
+        """Raise RunError if the built-in loss, which is computed in this context, cannot compare the two."""
         kind = self.target_kind
         are_probabilities = self.criterion is None and kind.has_classes and targets.is_floating_point()
         if are_probabilities and self._count_classes(outputs) != targets.shape[kind.class_axis]:
@@ -142,7 +149,7 @@ class SupervisedTask(Task):
                 f"{targets.shape[kind.class_axis]} classes; give the network an output for each class, and no more"
             )
         try:
-            return select_loss(self._training_mixture(), self.criterion, kind)(outputs, targets)
+            yield
         except TargetShapeError as error:
             raise RunError(str(error)) from None
 

@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -15,27 +15,13 @@ from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
 from structlearn.tasks.batch_tree import Batch, describe_tree
 from structlearn.tasks.model_call import ForwardFn, ModelCall
-from structlearn.tasks.target_kinds import TARGET_KINDS, TargetKind
+from structlearn.tasks.objective import BatchLoss, Objective
+from structlearn.tasks.target_kinds import CUSTOM_KIND, TARGET_KINDS, TargetKind
 from structlearn.torch_utils.model_outputs import find_logits
 
 Observer = Callable[[Any, Any], None]
 """Called with the outputs and targets of each evaluated batch. It must not modify them."""
 BatchReduction = Literal["mean", "weighted", "sum"]
-
-
-class BatchLoss(NamedTuple):
-    """The task's loss of one training batch, without the terms of regularizers."""
-
-    loss: Tensor
-    """The differentiable mean over the batch; for the reduction ``sum``, the sum. It is 0 where `weight` is 0."""
-    reported: Tensor
-    """The loss to record, detached."""
-    weight: Tensor | None = None
-    """For the reduction ``weighted``: the mean's denominator, float64, in a unit that is the same for all batches."""
-    outputs: Tensor | None = None
-    """The model's outputs that the loss was computed from, if the task knows them."""
-    targets: Any = None
-    """The targets, as the regularizers have changed them."""
 
 
 @dataclass(eq=False)
@@ -64,8 +50,13 @@ class Task(ABC):
 
     @property
     def target_kind(self) -> TargetKind:
-        """The formulas of the task's kind, if that is a built-in one."""
-        return TARGET_KINDS[self.kind]
+        """The formulas of the task's kind."""
+        return TARGET_KINDS.get(self.kind, CUSTOM_KIND)
+
+    @property
+    def objective(self) -> Objective:
+        """The way from the model's output to the loss, in the model's present mode."""
+        return Objective(self.target_kind, self.call, self.regularizers, in_float32=True)
 
     @property
     @abstractmethod
@@ -89,7 +80,7 @@ class Task(ABC):
     def total_loss(self, model: ForwardFn, batch: Batch) -> tuple[Tensor, Tensor]:
         """Return (the loss to minimize, with the regularizers' terms; the detached loss to record) for a batch."""
         found = self.batch_loss(model, batch)
-        return self.regularizers.added(found.loss, found.targets), found.reported
+        return found.total(), found.reported
 
     def forward(self, model: ForwardFn, batch: Batch) -> Any:
         """Return what the model returns for a batch, in the task's precision."""

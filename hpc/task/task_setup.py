@@ -18,12 +18,12 @@ from structlearn.hpc.task.custom_task import CustomTask
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
 from structlearn.hpc.task.model_loss import ModelLossTask
 from structlearn.hpc.task.supervised import SupervisedTask
-from structlearn.hpc.task.task import Task, require_logits
+from structlearn.hpc.task.task import Task
 from structlearn.methods.method import Task as TaskKind
 from structlearn.regularizers import Regularizers
 from structlearn.tasks.batch_tree import Batch, describe_tree, label_key, map_tensors, split_batch
-from structlearn.tasks.losses import is_loss_of_logits
 from structlearn.tasks.model_call import ModelCall, forward_parameters
+from structlearn.tasks.own_loss import OWN_LOSS_REPLACED, is_plain_multilabel_loss
 from structlearn.tasks.target_kinds import TARGET_KINDS
 from structlearn.torch_utils.model_outputs import find_logits, output_field
 from structlearn.torch_utils.model_traits import model_traits
@@ -166,7 +166,7 @@ def _fit_to_output(
     if fits and logits is not None:
         task = replace(task, outputs=_count_outputs(name, task, logits, targets))
     task = replace(task, typical_count=max(1, targets.numel()))
-    replaced = task.criterion is not None or task.mixture is not None or task.regularizers.change_targets
+    replaced = task.objective.replaces_own_loss
     if loss is not None and not replaced and not (fits and _is_multilabel_loss(task, model, batch)):
         return ModelLossTask(has_predictions=fits, **_shared_fields(task))
     if not fits and (logits is None or task.criterion is None):
@@ -176,7 +176,7 @@ def _fit_to_output(
             f"tensor or under `logits`, or set another data.task"
         )
     if loss is not None and replaced and task.criterion is None:
-        notify("model: its own loss is not used, because a method changes the targets; the loss is that of its logits")
+        notify(OWN_LOSS_REPLACED)
     return task
 
 
@@ -220,7 +220,7 @@ def _is_multilabel_loss(task: SupervisedTask, model: nn.Module, batch: Batch) ->
         return False
     labelled = {**map_tensors(torch.clone, batch), label_key(batch): split_batch(batch)[1].clamp(min=0)}
     loss = output_field(task.call(model, labelled), "loss")
-    return loss is not None and is_loss_of_logits(loss, task.loss, *task.predict(model, labelled), tolerance=1e-2)
+    return loss is not None and is_plain_multilabel_loss(loss, *task.predict(model, labelled))
 
 
 def _count_outputs(name: str, task: SupervisedTask, logits: Tensor, targets: Tensor) -> int:
@@ -244,7 +244,7 @@ def saliency_criterion(task: Task) -> Callable[[Any, Tensor], Tensor]:
                 "sparsity: this method scores weights by the loss of outputs and targets, which a custom task does not "
                 "have; take a score that needs no data, such as magnitude"
             )
-        aligned = task.call.predictions(task.target_kind, require_logits(output), targets)
+        aligned = task.target_kind.align(task.logits(output), task.call.shift_targets(targets))
         return task.loss(*aligned) if isinstance(task, SupervisedTask) else task.target_kind.loss(*aligned)
 
     return criterion

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from structlearn.arguments.method_defaults import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, label_key, map_tensors, split_batch
-from structlearn.tasks.target_kinds import TARGET_KINDS, TargetKind
+from structlearn.tasks.own_loss import detect_label_shift
 from structlearn.torch_utils.example_inputs import (
     KeywordArguments,
     find_host_positions,
@@ -36,16 +36,18 @@ class ModelCall:
 
     Attributes:
         labels_as: the parameter or key under which the model gets a dict's targets; None: it does not take them.
+        needs_labels: whether it cannot be called without them.
         passing: ``spread``: a dict by keyword, and a tuple by position; ``single``: a dict's only input by position,
             because ``forward`` calls it otherwise; ``whole``: as one argument, as in ``forward(self, batch)``.
         shifts_labels: whether the logits at a position predict the next label, as in a causal language model.
         ignored_label: what the model's own loss takes in place of -100; 255 in the segmentation models of transformers.
         pads_targets: whether shifted targets end in an ignored one; otherwise the logits lose their last position.
-            The two round differently.
+            Padding saves a copy of the logits, but rounds differently, and stored runs must resume with their bits.
         host_positions: which of the arguments' tensors the model needs on the CPU. Their copies wait for the device.
     """
 
     labels_as: str | None = None
+    needs_labels: bool = False
     passing: Literal["spread", "single", "whole"] = "spread"
     shifts_labels: bool = False
     ignored_label: int = IGNORE_INDEX
@@ -81,7 +83,9 @@ class ModelCall:
         if not _may_take_whole(model, inputs):
             return apart
         if _runs(whole, model, batch):
-            return whole if prefers_whole or not _runs(apart, model, batch) else apart
+            if not prefers_whole and _runs(apart, model, batch):
+                return apart
+            return replace(whole, needs_labels=not _runs(whole.without_labels(), model, batch))
         if apart.passing == "spread" and matches_signature(model, apart.packed_arguments(batch)):
             return apart
         return whole if prefers_whole and not _runs(apart, model, batch) else apart
@@ -97,7 +101,11 @@ class ModelCall:
         first = next(iter(parameters.values()), None)
         needs_first = first is not None and first.default is first.empty and first.kind is not first.VAR_KEYWORD
         is_single = needs_first and len(inputs) == 1 and not inputs.keys() & parameters.keys()
-        return cls(labels_as, "single" if is_single else "spread", ignored_label=find_ignored_label(model))
+        required = {name for name, parameter in parameters.items() if parameter.default is parameter.empty}
+        needs_labels = labels_as in required
+        return cls(
+            labels_as, needs_labels, "single" if is_single else "spread", ignored_label=find_ignored_label(model)
+        )
 
     def on_device(self, model: nn.Module, batch: Batch, device: torch.device) -> Self:
         """Return the call for a model and batches on a device. The lengths of packed sequences must not be there."""
@@ -115,10 +123,16 @@ class ModelCall:
 
     def without_labels(self) -> Self:
         """Return the call that keeps the targets from the model."""
-        return replace(self, labels_as=None)
+        return replace(self, labels_as=None, needs_labels=False)
 
     def inputs(self, batch: Batch) -> Any:
-        """Return a batch without its targets: a tensor, a tuple of positional arguments, or a dict of keywords."""
+        """Return a batch without its targets: a tensor, a tuple of positional arguments, or a dict of keywords.
+
+        A model that needs the targets gets them.
+        """
+        if self.needs_labels:
+            positional, keywords = self.arguments(batch)
+            return self.packed_arguments(batch) if positional else keywords
         inputs = split_batch(batch)[0]
         if self.passing == "whole" and not isinstance(inputs, Mapping):
             return (inputs,)
@@ -158,14 +172,6 @@ class ModelCall:
         """Return the targets of a batch that are predicted; None if it has none."""
         return self.shift_targets(split_batch(batch)[1])
 
-    def count_targets(self, kind: TargetKind, targets: Tensor) -> Tensor:
-        """Return the number of terms in the mean loss of a batch's targets."""
-        return kind.labelled(self.shift_targets(targets)).sum()
-
-    def predictions(self, kind: TargetKind, logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
-        """Return a model's logits and a batch's targets as a loss compares them."""
-        return kind.align(self.shift_logits(logits), self.shift_targets(targets))
-
     def shift_targets(self, targets: Any) -> Any:
         """Return the targets that are predicted: in a causal language model, all but the first of each sample."""
         if not (self.shifts_labels and isinstance(targets, Tensor) and targets.dim() > 1):
@@ -203,20 +209,12 @@ def _runs(call: ModelCall, model: nn.Module, batch: Batch) -> bool:
 def _loss_shifts_labels(call: ModelCall, model: nn.Module, batch: Batch) -> bool:
     """Return whether the model's loss compares the logits of a position with the next label, not with its own.
 
-    With labels that alternate between 0 and 1, such a loss pushes the logit of a position's own label down.
+    The labels of this trial alternate between 0 and 1, so that the two differ at every position.
     """
     labels = torch.ones_like(split_batch(batch)[1]).cumsum(1) % 2
     output = call(model, {**map_tensors(torch.clone, batch), label_key(batch): labels})
     logits, loss = find_logits(output), output_field(output, "loss")
-    if logits is None or loss is None or logits.shape[:-1] != labels.shape:
-        return False
-    has_graph = logits.requires_grad and loss.requires_grad
-    (gradient,) = torch.autograd.grad(loss, logits, allow_unused=True) if has_graph else (None,)
-    if gradient is not None:
-        return bool(gradient.gather(-1, labels[..., None]).sum() > 0)
-    kind = TARGET_KINDS["sequence"]
-    shifted, plain = kind.loss(logits[:, :-1], labels[:, 1:]), kind.loss(logits, labels)
-    return bool((shifted - loss).abs() < (plain - loss).abs())  # the logits are a copy of those in the loss
+    return logits is not None and loss is not None and detect_label_shift(loss, logits, labels).shifts
 
 
 def is_causal_language_model(model: nn.Module) -> bool:

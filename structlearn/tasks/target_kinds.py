@@ -168,10 +168,19 @@ class RegressionKind(TargetKind):
         return torch.stack([undefined, undefined.new_full((), targets.numel()), undefined])
 
 
+class _CustomKind(TargetKind):
+    name = "custom"
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        raise ValueError("a custom task has no built-in loss; give a criterion, or return a `loss` from the model")
+
+
 TARGET_KINDS: Final[Mapping[str, TargetKind]] = {
     kind.name: kind() for kind in (TargetKind, SequenceKind, SegmentationKind, MultiLabelKind, RegressionKind)
 }
 """The kinds by their name in ``data.task``."""
+CUSTOM_KIND: Final = _CustomKind()
+"""Targets that only a criterion, or the model's own loss, can score."""
 
 
 def _with_last_axis(values: Tensor) -> Tensor:

@@ -56,7 +56,7 @@ def prepare(
     - Targets are classes or class probabilities. Targets of -100 are ignored, except in a regression.
     - For a model of transformers, ``run.loss(outputs)`` uses the model's own loss. `label_smoothing`, `label_noise`,
       `reve` and `alrao` need the labels as the second argument, unshifted. Where they compute the loss from the logits,
-      it is an error if that differs from the model's own on the first batch.
+      and that differs from the model's own on the first batch, it is an error; with a `task`, a warning.
     - Methods that change layers are tested on BERT, GPT-2, Llama, ViT and ``nn.TransformerEncoder``.
     - Each module keeps its training or evaluation mode.
 

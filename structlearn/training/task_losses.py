@@ -7,8 +7,8 @@ from typing import Final
 from torch import Tensor, nn
 from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, mse_loss
 
-from structlearn.tasks.losses import Criterion as Criterion  # noqa: PLC0414 - a public name of this module
-from structlearn.tasks.target_kinds import TARGET_KINDS
+from structlearn.tasks.objective import Criterion as Criterion  # noqa: PLC0414 - a public name of this module
+from structlearn.tasks.target_kinds import TARGET_KINDS, TargetKind
 
 TASK_LOSSES: Final[Mapping[str, Criterion]] = {name: kind.loss for name, kind in TARGET_KINDS.items()}
 
@@ -41,6 +41,10 @@ class InferredTaskLoss:
 
     def criterion(self, outputs: Tensor, targets: Tensor) -> Criterion:
         """Return the loss function for these outputs and targets. Raise ValueError if they are a regression's."""
+        return self.kind(outputs, targets).loss
+
+    def kind(self, outputs: Tensor, targets: Tensor) -> TargetKind:
+        """Return the kind of targets that has the loss of :meth:`criterion`."""
         if outputs.dim() > 1 and not targets.is_floating_point():
             fitting = [task for task, axis in _class_axes(outputs) if _shape_without(outputs, axis) == [*targets.shape]]
         elif outputs.dim() and targets.shape == outputs.shape and not (self._float_targets_seen or targets.is_meta):
@@ -60,7 +64,7 @@ class InferredTaskLoss:
                 stacklevel=2,
             )
             self._task = "classification"
-        return TASK_LOSSES[self._task or "classification"]
+        return TARGET_KINDS[self._task or "classification"]
 
 
 def _check_class_weights(targets: Tensor) -> None:

@@ -3,6 +3,7 @@
 import copy
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -10,15 +11,18 @@ import pytest
 import torch
 from devices import DEVICE
 from torch import nn
-from torch.nn.functional import cross_entropy, interpolate
+from torch.nn.functional import binary_cross_entropy_with_logits, cross_entropy, interpolate
 
 import structlearn
 from structlearn import methods
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.engine import Engine
+from structlearn.hpc.methods.final_model import load_finished_run
+from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
-from structlearn.hpc.stop_signals import StopRequest
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.tasks.batch_tree import map_tensors, split_batch
 from structlearn.torch_utils.example_inputs import call_with_arguments, place_example
 
@@ -80,6 +84,47 @@ class Causal(Net):
         return {"logits": logits, "loss": None if labels is None else cross_entropy(logits[:, :-1].mT, labels[:, 1:])}
 
 
+class WithPenalty(nn.Module):
+    """Adds a term to a model's own loss, as a mixture of experts does."""
+
+    def __init__(self, inner):
+        super().__init__()
+        self.inner = inner
+
+    def forward(self, x, labels=None):
+        output = self.inner(x, labels)
+        return output if labels is None else output | {"loss": output["loss"] + 1}
+
+
+class Tagger(Causal):
+    def forward(self, tokens, labels=None):
+        logits = super().forward(tokens)["logits"]
+        return {"logits": logits, "loss": None if labels is None else cross_entropy(logits.mT, labels)}
+
+
+class MultiLabel(Net):
+    def forward(self, x, labels=None):
+        logits = super().forward(x)
+        return {"logits": logits, "loss": None if labels is None else binary_cross_entropy_with_logits(logits, labels)}
+
+
+class NeedsLabels(Net):
+    def forward(self, x, labels):
+        logits = super().forward(x)
+        return {"logits": logits, "loss": cross_entropy(logits, labels)}
+
+
+class NeedsLabelsInDict(NeedsLabels):
+    def forward(self, batch):
+        return super().forward(batch["x"], batch["labels"])
+
+
+def with_zero_head(model):
+    for parameter in model.head.parameters():
+        nn.init.zeros_(parameter)
+    return model
+
+
 class Packed(nn.Module):
     def __init__(self):
         super().__init__()
@@ -127,6 +172,15 @@ FORMS = {
     "own loss": Form(OwnLoss, {"x": X, "labels": Y}),
     "no targets": Form(Autoencoder, {"x": X}, None),
     "causal": Form(Causal, {"tokens": TOKENS, "labels": TOKENS}, "sequence"),
+    "causal with equal logits": Form(lambda: with_zero_head(Causal()), {"x": TOKENS, "labels": TOKENS}, "sequence"),
+    "causal with a penalty": Form(lambda: WithPenalty(Causal()), {"x": TOKENS, "labels": TOKENS}, "sequence"),
+    "tags with a penalty": Form(lambda: WithPenalty(Tagger()), {"x": TOKENS, "labels": TOKENS}, "sequence"),
+    "sequence": Form(lambda: nn.Sequential(nn.Embedding(4, 4), Net()), (TOKENS, TOKENS), "sequence"),
+    "unknown labels": Form(MultiLabel, {"x": X, "labels": X.gt(0).float().where(X < 1, -100)}, "multilabel"),
+    "labels with a penalty": Form(lambda: WithPenalty(MultiLabel()), {"x": X, "labels": X.gt(0).float()}, "multilabel"),
+    "needs labels": Form(NeedsLabels, {"x": X, "labels": Y}),
+    "one input needs labels": Form(NeedsLabels, {"image": X, "label": Y}),
+    "whole dict needs labels": Form(NeedsLabelsInDict, {"x": X, "labels": Y}),
     "lengths": Form(Packed, {"x": X, "lengths": Y + 1, "labels": Y}),
     "one number": Form(lambda: Net(1), {"x": X, "labels": X[:, 0]}, "regression"),
     "one label": Form(lambda: Net(1), {"x": X, "labels": Y % 2}, "multilabel"),
@@ -145,13 +199,14 @@ def build_run(tmp_path, monkeypatch):
     """Return a function that builds a run whose batches are the first rows of a form's."""
     monkeypatch.chdir(tmp_path)
 
-    def build(form, model, **sections):
+    def build(form, model, validation=0, **sections):
         module = ModuleType("forms")
-        module.load = lambda: {"train": [{"row": row} for row in range(8)], "test": [{"row": 8}, {"row": 9}]}
+        rows = [{"row": row} for row in range(18 if validation else 10)]
+        module.load = lambda: {"train": rows[2:], "test": rows[:2]}
         module.collate = lambda samples: map_tensors(lambda tensor: tensor[: len(samples)], form.batch)
         module.model = lambda: copy.deepcopy(model)
         monkeypatch.setitem(sys.modules, "forms", module)
-        data = {"name": "forms:load", "collate": "forms:collate", "batch_size": 8, "validation": 0}
+        data = {"name": "forms:load", "collate": "forms:collate", "batch_size": 8, "validation": validation}
         if form.task is not None:
             data["task"] = form.task
         if form.task == "regression":
@@ -185,7 +240,9 @@ def test_a_form_has_one_loss(build_run, name):
     assert_same_loss_and_gradients(build_run(form, model), form, model)
 
 
-@pytest.mark.parametrize("name", ["whole dict and labels", "own loss", "causal", "one label", "void pixels"])
+@pytest.mark.parametrize(
+    "name", ["whole dict and labels", "own loss", "causal", "causal with equal logits", "one label", "void pixels"]
+)
 def test_smoothed_targets_have_one_loss(build_run, name):
     form = FORMS[name]
     model = form.model()
@@ -200,10 +257,63 @@ def test_a_mixture_of_heads_has_one_loss(build_run, name):
     assert_same_loss_and_gradients(build_run(form, model, optimizer={"name": "alrao"}), form, model, methods.alrao())
 
 
-@pytest.mark.parametrize("name", ["pair", "own loss"])
+@pytest.mark.parametrize("name", ["pair", "own loss", "sequence", "causal", "causal with a penalty"])
 def test_a_criterion_with_weights_on_the_cpu_has_one_loss(build_run, name):
     form, weights = FORMS[name], [1.0, 2.0, 3.0, 4.0]
     model = form.model()
     components = build_run(form, model, loss={"name": "torch.nn:CrossEntropyLoss", "weight": weights})
     criterion = nn.CrossEntropyLoss(torch.tensor(weights, device="cpu"))
     assert_same_loss_and_gradients(components, form, model, criterion=criterion)
+
+
+@pytest.mark.parametrize("name", ["causal with a penalty", "tags with a penalty", "labels with a penalty"])
+def test_smoothing_replaces_an_own_loss_with_other_terms_and_says_so(build_run, name):
+    form = FORMS[name]
+    model = form.model()
+    components = build_run(form, model, regularizers=[{"name": "label_smoothing"}])
+    with pytest.warns(UserWarning, match="own loss is not used"):
+        assert_same_loss_and_gradients(components, form, model, methods.label_smoothing())
+
+
+def test_an_own_loss_is_not_replaced_while_its_shift_is_unknown():
+    run = structlearn.prepare(WithPenalty(Causal()).to(DEVICE), methods.label_smoothing(), task="sequence")
+    run.optimizer()
+    tokens = TOKENS.to(DEVICE)
+    output = run.model(tokens, tokens)
+    with pytest.raises(ValueError, match="own loss is not that of a sequence"):
+        run.loss(output | {"logits": output["logits"].clone()}, tokens)
+
+
+@pytest.mark.parametrize("length", [4, 5])
+def test_a_criterion_still_takes_sequences_with_their_classes_second(length):
+    run = structlearn.prepare(FORMS["sequence"].model().to(DEVICE), task="sequence", criterion=nn.CrossEntropyLoss())
+    tokens = TOKENS[:, :length].to(DEVICE)
+    logits = run.model(tokens).mT
+    torch.testing.assert_close(run.loss(logits, tokens), cross_entropy(logits, tokens))
+
+
+def test_as_many_positions_as_classes_get_a_warning_unless_an_earlier_batch_has_shown_the_axis():
+    run = structlearn.prepare(FORMS["sequence"].model().to(DEVICE), task="sequence", criterion=nn.CrossEntropyLoss())
+    long, square = TOKENS.to(DEVICE), TOKENS[:, :4].to(DEVICE)
+    with pytest.warns(UserWarning, match="takes axis 1"):
+        run.loss(run.model(square), square)
+    run.loss(run.model(long), long)
+    torch.testing.assert_close(run.loss(run.model(square), square), cross_entropy(run.model(square).mT, square))
+
+
+def test_void_pixels_are_not_counted():
+    form = FORMS["void pixels"]
+    masks = form.batch["labels"]
+    assert structlearn.prepare(form.model(), task=form.task).count_targets(masks) == (masks != 255).sum()
+
+
+@pytest.mark.parametrize("name", ["needs labels", "one input needs labels", "whole dict needs labels"])
+@pytest.mark.parametrize("method", [{"pruning": {"name": "budget", "parameters": 0.7}}, {"sparsity": {"name": "snip"}}])
+def test_a_run_prunes_a_model_that_needs_its_labels(build_run, name, method):
+    form = FORMS[name]
+    model = form.model()
+    components = build_run(form, model, validation=0.5, epochs=4, **method)
+    Engine(components).run(SilentDisplay())
+    final = load_finished_run(Path("run")).model
+    weights = [sum(int(tensor.count_nonzero()) for tensor in net.parameters()) for net in (final, model)]
+    assert weights[0] < weights[1]
