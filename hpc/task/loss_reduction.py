@@ -5,7 +5,7 @@ losses of the pieces combine into the loss of the whole.
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -20,11 +20,10 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.custom_loss import CustomLoss
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import map_tensors
+from structlearn.tasks.objective import Criterion
 from structlearn.torch_utils.reductions import accumulation_dtype
 from structlearn.torch_utils.restore_state import preserve_attributes, preserve_rng_state, trial_pass
 from structlearn.torch_utils.seeding import seed_for
-
-LossFunction = Callable[[Tensor, Tensor], Tensor]
 
 TRIAL_SAMPLES: Final = 2048
 """Samples whose targets the trial batches are made of, at most."""
@@ -44,7 +43,7 @@ class ReferenceBatch(NamedTuple):
     targets: Tensor
     gradient: Tensor
 
-    def weigh(self, loss: LossFunction, outputs: Tensor, targets: Tensor) -> Tensor:
+    def weigh(self, loss: Criterion, outputs: Tensor, targets: Tensor) -> Tensor:
         """Return the denominator of a weighted mean over a batch, float64, without synchronizing with the device.
 
         When the reference is concatenated with a batch of weight w, its gradient shrinks by the factor 1 + w.
@@ -102,7 +101,7 @@ class _Trial(NamedTuple):
     gradient: Tensor
 
 
-def detect_reduction(loss: LossFunction, output: Tensor, targets: Tensor) -> Reduction:
+def detect_reduction(loss: Criterion, output: Tensor, targets: Tensor) -> Reduction:
     """Return the reduction of a loss. The state of the loss and of the random generators is restored.
 
     Args:
@@ -137,7 +136,7 @@ def _use_attribute_copies(function: object) -> Iterator[None]:
         yield
 
 
-def _detect_reduction(loss: LossFunction, output: Tensor, targets: Tensor) -> Reduction:
+def _detect_reduction(loss: Criterion, output: Tensor, targets: Tensor) -> Reduction:
     trials = [each for each in _trial_batches(loss, output, targets) if each.loss.isfinite()]
     if not trials:
         return Reduction("unknown")
@@ -163,7 +162,7 @@ def _detect_reduction(loss: LossFunction, output: Tensor, targets: Tensor) -> Re
     return replace(found, kind="joint", joint_samples=_joint_samples(loss, trials[0]))
 
 
-def _trial_batches(loss: LossFunction, output: Tensor, targets: Tensor) -> Iterator[_Trial]:
+def _trial_batches(loss: Criterion, output: Tensor, targets: Tensor) -> Iterator[_Trial]:
     """Yield batches that each range from the lowest targets to the highest, in order, so that their pieces differ.
 
     Outputs are random numbers between 0 and 1, which pass for logits, probabilities, rates and plain values alike.
@@ -179,7 +178,7 @@ def _trial_batches(loss: LossFunction, output: Tensor, targets: Tensor) -> Itera
         yield _run_trial(loss, outputs.to(targets.device, accumulation_dtype(output)), targets[spread[number::count]])
 
 
-def _signed_trial(loss: LossFunction, trial: _Trial) -> list[_Trial]:
+def _signed_trial(loss: Criterion, trial: _Trial) -> list[_Trial]:
     """Return a trial with outputs of either sign, if the loss takes them: a threshold may leave easy samples out."""
     with suppress(RunError, RuntimeError):
         with nullcontext() if trial.outputs.is_cpu else _TryOnHostFirst():  # type: ignore[no-untyped-call]
@@ -199,7 +198,7 @@ class _TryOnHostFirst(TorchDispatchMode):
         return func(*args, **options)
 
 
-def _run_trial(loss: LossFunction, outputs: Tensor, targets: Tensor) -> _Trial:
+def _run_trial(loss: Criterion, outputs: Tensor, targets: Tensor) -> _Trial:
     leaf = outputs.detach().requires_grad_()
     value = loss(leaf.clone(), targets.clone())  # it may write into them
     return _Trial(outputs, targets, value.detach().double(), torch.autograd.grad(value, leaf)[0])
@@ -224,7 +223,7 @@ def _pieces_combine(whole: _Trial, pieces: list[_Trial], shares: Tensor) -> bool
     )
 
 
-def _reference_batch(loss: LossFunction, trials: list[_Trial]) -> ReferenceBatch | None:
+def _reference_batch(loss: Criterion, trials: list[_Trial]) -> ReferenceBatch | None:
     """Return a batch of one sample with a median gradient, twice: code that squeezes axes fails on a single one."""
     norms = torch.cat([each.gradient.flatten(1).norm(dim=1) for each in trials])
     (counted,) = (norms > 0).nonzero(as_tuple=True)
@@ -235,7 +234,7 @@ def _reference_batch(loss: LossFunction, trials: list[_Trial]) -> ReferenceBatch
     return ReferenceBatch(alone.outputs, alone.targets, alone.gradient)
 
 
-def _inspect_targets(loss: LossFunction, trials: list[_Trial]) -> Reduction:
+def _inspect_targets(loss: Criterion, trials: list[_Trial]) -> Reduction:
     """Return how a loss treats its targets, as a Reduction of unknown kind."""
     outputs, targets, value, _ = trials[0]
     if targets.is_floating_point():
@@ -256,7 +255,7 @@ def _inspect_targets(loss: LossFunction, trials: list[_Trial]) -> Reduction:
     )
 
 
-def _joint_samples(loss: LossFunction, trial: _Trial) -> int:
+def _joint_samples(loss: Criterion, trial: _Trial) -> int:
     """Return the number of samples whose loss fits into memory: fewer where it compares pairs or triplets of them."""
     samples, shapes = len(trial.targets), [trial.outputs.shape]
 

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -14,12 +14,6 @@ from torch import Tensor, nn
 from structlearn.alrao.model_wrapper import LOSS_BOUND_FACTOR
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.loss_reduction import MAX_VALUES, TRIAL_SAMPLES, Reduction, detect_reduction, trial_targets
-from structlearn.hpc.task.output_batches import (
-    OutputsAndTargets,
-    concatenate_batches,
-    group_small_batches,
-    regroup_batches,
-)
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.hpc.task.task import BatchReduction, Observer, Task, require_logits, weighted_sum
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
@@ -29,6 +23,12 @@ from structlearn.tasks.objective import BatchLoss, Criterion, Objective
 from structlearn.tasks.target_kinds import TOP_K, RegressionKind, TargetShapeError
 from structlearn.torch_utils.model_traits import ModelTraits, model_traits
 from structlearn.torch_utils.reductions import upcast
+
+OutputsAndTargets = tuple[Tensor, Tensor]
+"""Outputs and targets of a batch."""
+
+_MIN_VALUES_PER_COUNT: Final = 1 << 16
+"""Output values of small batches that are counted in one go: counting takes 15 operators, whatever the size."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -196,10 +196,10 @@ class SupervisedTask(Task):
         """Return the sums of :meth:`score_sums` for the outputs and targets of some batches."""
         sums = torch.zeros(4 if self.criterion is None else 6, dtype=torch.float64, device=self.device)
         losses, counts, custom = sums.split([1, 3, len(sums) - 4])
-        for group in group_small_batches(predicted if self.criterion is None else self._for_custom_loss(predicted)):
+        for group in _group_small_batches(predicted if self.criterion is None else self._for_custom_loss(predicted)):
             for each in group:  # in a row, while their code is in the caches
                 losses.add_(self._loss_sum(*each))
-            outputs, targets = concatenate_batches(group)
+            outputs, targets = _concatenate_batches(group)
             targets = self._mask_ignored_class(targets)
             counts.add_(self.target_kind.counts(outputs, targets, top5=self.has_top5))
             if observe is not None:
@@ -262,4 +262,48 @@ class SupervisedTask(Task):
             alike = torch.cat([targets for _, targets in first if targets.shape[1:] == first[0][1].shape[1:]])
             self.reduction = detect_reduction(self.criterion, first[0][0][0], trial_targets(alike, self.classes))
         batches = chain(first, batches)
-        return regroup_batches(batches, self.reduction.joint_samples) if self.is_joint else batches
+        return _regroup_batches(batches, self.reduction.joint_samples) if self.is_joint else batches
+
+
+def _concatenate_batches(batches: list[OutputsAndTargets]) -> OutputsAndTargets:
+    """Return batches as one."""
+    if len(batches) == 1:
+        return batches[0]
+    return torch.cat([outputs for outputs, _ in batches]), torch.cat([targets for _, targets in batches])
+
+
+def _group_small_batches(batches: Iterable[OutputsAndTargets]) -> Iterator[list[OutputsAndTargets]]:
+    """Yield lists of successive batches that can be concatenated, each large enough to be worth counting."""
+    waiting: list[OutputsAndTargets] = []
+    for outputs, targets in batches:
+        if waiting and waiting[0][0].shape[1:] != outputs.shape[1:]:  # sequences of another length
+            yield waiting
+            waiting = []
+        full = (len(waiting) + 1) * outputs.numel() >= _MIN_VALUES_PER_COUNT
+        waiting.append((outputs if full else outputs.clone(), targets))  # the model may reuse its memory
+        if full:
+            yield waiting
+            waiting = []
+    if waiting:
+        yield waiting
+
+
+def _regroup_batches(batches: Iterable[OutputsAndTargets], size: int) -> Iterator[OutputsAndTargets]:
+    """Regroup batches into groups of ``size`` samples, or fewer where their shape changes.
+
+    The last group never has a single sample.
+    """
+    held: list[OutputsAndTargets] = []
+    samples = 0
+    for batch in batches:
+        if held and held[0][0].shape[1:] != batch[0].shape[1:]:
+            yield _concatenate_batches(held)
+            held, samples = [], 0
+        held.append((batch[0].clone(), batch[1]))
+        samples += len(batch[1])
+        while samples > size + 1:
+            outputs, targets = _concatenate_batches(held)
+            held, samples = [(outputs[size:], targets[size:])], samples - size
+            yield outputs[:size], targets[:size]
+    if held:
+        yield _concatenate_batches(held)

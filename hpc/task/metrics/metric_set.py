@@ -18,9 +18,8 @@ from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.custom_task import CustomTask
-from structlearn.hpc.task.metrics.accumulators import Accumulator
+from structlearn.hpc.task.metrics.accumulators import Accumulator, gather_states, pack_state
 from structlearn.hpc.task.metrics.entries import MetricEntry, configured_entry, task_entries
-from structlearn.hpc.task.metrics.gather import gather_states, pack_state
 from structlearn.hpc.task.metrics.predictions import Predictions, UnsuitedMetricError
 from structlearn.hpc.task.score import Score
 from structlearn.hpc.task.supervised import SupervisedTask
