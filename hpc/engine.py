@@ -166,7 +166,7 @@ class Engine:
         has_recovered = ends_epoch and control.recoveries > 0
         if has_recovered and all(comm.all_gather(losses.is_empty(), "ask whether any loss was finite")):
             losses.add(torch.tensor(math.nan))  # no rate causes a whole epoch of these, so the run ends as diverged
-        if pause is Pause.STOP and control.chooses_rate and training.replicas.has_other_weights:
+        if pause is Pause.STOP and control.chooses_lr and training.replicas.has_other_weights:
             return Pause.STOP if self._any_wants_to_stop() else Pause.SAVE
         return pause
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import fields, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn import methods
+from structlearn.arguments.option_error import OptionError
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
@@ -29,7 +30,6 @@ from structlearn.hpc.methods.weight_averaging import RunSwa
 from structlearn.hpc.run_folder import is_resumable
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.method import Method, Setting, Task
-from structlearn.methods.size_target import SizeTarget
 from structlearn.models.lstm import Recurrent
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 from structlearn.tasks.model_call import ModelCall
@@ -179,16 +179,9 @@ def begin_training(
     try:
         training.begin(optimizer, samples, warn=notify)
     except IncompatibleMethodError as error:
-        if target is None or error.method is not config.pruning:
-            raise
-        raise ConfigError(_with_key(section, error)) from error
+        cause = error.__cause__
+        if error.method is config.pruning and isinstance(cause, OptionError):
+            raise ConfigError(f"{section}.{cause.option}: {cause.reason}") from error
+        raise
     training.cuts.leave_counting_to_caller()
     training.cuts.follow_run(length.total_epochs, None if config.steps else length.steps_per_epoch)
-
-
-def _with_key(section: str, error: IncompatibleMethodError) -> str:
-    """Return the error's message after the key of the option that it begins with, if any."""
-    option, _, rest = error.reason.partition(" ")
-    if (option := option.rstrip(":")) in {each.name for each in fields(SizeTarget)}:
-        return f"{section}.{option}: {'it ' * rest.startswith('is ')}{rest}"
-    return f"pruning.name: {error}"

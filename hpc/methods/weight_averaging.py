@@ -23,6 +23,7 @@ class RunSwa(Method):
 
     name = "swa"
     last = True
+    averages_weights = True
 
     def act(self, model: nn.Module, setting: Setting) -> RunSwaAverage:
         """Return an average whose start the run schedules."""

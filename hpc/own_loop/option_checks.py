@@ -14,23 +14,12 @@ from structlearn.training.compatibility import refuse_problems
 
 
 def check_exchange_options(config: Config, methods: Sequence[Method], world_size: int) -> None:
-    """Raise ValueError if the exchange does not fit the ranks, or a method needs pauses that a user's loop lacks."""
+    """Raise ValueError if the exchange does not fit the ranks."""
     context = Context(ranks=world_size)
     name = context.label(config.exchange)
     refuse_problems(methods, context)
     for problem in gossip_matrix_problems(config, world_size, f"{name}: matrix"):
         raise ValueError(problem)
-    for method in methods:
-        if method.masks_weights:
-            raise ValueError(
-                f"{method.name} does not work with {name} in your own loop; use DistributedDataParallel, or "
-                f"structlearn.train"
-            )
-        if method.removes_units and method.needs_validation:
-            raise ValueError(
-                f"{method.name} removes units at the ends of epochs, which does not work with {name} in your own loop; "
-                f"prune to a size, with methods.budget(...) or the option target, or use structlearn.train"
-            )
 
 
 def check_transport(config: Config, comm: Communicator) -> None:

@@ -71,7 +71,7 @@ def learning_failure_advice(failed: LearningFailure, epochs: int, optimizer: Opt
         epochs: number of epochs trained.
         optimizer: the section ``optimizer``.
     """
-    rate = "optimizer.lr_max" if optimizer.has_lr_per_unit else "optimizer.lr"
+    rate = "optimizer.lr_max" if optimizer.has_unit_rates else "optimizer.lr"
     calmer = f"another {rate} (mostly a lower one), a warm-up (schedule.warmup_epochs)"
     if failed == "diverged":
         return f"The run has diverged: a loss was not finite any more. Try {calmer} or optimizer.clip_norm."

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
 
+from structlearn.arguments.option_error import OptionError
+
 PRUNING_SHARE: Final = 0.4
 """The fraction of its steps after which a size is reached by default; the rest are fine-tuning.
 
@@ -47,9 +49,10 @@ class CutSchedule:
         else:
             stage_steps = max(1, steps // stages)
         if until_step is not None and until_step >= stage_steps:
-            raise ValueError(
-                f"until_step is {until_step}, but there are {stage_steps} steps{' for each size' * (stages > 1)}; "
-                f"give fewer, or leave it out"
+            raise OptionError(
+                "until_step",
+                f"it is {until_step}, but there are {stage_steps} steps{' for each size' * (stages > 1)}; "
+                f"give fewer, or leave it out",
             )
         return cls(stage_steps, until_step or max(1, round(PRUNING_SHARE * stage_steps)), stages)
 

@@ -7,6 +7,7 @@ from itertools import pairwise
 from math import inf
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from structlearn.arguments.option_error import OptionError
 from structlearn.arguments.sizes import Size, format_size
 from structlearn.budget.allocation import TOLERANCE
 from structlearn.budget.cost_model import widths_of
@@ -99,10 +100,11 @@ class SizeLimit:
         if smallest > self.limits[-1]:
             units = "one unit" if (multiple or 1) == 1 else f"{multiple} units"
             units = "the fewest units that uniform allows" if uniform else units
-            raise ValueError(
-                f"{last.measure}: {last} cannot be reached: with {units} left in every layer that can be pruned, the "
+            raise OptionError(
+                last.measure,
+                f"{last} cannot be reached: with {units} left in every layer that can be pruned, the "
                 f"model has {self.describe(smallest)}; give a budget above that{_fixed_layer_note(structure)}"
-                f"{_unreached_note(structure)}{_batch_size_note(self.measure)}"
+                f"{_unreached_note(structure)}{_batch_size_note(self.measure)}",
             )
 
     def _smallest_size(self, ranks: Collectives) -> float:

@@ -201,7 +201,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def _clipping_after_measurement(self) -> Iterator[None]:
         """Apply `max_grad_norm` inside the optimizer's step, because `auto` needs the gradient before clipping."""
         limit = self.args.max_grad_norm
-        if not self.run.rate_control.chooses_rate or not limit or limit < 0:
+        if not self.run.rate_control.chooses_lr or not limit or limit < 0:
             yield
             return
 
@@ -215,7 +215,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def log(self, logs: dict[str, float], *arguments: Any, **options: Any) -> None:
         """Log as Trainer does; the learning rate of `auto` is the one that it has chosen."""
-        if self.run.rate_control.chooses_rate and "learning_rate" in logs:
+        if self.run.rate_control.chooses_lr and "learning_rate" in logs:
             logs["learning_rate"] = self.run.learning_rate
         super().log(logs, *arguments, **options)
 

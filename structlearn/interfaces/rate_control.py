@@ -18,7 +18,7 @@ class RateControl:
     in which all return to the mean of their last good states.
     """
 
-    chooses_rate = False
+    chooses_lr = False
     """Whether the hook sets the learning rate. It then needs the gradients before they are clipped."""
 
     def connect(self, replicas: Replicas, report: Callable[[int, str], object]) -> None:

@@ -61,7 +61,7 @@ class AllRates(OptimizerMethod):
     """
 
     has_own_loss = True
-    has_lr_per_unit = True
+    has_unit_rates = True
     supports_groups = False
     stream = "heads"
     last = True  # it wraps the whole model

@@ -28,7 +28,7 @@ class MethodFacts:
     """Of an optimizer: whether its state may be set to zero during training."""
     chooses_lr: ClassVar[bool] = False
     """Of an optimizer: whether it finds one learning rate for all parameters, on which `lr` is only a factor."""
-    has_lr_per_unit: ClassVar[bool] = False
+    has_unit_rates: ClassVar[bool] = False
     """Of an optimizer: whether each unit has a random learning rate, so that some are meant to diverge."""
     removes_units: ClassVar[bool] = False
     """Whether it is structured pruning."""

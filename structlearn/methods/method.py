@@ -113,14 +113,6 @@ class MissingArgumentError(ValueError):
     """A method needs an argument of `prepare` that was not given."""
 
 
-class OptionError(ValueError):
-    """An option of a method does not suit the task."""
-
-    def __init__(self, option: str, reason: str) -> None:
-        super().__init__(f"{option}: {reason}")
-        self.option, self.reason = option, reason
-
-
 class Method(MethodFacts):
     """Base class of training methods: the options, and the hooks that apply the method to a model.
 

@@ -5,7 +5,8 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import Field, Strict
 
 from structlearn.arguments import method_defaults as defaults
-from structlearn.methods.method import LayerRegularizer, Method, OptionError, Setting, resolve_layer_names
+from structlearn.arguments.option_error import OptionError
+from structlearn.methods.method import LayerRegularizer, Method, Setting, resolve_layer_names
 from structlearn.methods.options import Fraction, Layers, NonNegative, Positive, section
 from structlearn.methods.task_kinds import class_options, refuse_tasks
 

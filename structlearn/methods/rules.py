@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import combinations
 from typing import Final
 
+from structlearn.arguments.option_error import OptionError
 from structlearn.methods.facts import Context, MethodFacts, OptimizerSummary, Problem
-from structlearn.methods.method import Method, OptionError, Setting
+from structlearn.methods.method import Method, Setting
 
 _EXCLUSIVE_ROLES: Final[dict[str, Callable[[MethodFacts], bool]]] = {
     "puts layers behind a scaling": lambda method: method.adds_scaling,

@@ -86,7 +86,7 @@ class AutoRate(ScheduleFreeAverage, RateControl):
         report: Called with a level of `logging` and a message for the user.
     """
 
-    chooses_rate = True
+    chooses_lr = True
 
     def __init__(self, model: nn.Module, *, pretrained: bool | None = None, ranks: Collectives | None = None) -> None:
         super().__init__(model)

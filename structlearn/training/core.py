@@ -48,7 +48,7 @@ from structlearn.torch_utils.restore_state import override_attribute, preserve_r
 from structlearn.training.auto_strength import AutoStrength
 from structlearn.training.bypass_guard import reserve_for_optimizer
 from structlearn.training.checked_structure import checked_structure, warn_of_unreached_layers
-from structlearn.training.compatibility import attribute_errors_to, check_methods, check_optimizer, is_scaled
+from structlearn.training.compatibility import attribute_errors_to, check_methods, check_optimizer
 from structlearn.training.cuts.base import Cuts
 from structlearn.training.cuts.by_epoch import EpochCuts
 from structlearn.training.cuts.by_level import LevelCuts
@@ -103,10 +103,10 @@ class TrainingCore:
         check_methods(methods, criterion=False)
         self.methods = sorted(methods, key=lambda method: method.last - method.first)
         self.setting, self._seed = setting, seed
-        is_redrawn = any(map(is_scaled, methods))
+        is_redrawn = any(method.adds_scaling for method in methods)
         self._first_setting = replace(setting, trained=setting.keeps(model)) if is_redrawn else setting
         """The setting for converting the model again, when its weights no longer show whether it was pretrained."""
-        if any(isinstance(method, UnitRemoval | Sparsity) for method in methods):
+        if any(method.removes_units or method.masks_weights for method in methods):
             disable_hub_kernels(model)
         self.model = convert_model(model, self.methods, setting, seed)
         self.regularizers = attach_regularizers(self.model, self.methods, setting)
@@ -213,7 +213,7 @@ class TrainingCore:
     def _create_sparsifier(self) -> None:
         for method in self.methods:
             if isinstance(method, Sparsity):
-                with attribute_errors_to(method, self.model):
+                with attribute_errors_to(method):
                     self.structure = Structure(self.model, self.example_on_device(), ["channels"])
                     self.sparsifier = method.sparsifier(self.structure, self.setting, self._seed)
                 self.cuts = LevelCuts(self.sparsifier)
@@ -224,7 +224,7 @@ class TrainingCore:
                 "the model was cut to the pruned weights that were loaded and used, so its pruning cannot continue; "
                 "prepare it again, and load the state_dicts of the model and the optimizer before you call it"
             )
-        with self._copyable(), attribute_errors_to(method, self.model):
+        with self._copyable(), attribute_errors_to(method):
             example, typical = self.example_on_device(), self._samples()
             self.structure = checked_structure(self.model, example, typical, method.units, warn)
             setting = replace(
@@ -246,7 +246,7 @@ class TrainingCore:
         assert isinstance(self.pruner, StepPruner)
         if self.pruner.next_cut is None:  # the uncut model is within its budget
             self.distillation.enabled = False
-        with self._copyable(), attribute_errors_to(method, self.model):
+        with self._copyable(), attribute_errors_to(method):
             self.distillation.begin(self.pruner.structure, self.pruner.remaining_share, self.replicas.in_step)
 
     def _create_step_hooks(self, optimizer: Optimizer) -> list[StepHook]:

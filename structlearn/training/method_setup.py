@@ -86,7 +86,7 @@ def attach_regularizers(model: nn.Module, methods: Sequence[Method], setting: Se
     """Attach the methods' regularizers to the model, and return them."""
     attached, in_forward = [], []
     for method in methods:
-        with attribute_errors_to(method, model):
+        with attribute_errors_to(method):
             if regularizer := method.attach(model, setting):
                 attached.append(regularizer)
                 if method.has_auto_strength:
@@ -119,7 +119,7 @@ def create_step_hooks(
     if replicas.uses_default_group and model_traits(model).summed_tensors():  # an exchange sums them itself
         early.append(EvidenceAllReduce(model))
     for method in methods:
-        with attribute_errors_to(method, model):
+        with attribute_errors_to(method):
             hook = method.act(model, replace(setting, ranks=replicas))
         if hook is None:
             continue

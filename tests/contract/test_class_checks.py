@@ -106,7 +106,6 @@ def sources():
     return Sources(texts)
 
 
-@pytest.mark.xfail(reason="more files still test for these classes", strict=False)
 @pytest.mark.parametrize(("places", "limit"), [(SCHEDULE_FREE, 5), (ALRAO, 10)], ids=["schedule_free", "alrao"])
 def test_few_files_test_for_the_classes_of_a_method(sources, places, limit):
     for place in places:

@@ -10,8 +10,11 @@ import pytest
 
 ROOT = Path(__file__).parent.parent.parent
 PACKAGE = {"structlearn", "structlearn._old_names"}
-OPTIONS = {f"structlearn.arguments{name}" for name in ("", ".method_defaults", ".prior_data", ".sizes", ".spellings")}
-OPTIONS |= {"structlearn.interfaces", "structlearn.interfaces.step_hook"}
+OPTIONS = {
+    f"structlearn.arguments{name}"
+    for name in ("", ".method_defaults", ".option_error", ".prior_data", ".sizes", ".spellings")
+}
+OPTIONS |= {"structlearn.interfaces", "structlearn.interfaces.step_hook", "structlearn.interfaces.weight_average"}
 
 
 def loaded_by(*modules: str) -> set[str]:

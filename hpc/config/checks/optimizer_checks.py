@@ -18,12 +18,12 @@ from structlearn.methods.sparsity import ticket
 def optimizer_problems(config: Config, facts: MethodFacts) -> Iterator[str]:
     """Check the keys that only a run has against the facts of its optimizer: the section's, or a custom method's."""
     optimizer = config.optimizer
-    if facts.has_lr_per_unit and config.compute.scales_loss:
+    if facts.has_unit_rates and config.compute.scales_loss:
         yield (
             f"compute.precision: float16 skips each step that overflows, and with optimizer.name: "
             f"{optimizer.name} some units are meant to diverge; take bfloat16, or another optimizer"
         )
-    if config.record.smoothness_every is not None and (facts.has_lr_per_unit or facts.chooses_lr):
+    if config.record.smoothness_every is not None and (facts.has_unit_rates or facts.chooses_lr):
         reason = "chooses its learning rate itself" if facts.chooses_lr else "has a rate for each unit"
         yield (
             f"record.smoothness_every: it tries multiples of optimizer.lr, and {optimizer.name} {reason}; take another "

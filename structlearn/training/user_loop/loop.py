@@ -107,7 +107,7 @@ class UserLoop:
             self.loads.attach()
         if self._can_be_cut:
             self.pruned.attach()
-        if core.rate_control.chooses_rate:
+        if core.rate_control.chooses_lr:
             self.schedule = IgnoredSchedule(optimizer, core.warn)
             optimizer.register_step_post_hook(self.schedule.after_step)
         if isinstance(core.rate_control, AutoRate):

@@ -19,6 +19,9 @@ CASES = {
     "sizes": FiveSteps([LOCAL_SGD, m.budget(parameters=0.3, sizes=(0.6,))], cuts=True),
     # A loop averages the ranks before it drops heads, so they are dropped right after an average.
     "alrao": FiveSteps([m.local_sgd(tau=5), m.alrao()], drop_heads_after=1),
+    "by_epoch": FiveSteps([LOCAL_SGD, m.norm(strength=0.05, threshold=0.45, until_epoch=2)], cuts=True),
+    "masks": FiveSteps([LOCAL_SGD, m.magnitude(share=0.8)], cuts=True),
+    "ticket": FiveSteps([LOCAL_SGD, m.ticket(rate=0.6, rounds=2, rewind=3)], cuts=True),
     "teacher": FiveSteps([LOCAL_SGD, m.budget(parameters=0.5, distill=True)], cuts=True),
     "averaged_teacher": FiveSteps([LOCAL_SGD, m.auto(), m.budget(parameters=0.5, distill=True)], cuts=True),
 }

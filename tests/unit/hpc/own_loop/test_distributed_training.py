@@ -62,8 +62,6 @@ def test_the_state_of_a_finished_training_continues_from_its_result():
         ([m.local_sgd()], {}, "local_sgd: tau: missing; local_sgd needs it, or rate"),
         ([m.gossip(rho=0.5, peers="matrix")], {}, "gossip: matrix: got None, with peers='matrix'"),
         ([m.gossip(rho=0.5), m.local_sgd(tau=2)], {}, "says how ranks share their weights; take one"),
-        ([m.gossip(rho=0.5), m.norm()], {}, "norm removes units at the ends of epochs, .* the option target"),
-        ([m.local_sgd(tau=2), m.magnitude(share=0.5)], {}, "magnitude does not work with local_sgd"),
         ([m.local_sgd(tau=2)], {"deadline_s": 0}, "deadline_s: got 0"),
         ([m.ema()], {"deadline_s": 10}, "deadline_s is for the ranks of"),
     ],

@@ -123,11 +123,8 @@ def disagreements(chosen):
     for choices in chosen:
         configured, prepared = refusal_of_configuration(*choices), refusal_of_prepare(*choices)
         needs_model = "distillation needs one output" in prepared  # a run finds that, too, when it builds the model
-        needs_run = "in your own loop" in prepared
         is_foreign = "prodigy cannot restart" in configured  # for prepare, this is a class of the user's
-        if (configured and not prepared and not is_foreign) or (
-            prepared and not (configured or needs_model or needs_run)
-        ):
+        if (configured and not prepared and not is_foreign) or (prepared and not (configured or needs_model)):
             yield choices, configured, prepared
 
 
