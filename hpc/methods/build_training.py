@@ -171,17 +171,22 @@ def begin_training(
     `samples` returns typical inputs, the same on all ranks; None: the training's example serves.
 
     Raises:
-        ConfigError: a size cannot be reached.
+        ConfigError: a size cannot be reached. All ranks raise it if one does.
     """
     section, target = size_target_of(config.pruning)
     if target is not None and target.until_step is not None and is_resumable(Path(config.run_dir)):
         training.setting = replace(training.setting, steps=None)  # the saved schedule holds
+    problem = ""
     try:
         training.begin(optimizer, samples, warn=notify)
     except IncompatibleMethodError as error:
         cause = error.__cause__
-        if error.method is config.pruning and isinstance(cause, OptionError):
-            raise ConfigError(f"{section}.{cause.option}: {cause.reason}") from error
-        raise
+        if target is None or not isinstance(cause, OptionError) or error.method is not config.pruning:
+            raise
+        problem = f"{section}.{cause.option}: {cause.reason}"
+    if target is not None:
+        for of_rank in training.replicas.to("ask whether the size can be reached").gather(problem):
+            if of_rank:
+                raise ConfigError(of_rank)
     training.cuts.leave_counting_to_caller()
     training.cuts.follow_run(length.total_epochs, None if config.steps else length.steps_per_epoch)

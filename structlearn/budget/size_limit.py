@@ -14,7 +14,7 @@ from structlearn.budget.cost_model import widths_of
 from structlearn.budget.latency import Latency
 from structlearn.budget.measures import Flops, Measure, Parameters
 from structlearn.budget.shapes import Shapes, ShapeSearch
-from structlearn.interfaces.replicas import Replicas, SingleReplica
+from structlearn.interfaces.replicas import Replicas
 from structlearn.structure import Plan
 from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed
@@ -79,8 +79,7 @@ class SizeLimit:
         uniform: bool = False,
         ranks: Collectives | None = None,
     ) -> None:
-        # Counts are the same on all ranks; of a latency, rank 0's holds.
-        ranks = (ranks or Replicas(structure.model)) if sizes[-1].measure == "latency" else SingleReplica()
+        ranks = ranks or Replicas(structure.model)
         self.structure, self.sizes, self._multiple = structure, list(sizes), multiple
         last, pruned_copy = sizes[-1], pruned_copy or partial(_pruned_copy, structure)
         self.measure: Measure
@@ -92,7 +91,7 @@ class SizeLimit:
         else:
             self.measure = Parameters(structure, pruned_copy)
         self.shapes = Shapes(structure, uniform=uniform)
-        self.measure.full = ranks.agree(self.measure.full)
+        self.measure.full = self._agreed(self.measure.full, ranks)
         self.limits = [each.value * (self.measure.full if each.relative else 1) for each in sizes]
         if any(later >= earlier for earlier, later in pairwise(self.limits)):
             raise ValueError(f"the sizes are {'; '.join(map(self.describe, self.limits))}; give them in falling order")
@@ -107,10 +106,17 @@ class SizeLimit:
                 f"{_unreached_note(structure)}{_batch_size_note(self.measure)}",
             )
 
+    def _agreed(self, size: float, ranks: Collectives) -> float:
+        """Return rank 0's value of a latency. Counts are the same on all ranks."""
+        if self.sizes[-1].measure != "latency":
+            return size
+        (agreed,) = ranks.agree([size])
+        return float(agreed)
+
     def _smallest_size(self, ranks: Collectives) -> float:
         fewest = self.shapes.smallest(widths_of(self.structure), self._multiple)
         plan = Plan({name: tuple(range(width)) for name, width in zip(self.structure.widths, fewest, strict=True)})
-        return float(ranks.agree(self.measure.size_after(plan)))
+        return self._agreed(self.measure.size_after(plan), ranks)
 
     def _protect_what_fits(self, ranks: Collectives) -> float:
         """Protect only the sets with which the last size can be reached, and return the smallest size that is left.

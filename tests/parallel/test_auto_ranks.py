@@ -108,7 +108,7 @@ def resizing(comm, folder):
             expected = two.answer.state_dict()
             one = Run(folder / name, epochs=3)
             assert (one.parts.lr, one.average.steps) == (rate, steps), name
-            torch.testing.assert_close(one.parts.training.export_model().cpu().state_dict(), expected)
+            torch.testing.assert_close(one.parts.training.export_copy().cpu().state_dict(), expected)
         comm.barrier("end the case")
 
 

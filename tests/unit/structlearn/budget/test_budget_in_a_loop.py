@@ -375,7 +375,7 @@ def test_the_refusal_of_a_budget_names_the_largest_layer_that_cannot_be_pruned()
         ({}, "^budget: no size is given"),
         ({"flops": 0.5, "parameters": 0.5}, "^budget: got flops and parameters"),
         ({"flops": 0.5, "latency_batch_size": 2}, "^budget: latency_batch_size is for a latency"),
-        ({"flops": 0.5, "until_step": STEPS}, f"^budget: until_step is {STEPS}, but there are {STEPS} steps"),
+        ({"flops": 0.5, "until_step": STEPS}, f"^budget: until_step: it is {STEPS}, but there are {STEPS} steps"),
         ({"flops": "2ms"}, "^budget: flops: got '2ms'; give a fraction"),
         ({"latency": 2}, "^budget: latency: got 2; give a fraction .* 2ms"),
         ({"flops": 0.5, "multiple_of": 0}, "^budget: multiple_of: got 0"),

@@ -24,5 +24,5 @@ def test_each_size_has_the_same_cuts_in_its_own_part_of_the_steps():
 
 def test_until_step_must_leave_a_step_of_fine_tuning_if_the_length_is_known():
     assert CutSchedule.of(None, 5000).cuts[-1] == 5000
-    with pytest.raises(ValueError, match="until_step is 50, but there are 50 steps for each size"):
+    with pytest.raises(ValueError, match="until_step: it is 50, but there are 50 steps for each size"):
         CutSchedule.of(100, 50, stages=2)
