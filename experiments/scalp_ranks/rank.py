@@ -15,19 +15,15 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.optim import Optimizer
 
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.exchange import Exchange
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.runtime.stop_signals import StopRequest
-from structlearn.pruning.cut_decision import Decision
-from structlearn.structure import Plan
 
 COLUMNS = ("epoch", "rank", "digest", "widths", "mass", "norms")
 
@@ -52,21 +48,16 @@ def norms(model: nn.Module) -> str:
 def watch(engine: Engine) -> list[tuple[Any, ...]]:
     """A list that gets a row of this rank after every epoch."""
     parts = engine.components
-    pruning, cut, follow = parts.pruning, parts.pruning.cut, parts.pruning.apply_decision
+    training, prune = parts.training, parts.training.prune_after_epoch
     rows: list[tuple[Any, ...]] = []
-    made = [Plan()]
 
-    def followed(decision: Decision, exchange: Exchange, optimizer: Optimizer) -> None:
-        follow(decision, exchange, optimizer)
-        made.append(made[-1].then(decision.plan))
-
-    def noted(epoch: int, exchange: Exchange, optimizer: Optimizer) -> bool:
-        changed = cut(epoch, exchange, optimizer)
-        mass = repr(exchange.counters.mass)
-        rows.append((epoch, parts.comm.rank, made[-1].digest, widths(parts.model), mass, norms(parts.model)))
+    def noted(epoch: int) -> bool:
+        changed = prune(epoch)
+        mass = repr(parts.exchange.counters.mass)
+        rows.append((epoch, parts.comm.rank, training.plan.digest, widths(parts.model), mass, norms(parts.model)))
         return changed
 
-    pruning.apply_decision, pruning.cut = followed, noted  # type: ignore[method-assign]
+    training.prune_after_epoch = noted  # type: ignore[method-assign]
     return rows
 
 

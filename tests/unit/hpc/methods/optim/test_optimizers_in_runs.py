@@ -212,7 +212,7 @@ def test_methods_act_once_a_step_with_an_optimizer_that_runs_its_hooks_twice(tmp
 )
 def test_state_is_cut_with_the_model_and_resumed(tmp_path, optimizer, method):
     whole = finish(start(tmp_path / "whole", optimizer=optimizer, **method)).components
-    assert whole.pruning.plan
+    assert whole.training.plan
     for parameter in whole.model.parameters():
         shapes = {each.shape for each in whole.optimizer.state[parameter].values() if each.dim()}
         assert shapes == {parameter.shape}
