@@ -251,7 +251,7 @@ COMBINATIONS: Final = [
     config(
         "a key of another killing rule",
         "pruning: {name: shrinknets, threshold: 0.01}",
-        "pruning.threshold: it is for rule: threshold, not for sign_variance",
+        "pruning.threshold: it is for the rule threshold, not for sign_variance",
     ),
     config(
         "a warm-up longer than the run",
