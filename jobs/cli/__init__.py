@@ -86,7 +86,7 @@ def main() -> None:
         sys.exit(130)
     except UsageError as error:
         where = error.ctx.command_path if error.ctx else "structlearn"
-        message = " ".join(error.format_message().split())
+        message = " ".join(error.format_message().replace("Value error, ", "").split())  # pydantic adds it in typer
         _print_error(f"{message.rstrip('.')} (see {where} --help)")
         sys.exit(2)
     except RunError as error:
