@@ -209,11 +209,8 @@ def change_of_one_step(tmp_path, clip_norm: float | None) -> float:
     (tmp_path / "logs").mkdir(exist_ok=True)
 
     class Doubles(SupervisedTask):
-        def _compute_outputs(self, net: Any, batch: Any) -> torch.Tensor:
-            return net(batch[0].double())
-
-        def loss(self, answer: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-            return super().loss(answer, targets.double())
+        def batch_loss(self, net: Any, batch: Any) -> Any:
+            return super().batch_loss(net, (batch[0].double(), batch[1].double()))
 
     training = Training(model, list(configured_methods(config).values()), Setting("regression"))
     components = Components(

@@ -34,6 +34,7 @@ FEW = {"name": "digits", "train_size": 320}
 WARM_UP = """
 from structlearn.methods.method import Method
 from structlearn.methods.options import section
+from structlearn.step_hook import Acting
 
 
 class Growing(Acting):
