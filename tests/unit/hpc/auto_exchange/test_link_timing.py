@@ -56,7 +56,7 @@ def test_beside_nccl_gossip_is_judged_by_the_link_between_the_hosts(monkeypatch)
     monkeypatch.setattr(choice, "measure_link", lambda *_: nccl)
     monkeypatch.setattr(choice, "measure_workload", lambda *_: Workload(slowest=3, gpu=True))
     monkeypatch.setattr(choice, "measure_codecs", lambda *_: {})
-    built = Mock(model=torch.nn.Linear(2, 2), pruning=Mock(final_fraction=1.0))
+    built = Mock(model=torch.nn.Linear(2, 2), training=Mock(cuts=Mock(final_fraction=1.0)))
     work, link = choice.measure(Mock(), built, Mock(), comm, list(CANDIDATES))
     assert link.for_strategy("gossip").bandwidth == pytest.approx(1e6, rel=0.02)
     assert link.for_strategy("persyn").bandwidth == nccl.bandwidth
