@@ -23,13 +23,13 @@ class MethodFacts:
     has_own_loss: ClassVar[bool] = False
     """Whether it computes the task's loss itself, so that a custom one cannot be used."""
     supports_groups: ClassVar[bool] = True
-    """Of an optimizer: whether it takes parameter groups."""
+    """Whether the optimizer takes parameter groups."""
     can_reset: bool = True
-    """Of an optimizer: whether its state may be set to zero during training."""
+    """Whether the optimizer's state may be set to zero during training."""
     chooses_lr: ClassVar[bool] = False
-    """Of an optimizer: whether it finds one learning rate for all parameters, on which `lr` is only a factor."""
+    """Whether the optimizer finds one learning rate for all parameters, on which `lr` is only a factor."""
     has_unit_rates: ClassVar[bool] = False
-    """Of an optimizer: whether each unit has a random learning rate, so that some are meant to diverge."""
+    """Whether the optimizer gives each unit a random learning rate, so that some are meant to diverge."""
     removes_units: ClassVar[bool] = False
     """Whether it is structured pruning."""
     masks_weights: ClassVar[bool] = False
@@ -37,7 +37,7 @@ class MethodFacts:
     has_teacher: ClassVar[bool] = False
     """Whether it learns from the model that its option `teacher` gives."""
     is_replicated: ClassVar[bool] = False
-    """Of an exchange: whether all ranks hold the same model after every step."""
+    """Whether the exchange leaves all ranks with the same model after every step."""
     penalizes_scales: ClassVar[bool] = False
     """Whether its penalty is on the scales of BatchNorms, and not on the weights of layers."""
     undecayed: ClassVar[str] = ""
@@ -57,7 +57,7 @@ class MethodFacts:
 
     @property
     def is_asynchronous(self) -> bool:
-        """Of an exchange: whether it sends messages between single ranks, which only MPI carries."""
+        """Whether the exchange sends messages between single ranks, which only MPI carries."""
         return False
 
     @property

@@ -75,7 +75,7 @@ class ReaderThreads:
     def wait(self, tasks: Iterable[Future[Any]]) -> None:
         """Wait until all tasks have ended. Raises RunError at the deadline."""
         running = {task for task in tasks if not task.done()}
-        # Intervals are counted instead of reading a clock, which goes on while the job is suspended.
+        # Intervals are counted instead of reading a clock, which runs while the job is suspended.
         interval_s, silent_s = min(1.0, self._deadline_s / 10), 0.0
         while running:
             if silent_s >= self._deadline_s:
