@@ -97,10 +97,11 @@ def _is_sweep(folder: Path) -> bool:
 def group_seeds(sweep: Path) -> list[Setting]:
     """Return the settings of a sweep's folder. Raises ConfigError if it has no runs that structlearn trains."""
     groups: dict[str, list[tuple[int, Path]]] = {}
-    for path in sorted(sweep.glob(f"*/{CONFIG_FILE}")) if _is_sweep(sweep) else ():
-        if (config := load_frozen_config(path.parent)) is not None:
-            values = {key: value for key, value in run_identity(config).items() if key != "seed"}
-            groups.setdefault(json.dumps(values, sort_keys=True), []).append((config.seed, path.parent))
+    if _is_sweep(sweep):
+        for path in sorted(sweep.glob(f"*/{CONFIG_FILE}")):
+            if (config := load_frozen_config(path.parent)) is not None:
+                values = {key: value for key, value in run_identity(config).items() if key != "seed"}
+                groups.setdefault(json.dumps(values, sort_keys=True), []).append((config.seed, path.parent))
     if not groups:
         raise ConfigError(f"{sweep}: holds no run and no sweep; give the run_dir of a sweep file that was submitted")
     settings: list[dict[str, Any]] = [json.loads(each) for each in sorted(groups)]
