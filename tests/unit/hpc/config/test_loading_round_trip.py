@@ -97,7 +97,8 @@ def scalar(kind: Any, limits: list[Any]) -> st.SearchStrategy[Any]:
     if kind is str:
         pattern = next((limit.pattern for limit in limits if hasattr(limit, "pattern")), None)
         least = sum(limit.min_length for limit in limits if isinstance(limit, annotated_types.MinLen))
-        return st.text(min_size=least) if not pattern else CUSTOM_NAMES if ":" in pattern else WORDS
+        most = min((limit.max_length for limit in limits if isinstance(limit, annotated_types.MaxLen)), default=None)
+        return st.text(min_size=least, max_size=most) if not pattern else CUSTOM_NAMES if ":" in pattern else WORDS
     return {bool: st.booleans(), NoneType: st.none()}[kind]
 
 
