@@ -222,6 +222,31 @@ def body_uneven_ranks_reach_their_sizes_and_evaluate_together():
         assert run.exchange_statistics["bytes_sent"] > 0
 
 
+def body_uneven_ranks_cut_at_the_ends_of_epochs():
+    for method in ALL:
+        run, optimizer = prepared(method, m.norm(strength=0.05, threshold=0.45, until_epoch=2))
+        for _ in range(3 if RANK else 1):
+            train(run, optimizer, range(6 + RANK))
+            run.end_epoch(0.5)
+        run.finish()
+        assert is_same_on_all_ranks(run.export_model()), method
+        assert size(run.export_model()) < size(network()), method
+
+
+def body_gossip_keeps_the_masks_of_each_level():
+    for method in [*GOSSIP[:2], m.gossip(rho=1.0, compress="int8")]:
+        for sparsity in (m.magnitude(share=0.75), m.ticket(share=0.75, rounds=2, rewind=3, scope="global")):
+            run, optimizer = prepared(method, sparsity)
+            train(run, optimizer, range(8 + RANK))
+            while RANK and run.next_level():  # rank 0 leaves after the first level
+                train(run, optimizer, range(8 + RANK))
+            run.finish()
+            model = run.export_model()
+            assert is_same_on_all_ranks(model), (method, sparsity)
+            kept = int(model[0].weight.count_nonzero() + model[-1].weight.count_nonzero())
+            assert 0 < kept <= 0.25 * (6 * 24 + 24 * 3), (method, sparsity)
+
+
 def body_other_methods_end_with_one_model():
     others = [m.ema(), m.alrao(), m.norm(target={"flops": 0.5}), m.budget(flops=0.5, distill=True)]
     for method in PLAIN:
