@@ -18,7 +18,14 @@ from structlearn.hpc.machine.launcher import LaunchInfo, WorldSizeMismatchError,
 from structlearn.hpc.recovery.resource_errors import explain_disk_error, explain_memory_error
 from structlearn.hpc.run_folder import LOGS_DIR, has_results, is_resumable, read_status, write_final_status
 from structlearn.hpc.runtime.console import print_line
-from structlearn.hpc.runtime.errors import EXIT_STOPPED, RANK_LOST_MESSAGE, ConfigError, RankTimeoutError, RunError
+from structlearn.hpc.runtime.errors import (
+    EXIT_STOPPED,
+    RANK_LOST_MESSAGE,
+    ConfigError,
+    RankTimeoutError,
+    ReadTimeoutError,
+    RunError,
+)
 
 PROCESS_EXIT_WAIT_S: Final = 0.3
 """Longest wait, in seconds, for the process of a lost rank to disappear."""
@@ -46,9 +53,12 @@ def abort_all_ranks(
     original, no_memory = error, explain_memory_error(error, config)
     error = no_memory or explain_disk_error(error, config.run_dir) or error
     (code, message), lost = _code_and_message(error, comm), comm.is_rank_failure(error)
-    if left := isinstance(error, RankTimeoutError) or lost:
+    # A rank whose data hangs races with those that wait for it. Report and exit code must not depend on who is first.
+    hangs = isinstance(error, ReadTimeoutError) and comm.size > 1
+    left = isinstance(error, RankTimeoutError) or lost
+    if left or hangs:
         code = EXIT_STOPPED if is_resumable(run_dir) else 1
-        message += _describe_other_ranks(config, comm, lost=lost, holding=holding)
+        message += _describe_other_ranks(config, comm, lost=lost, hangs=hangs, holding=holding)
         message += "\nRun the same command again to resume from the last checkpoint." if code == EXIT_STOPPED else ""
     if isinstance(error, RunError) and rank > 0:
         time.sleep(0.5)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
@@ -125,12 +135,17 @@ def _is_device_error(error: BaseException) -> bool:
     return type(error).__name__ in {"OutOfMemoryError", "AcceleratorError"} or isinstance(error, MemoryError)
 
 
-def _describe_other_ranks(config: Config, comm: Communicator, *, lost: bool, holding: bool) -> str:
+def _describe_other_ranks(config: Config, comm: Communicator, *, lost: bool, hangs: bool, holding: bool) -> str:
     """Return the end of the message about a rank that is lost or hangs: which one it is, and what each did last."""
     run_dir, deadline_s = Path(config.run_dir), config.compute.deadline_s
     if not holding:  # the files are those of another start
         return ""
-    late = [] if lost else find_unresponsive_ranks(run_dir, comm.rank, comm.size, deadline_s)
+    if hangs:
+        late = [comm.rank]
+    elif lost:
+        late = []
+    else:
+        late = find_unresponsive_ranks(run_dir, comm.rank, comm.size, deadline_s)
     named = ", ".join(f"rank {rank}" for rank in late[:MAX_RANKS_LISTED]) + ", ..." * (len(late) > MAX_RANKS_LISTED)
     seen = _describe_heartbeats(run_dir, deadline_s, lost=lost)
     return (f". No response from {named}" if late else "") + (f". Last heartbeats:\n  {seen}" if seen else "")

@@ -1,10 +1,7 @@
 """Record where a rank is while it writes no heartbeat, so that a rank that times out can name the one that hangs."""
 
-import gc
 import json
-import sys
 import threading
-import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -13,8 +10,8 @@ from typing import Final
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.files.heartbeat import HEARTBEAT_EVERY_S, add_stack_sample, heartbeat_path, write_first_heartbeat
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.runtime.errors import RankTimeoutError, RunError
-from structlearn.hpc.runtime.stack_activity import Activity, Stack, classify_stack, find_user_line
+from structlearn.hpc.runtime.errors import RankTimeoutError, ReadTimeoutError, RunError
+from structlearn.hpc.runtime.stack_activity import Activity, classify_stack, find_user_line, thread_stacks
 
 SAMPLES_PER_DEADLINE: Final = 8
 _READING_ACTIVITIES: Final = frozenset({Activity.DATA, Activity.BATCH, Activity.EVALUATION})
@@ -38,9 +35,11 @@ def _first_heartbeat(run_dir: Path, comm: Communicator) -> Iterator[None]:
     write_first_heartbeat(run_dir, comm.rank, comm.size)
     try:
         yield
-    except RunError as error:
+    except (RankTimeoutError, ReadTimeoutError):
+        raise  # the report of a timeout needs this heartbeat
+    except RunError:
         with suppress(OSError, ValueError, RunError):
-            if earlier and not isinstance(error, RankTimeoutError) and "step" not in json.loads(path.read_bytes()):
+            if earlier and "step" not in json.loads(path.read_bytes()):
                 write_atomically(path, earlier, durable=False)
         raise
 
@@ -63,25 +62,9 @@ def _sampler_thread(run_dir: Path, comm: Communicator, deadline_s: float) -> Ite
         thread.join(HEARTBEAT_EVERY_S)
 
 
-def _thread_stacks() -> dict[int, Stack]:
-    """Return the stack of each thread.
-
-    Python 3.11 may collect garbage while it creates the object for a frame. Freeing a tensor releases the GIL, the
-    frame's thread returns from it, and the process crashes. So the collector is off meanwhile.
-    """
-    collecting = gc.isenabled()
-    gc.disable()
-    try:
-        frames = sys._current_frames()  # noqa: SLF001 - documented, in spite of its name
-        return {thread: [*traceback.walk_stack(frame)][::-1] for thread, frame in frames.items()}
-    finally:
-        if collecting:
-            gc.enable()
-
-
 def _describe_thread(watched: int) -> tuple[str, bool]:
     """Return what a thread is doing, and whether it is waiting for other ranks."""
-    stacks = _thread_stacks()
+    stacks = thread_stacks()
     main = stacks.pop(watched)
     # On a GPU, the gradients are exchanged in autograd's threads; samples are read in threads, too.
     if any(classify_stack(stack) is Activity.WAITING for stack in (main, *stacks.values())):

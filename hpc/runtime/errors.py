@@ -55,6 +55,10 @@ class RankTimeoutError(RunError):
         return f"{self.message} ({self.deadline_option}: {self.deadline_s:g}; raise it if steps can take that long)"
 
 
+class ReadTimeoutError(RunError):
+    """This rank's data gave no sample in time. Other ranks that wait for it time out at about the same moment."""
+
+
 def collect_problems(run_check: Callable[[], object]) -> Iterator[str]:
     """Run a check that raises ConfigError, and yield its problems, so that all are reported at once."""
     try:

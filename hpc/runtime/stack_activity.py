@@ -3,8 +3,10 @@
 Inspecting the stack after the fact adds no cost to a training step.
 """
 
+import gc
 import sys
 import sysconfig
+import traceback
 from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from linecache import getline
@@ -49,6 +51,22 @@ _ACTIVITY_RULES: Final = (
     (Activity.MODEL, "structlearn.hpc.run:build_components"),
 )
 """The first rule whose modules or functions are all on the stack applies."""
+
+
+def thread_stacks() -> dict[int, Stack]:
+    """Return the stack of each thread.
+
+    Python 3.11 may collect garbage while it creates the object for a frame. Freeing a tensor releases the GIL, the
+    frame's thread returns from it, and the process crashes. So the collector is off meanwhile.
+    """
+    collecting = gc.isenabled()
+    gc.disable()
+    try:
+        frames = sys._current_frames()  # noqa: SLF001 - documented, in spite of its name
+        return {thread: [*traceback.walk_stack(frame)][::-1] for thread, frame in frames.items()}
+    finally:
+        if collecting:
+            gc.enable()
 
 
 def classify_stack(stack: Stack) -> Activity:

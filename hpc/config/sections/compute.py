@@ -62,8 +62,8 @@ class Compute:
     """Number of CPU threads of each rank; null: OMP_NUM_THREADS where it is set, else the cores divided by the
     ranks."""
     deadline_s: Annotated[Positive, IN_SECONDS] = 600.0
-    """Timeout for waiting on another rank, in seconds or as mm:ss. When it expires, the run ends. The message names the
-    late rank, what it was doing, and the line of your code.
+    """Timeout for waiting on another rank or on a sample, in seconds or as mm:ss. When it expires, the run ends. The
+    message names the late rank, what it was doing, and the line of your code.
     """
     backend: Literal["auto", "mpi", "nccl", "gloo"] = "auto"
     """Library that sums and averages the ranks' tensors. auto: NCCL on GPUs if it passes a trial on all ranks within

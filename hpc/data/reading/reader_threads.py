@@ -16,7 +16,8 @@ from typing import Any, Final, TypeVar
 import torch
 
 from structlearn.hpc.data.reading.rng import ThreadLocalRng
-from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.errors import ReadTimeoutError
+from structlearn.hpc.runtime.stack_activity import find_user_line, thread_stacks
 from structlearn.torch_utils.restore_state import (
     current_device,
     preserve_python_rng_state,
@@ -56,6 +57,7 @@ class ReaderThreads:
         ]
         for thread in threads:
             thread.start()
+        self._thread_ids = {thread.ident for thread in threads}
         self._finalizer = weakref.finalize(self, _stop, self._tasks, threads, threading.get_ident())
 
     def close(self) -> None:
@@ -73,15 +75,16 @@ class ReaderThreads:
         self._has_progressed = True
 
     def wait(self, tasks: Iterable[Future[Any]]) -> None:
-        """Wait until all tasks have ended. Raises RunError at the deadline."""
+        """Wait until all tasks have ended. Raises ReadTimeoutError at the deadline."""
         running = {task for task in tasks if not task.done()}
         # Intervals are counted instead of reading a clock, which runs while the job is suspended.
         interval_s, silent_s = min(1.0, self._deadline_s / 10), 0.0
         while running:
             if silent_s >= self._deadline_s:
-                raise RunError(
-                    f"{self._name} gave no sample for {self._deadline_s:g} s; find out what it waits for or, if it is "
-                    f"that slow, raise compute.deadline_s"
+                line = find_user_line(stack for thread, stack in thread_stacks().items() if thread in self._thread_ids)
+                raise ReadTimeoutError(
+                    f"{self._name} gave no sample for {self._deadline_s:g} s{line}; find out what it waits for or, if "
+                    f"it is that slow, raise compute.deadline_s"
                 )
             self._has_progressed = False
             # Wake up once, not per task: each wake-up takes a core and the GIL from the threads.
@@ -89,7 +92,7 @@ class ReaderThreads:
             silent_s = 0.0 if ended or self._has_progressed else silent_s + interval_s
 
     def result(self, future: Future[T]) -> T:
-        """Wait for a task, and return its result or raise its error. Raises RunError at the deadline."""
+        """Wait for a task, and return its result or raise its error. Raises ReadTimeoutError at the deadline."""
         self.wait([future])
         return future.result()
 

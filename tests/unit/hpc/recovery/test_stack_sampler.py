@@ -2,16 +2,15 @@
 
 import gc
 import threading
+import traceback
 
 from structlearn.hpc.recovery import stack_sampler
 
 
 def test_no_garbage_is_collected_while_frames_are_read(monkeypatch):
     """A collection at that moment crashes Python 3.11."""
-    walk, collecting = stack_sampler.traceback.walk_stack, []
-    monkeypatch.setattr(
-        stack_sampler.traceback, "walk_stack", lambda frame: collecting.append(gc.isenabled()) or walk(frame)
-    )
+    walk, collecting = traceback.walk_stack, []
+    monkeypatch.setattr(traceback, "walk_stack", lambda frame: collecting.append(gc.isenabled()) or walk(frame))
     assert stack_sampler._describe_thread(threading.get_ident())[1] is False
     assert set(collecting) == {False}
     assert gc.isenabled()

@@ -134,7 +134,7 @@ def test_samples_that_hang_fail_at_the_deadline(monkeypatch):
     released = threading.Event()
     monkeypatch.setattr(Numbers, "one", lambda *_: released.wait(60))
     feed = stream(deadline_s=0.05)
-    with pytest.raises(RunError, match=r"numbers gave no sample for 0\.05 s.*compute\.deadline_s"):
+    with pytest.raises(RunError, match=r"numbers gave no sample for 0\.05 s \(.*released\.wait.*compute\.deadline_s"):
         next(feed.epoch_batches(0))
     released.set()
 
