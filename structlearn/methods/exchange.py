@@ -211,3 +211,14 @@ class gossip(ExchangeMethod, AsynchronousOptions):
         yield from super().own_problems(context)
         if (self.peers == "matrix") != (self.matrix is not None):
             yield "matrix", f"got {self.matrix}, with {context.setting(self, 'peers', self.peers)}; one needs the other"
+
+    def problems_beside(self, other: MethodFacts, context: Context) -> OptionProblems:
+        """Also refuse to send an optimizer's state that cannot start at zero, or whose tensors are replaced."""
+        yield from super().problems_beside(other, context)
+        if self.momentum != "mix":
+            return
+        if not other.can_reset and not other.averages_weights:  # an averaging optimizer allocates its own state
+            yield "momentum", f"mix starts the state at zero, from which {context.label(other)} cannot train; take keep"
+        optimizer = context.optimizer
+        if other.masks_weights and optimizer is not None and not optimizer.is_elementwise:
+            yield "momentum", f"mix sends the state of {optimizer.name}, which {other.name} discards; take keep"

@@ -117,6 +117,8 @@ class OptimizerSummary(MethodFacts):
     lr: float | None
     weight_decay: float | str | None
     can_reset: bool = True
+    is_elementwise: bool = True
+    """Whether new masks keep the tensors of its state, and only set them to zero."""
 
     key = "optimizer"
 

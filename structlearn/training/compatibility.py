@@ -15,6 +15,7 @@ from structlearn.methods.optimizer_method import find_optimizer_method
 from structlearn.methods.rules import find_problems
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.regularizers import Regularizer, Regularizers
+from structlearn.torch_utils.combined_optimizer import optimizer_parts
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 
@@ -146,4 +147,6 @@ def summarize_optimizer(optimizer: Optimizer, name: str) -> OptimizerSummary:
     )
     decays = ["auto" if group.get("auto_decay") else group.get("weight_decay") for group in groups]
     can_reset = type(optimizer).__name__ not in {"Prodigy", "Rprop"}  # their state holds initial weights, or step sizes
-    return OptimizerSummary(name, isinstance(optimizer, SGD), lr, next(filter(None, decays), None), can_reset)
+    is_elementwise = all(optimizer_traits(part).is_elementwise for part in optimizer_parts(optimizer))
+    decay = next(filter(None, decays), None)
+    return OptimizerSummary(name, isinstance(optimizer, SGD), lr, decay, can_reset, is_elementwise)

@@ -291,7 +291,8 @@ class Training(TrainingCore):
     def end_epoch(self, score: float, *, valid_loss: float | None = None) -> Epoch:
         """Report an epoch's validation score. A pruning method then removes units and updates its phase.
 
-        In a torch.distributed group, all ranks call this, and rank 0 decides for all of them.
+        In a torch.distributed group, all ranks call this, and rank 0 decides for all of them. With `auto`, it waits
+        for the device, and recovers if the last steps have diverged.
 
         Args:
             score: Validation accuracy of the current model; for a regression, the negative loss.

@@ -3,16 +3,8 @@
 from collections.abc import Iterator
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.exchange import Gossip
-from structlearn.hpc.config.sections.optimizer import (
-    OptimizerConfig,
-    ParamGroup,
-    Prodigy,
-    custom_optimizers,
-    group_optimizer,
-)
+from structlearn.hpc.config.sections.optimizer import OptimizerConfig, ParamGroup, Prodigy, group_optimizer
 from structlearn.methods.facts import Context, MethodFacts
-from structlearn.methods.sparsity import ticket
 
 
 def optimizer_problems(config: Config, facts: MethodFacts) -> Iterator[str]:
@@ -34,17 +26,14 @@ def optimizer_problems(config: Config, facts: MethodFacts) -> Iterator[str]:
             if getattr(optimizer, key):
                 yield f"optimizer.{key}: {optimizer.name} has no groups; take another optimizer, or leave {key} out"
         return
-    if isinstance(optimizer, Prodigy):
-        yield from _prodigy_problems(config)
+    if isinstance(optimizer, Prodigy) and optimizer.layer_decay:
+        yield (
+            "optimizer.layer_decay: prodigy has one learning rate for all parameters; leave layer_decay out, or take "
+            "optimizer.name: auto"
+        )
     for number, group in enumerate(optimizer.groups):
         yield from _group_problems(f"optimizer.groups.{number}", group, optimizer, facts)
     yield from _proximal_problems(config)
-    mixes = isinstance(config.exchange, Gossip) and config.exchange.momentum == "mix"
-    if mixes and config.sparsity is not None and custom_optimizers(optimizer):
-        yield (
-            "exchange.momentum: mix sends the optimizer's state, which sparsity discards for a custom optimizer; take "
-            "a built-in one, or set exchange.momentum: keep"
-        )
 
 
 def _group_problems(key: str, group: ParamGroup, optimizer: OptimizerConfig, facts: MethodFacts) -> Iterator[str]:
@@ -65,25 +54,6 @@ def _group_problems(key: str, group: ParamGroup, optimizer: OptimizerConfig, fac
                 yield f"{key}: {option}: {reason}"
         except ValueError as error:
             yield f"{key}: {error}"
-
-
-def _prodigy_problems(config: Config) -> Iterator[str]:
-    """Check that nothing needs to mix or restart Prodigy's state, or to give it several learning rates."""
-    if isinstance(config.sparsity, ticket):
-        yield (
-            "sparsity.name: ticket restarts the optimizer at each level, and prodigy cannot restart its estimate of "
-            "the learning rate; take optimizer.name: auto, or another sparsity"
-        )
-    if getattr(config.exchange, "momentum", None) == "mix":
-        yield (
-            "exchange.momentum: got mix, but the state of optimizer.name: prodigy holds the initial weights, "
-            "and is scaled by each rank's own learning rate; take keep"
-        )
-    if config.optimizer.layer_decay:
-        yield (
-            "optimizer.layer_decay: prodigy has one learning rate for all parameters; leave layer_decay out, or take "
-            "optimizer.name: auto"
-        )
 
 
 def _proximal_problems(config: Config) -> Iterator[str]:

@@ -260,8 +260,9 @@ class Prodigy(OptimizerSection):
     Give it a `schedule`, such as `cosine`. The record's `lr` is the factor on the estimate, not the rate. Each step
     waits for the device. Except under `sync`, each rank has its own estimate.
 
-    Its state holds the initial weights, and it has one rate for all parameters. So lottery tickets, `layer_decay`, and
-    `exchange.momentum` other than `keep` are refused. In your own loop, use `run.optimizer(prodigyopt.Prodigy)`.
+    Its state holds the initial weights, and it has one rate for all parameters. So `layer_decay`,
+    `exchange.momentum: reset` and gossip's `mix` are refused. A lottery ticket keeps the estimate from level to level.
+    In your own loop, use `run.optimizer(prodigyopt.Prodigy)`.
     """
 
     name: Literal["prodigy"] = "prodigy"

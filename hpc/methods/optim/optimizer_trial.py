@@ -62,21 +62,21 @@ def try_optimizer(config: Config, model: nn.Module, part: OptimizerPart, build: 
             remedy = "set sparsity.remove_units: false" if config.sparsity else "leave pruning out"
             with _refusing(f"{subject} cannot follow the removal of units", f"{other}, or {remedy}"):
                 trial.cut(scaled=bool(scaled_layers(model)))
-        for key, restart, remedy in _restarts(config):
+        for key, restart, remedy in _restarts(config, part):
             with _refusing(f"{subject} cannot be restarted as {key} needs", f"{other}, or {remedy}"):
                 trial = begin(0 if restart is init_optimizer_state else _STEPS)
                 restart(trial.optimizer)
                 _check_same_steps(trial, begin(0), "it then takes other steps than a new one")
 
 
-def _restarts(config: Config) -> Iterator[tuple[str, Callable[[Optimizer], None], str]]:
+def _restarts(config: Config, part: OptimizerPart) -> Iterator[tuple[str, Callable[[Optimizer], None], str]]:
     """Yield each way in which the run resets optimizer state: the key that asks for it, the function, and a remedy."""
     momentum, keep = getattr(config.exchange, "momentum", "keep"), "set exchange.momentum: keep"
     if momentum == "reset":
         yield "exchange.momentum: reset", zero_optimizer_state, keep
     if momentum == "mix" and isinstance(config.exchange, Gossip):
         yield "exchange.momentum: mix", init_optimizer_state, keep
-    if isinstance(config.sparsity, ticket):
+    if isinstance(config.sparsity, ticket) and part.section.name != "prodigy":  # it keeps its estimate of the rate
         yield "sparsity.name: ticket", reset_optimizer_state, "another sparsity"
 
 

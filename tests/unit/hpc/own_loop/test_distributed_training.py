@@ -71,6 +71,12 @@ def test_what_cannot_work_is_refused(methods, options, message):
         prepared(*methods, **options)
 
 
+def test_gossip_does_not_mix_a_state_that_a_ticket_discards():
+    run = prepared(m.gossip(rho=0.5, momentum="mix"), m.ticket())
+    with pytest.raises(ValueError, match="state of Adamax, which ticket discards"):
+        run.optimizer(torch.optim.Adamax)
+
+
 def test_the_method_cannot_be_bypassed():
     with pytest.raises(ValueError, match="need a DistributedTraining"):
         structlearn.Training(network(), [m.local_sgd(tau=2)], Setting())

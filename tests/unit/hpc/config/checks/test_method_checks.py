@@ -123,8 +123,7 @@ def disagreements(chosen):
     for choices in chosen:
         configured, prepared = refusal_of_configuration(*choices), refusal_of_prepare(*choices)
         needs_model = "distillation needs one output" in prepared  # a run finds that, too, when it builds the model
-        is_foreign = "prodigy cannot restart" in configured  # for prepare, this is a class of the user's
-        if (configured and not prepared and not is_foreign) or (prepared and not (configured or needs_model)):
+        if (configured and not prepared) or (prepared and not (configured or needs_model)):
             yield choices, configured, prepared
 
 
@@ -136,6 +135,16 @@ def _elsewhere(tmp_path, monkeypatch):
 def test_both_entries_refuse_the_same_options():
     with_options = [choices for choices in cases() if all(options or name not in METHODS for name, options in choices)]
     assert list(disagreements(with_options)) == []
+
+
+@pytest.mark.parametrize(
+    ("choice", "is_refused"),
+    [(("ticket", {}), False), (("local_sgd", {"momentum": "mix"}), False), (("gossip", {"momentum": "mix"}), True)],
+)
+def test_both_entries_judge_prodigy_alike(choice, is_refused):
+    for refusal in (refusal_of_configuration, refusal_of_prepare):
+        assert bool(refusal(("prodigy", {}), choice)) == is_refused
+        assert not refusal(("auto", {}), choice)
 
 
 @pytest.mark.slow

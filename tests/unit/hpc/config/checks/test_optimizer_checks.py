@@ -61,7 +61,12 @@ def test_a_configuration_without_an_optimizer_has_sgd():
         (["auto", "prodigy"], group(lr=0.1), "optimizer.groups.0: lr", "only weight_decay and decay"),
         (["auto", "prodigy"], {"record": {"smoothness_every": 5}}, "record.smoothness_every", "chooses its"),
         (["auto"], {"optimizer": {"lr": 0.1}}, "optimizer.lr", "leave lr out, or take optimizer.name: schedule_free"),
-        (["prodigy"], local_sgd("mix"), "exchange.momentum", "take keep"),
+        (
+            ["prodigy"],
+            {"exchange": {"name": "gossip", "rho": 0.5, "momentum": "mix"}},
+            "exchange.momentum",
+            "take keep",
+        ),
         (["prodigy"], {"optimizer": {"layer_decay": 0.5}}, "optimizer.layer_decay", "one learning rate"),
         (["prodigy"], {"optimizer": {"dcoef2": 2}}, "optimizer.dcoef2", "did you mean d_coef"),
         (["prodigy"], {"optimizer": {"lr": 0}}, "optimizer.lr", "greater than 0"),
@@ -85,6 +90,7 @@ def test_what_cannot_work_gets_one_error(check, names, values, key, words):
         ("prodigy", local_sgd("keep") | group(name="sgd", lr=0.1) | {"ema": {}}),
         ("prodigy", {"sparsity": {"name": "magnitude", "remove_units": False}}),
         ("prodigy", {"sparsity": {"name": "magnitude"}}),
+        ("prodigy", local_sgd("mix")),
         ("prodigy", {"pruning": {"name": "norm"}}),
     ],
 )

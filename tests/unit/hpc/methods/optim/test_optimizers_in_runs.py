@@ -252,7 +252,14 @@ REFUSALS = [
     (named("torch.optim:Rprop", exchange={"name": "gossip", "rho": 0.5, "momentum": "mix"}), "momentum: keep"),
     (named("torch.optim:AdamW", pruning={"name": "shrinknets"}), "set optimizer.weight_decay: 0"),
     (named("torch.optim:SGD", penalties=[{"name": "l1", "proximal": True}]), "use sgd"),
-    (named("prodigy", sparsity={"name": "ticket", "remove_units": False}), "sparsity.name: ticket restarts"),
+    (
+        named(
+            "torch.optim:Adamax",
+            sparsity={"name": "ticket"},
+            exchange={"name": "gossip", "rho": 0.5, "momentum": "mix"},
+        ),
+        "which ticket discards",
+    ),
     (named("schedulefree:AdamWScheduleFree"), "take optimizer.name: schedule_free or auto"),
     (named("alrao", compute=FLOAT16), "take bfloat16"),
     (named("alrao", model={**MLP, "freeze": ["head"]}), "includes the output layer"),
@@ -291,6 +298,13 @@ def test_schedule_free_optimizers_take_groups_and_layer_decay(tmp_path, name, lr
     found = {each: (g["lr"], g["weight_decay"]) for g in components.optimizer.param_groups for each in g["params"]}
     head, first = components.model.head, components.model.features[1]
     assert [found[each] for each in (head.weight, head.bias, first.weight)] == [(lr, 0.5), (lr, 0), (lr / 4, 0.1)]
+
+
+def test_prodigy_trains_the_levels_of_a_ticket(tmp_path):
+    engine = finish(start(tmp_path, epochs=5, **named("prodigy", sparsity={"name": "ticket", "rounds": 1})))
+    losses = engine.state.record["epochs"].columns["train_loss"]
+    assert len(losses) == 10
+    assert losses[-1] < losses[0] / 2
 
 
 def test_prodigy_leaves_standard_output_to_the_summary(tmp_path, capsys):
