@@ -29,6 +29,7 @@ SWEEP_SECTIONS: Final = ("sweep", "resources")
 
 _TIME_OR_COMMA_NUMBER: Final = re.compile(r"\d+(:\d+)+|[-+]?[\d.]+,\d+(e[-+]?\d+)?", re.IGNORECASE)
 """Times, and numbers with a comma."""
+_NOT_AUTO: Final = {"expected": "'auto'"}
 
 
 def explain_validation_error(error: ValidationError, root: Any = Config) -> list[str]:
@@ -38,8 +39,9 @@ def explain_validation_error(error: ValidationError, root: Any = Config) -> list
     matched furthest is returned. Line breaks and control characters in a key are escaped.
     """
     lines: dict[str, str] = {}
-    wants_number: set[str] = set()
-    for problem in error.errors(include_url=False):
+    problems = error.errors(include_url=False)
+    auto_keys = {_resolve_location(problem["loc"], root)[0] for problem in problems if problem.get("ctx") == _NOT_AUTO}
+    for problem in problems:
         key, owner, leaf = _resolve_location(problem["loc"], root)
         if any(other.startswith(f"{key}.") for other in lines):
             continue
@@ -47,19 +49,11 @@ def explain_validation_error(error: ValidationError, root: Any = Config) -> list
             del lines[shorter]
         if problem["type"] == "float_type" and is_refused_auto(leaf, problem["input"]):
             lines.setdefault(key, f"{key}: got auto; {AUTO_ADVICE}")
-        elif problem["type"] == "float_type" and key not in lines and not _has_own_advice(problem["input"]):
-            wants_number.add(key)
-        elif key in wants_number and problem.get("ctx") == {"expected": "'auto'"}:
-            lines[key] += " or auto"
-        lines.setdefault(key, _format_problem(problem, key, owner, leaf))
+        lines.setdefault(key, _format_problem(problem, key, owner, leaf, takes_auto=key in auto_keys))
     return ["".join(each if each.isprintable() else repr(each)[1:-1] for each in line) for line in lines.values()]
 
 
-def _has_own_advice(given: Any) -> bool:
-    return isinstance(given, RejectedValue) or bool(_TIME_OR_COMMA_NUMBER.fullmatch(str(given)))
-
-
-def _format_problem(problem: Any, key: str, owner: Any, leaf: str) -> str:
+def _format_problem(problem: Any, key: str, owner: Any, leaf: str, *, takes_auto: bool) -> str:
     given = _format_given(problem["input"])
     known = [field.name for field in fields(owner)] if is_dataclass(owner) else []
     match problem["type"]:
@@ -92,13 +86,15 @@ def _format_problem(problem: Any, key: str, owner: Any, leaf: str) -> str:
                 f"got {given}; {kind} of your own {'are' if kind == 'data' else 'is'} written package.module:function"
             )
         case _:
-            message = f"got {given}; {_expectation(problem)}"
+            message = f"got {given}; {_expectation(problem, takes_auto=takes_auto)}"
     return f"{key}: {message}"
 
 
-def _expectation(problem: Any) -> str:
+def _expectation(problem: Any, *, takes_auto: bool) -> str:
     """Say what a value should be. Containers have the names of YAML, where pydantic has those of Python."""
     kind, facts = problem["type"], problem.get("ctx", {})
+    if kind == "float_type" and takes_auto:
+        return "input should be a valid number or auto"
     if kind == "tuple_type":
         return "input should be a list"
     if kind == "dict_type":

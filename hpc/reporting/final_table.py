@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 _END_REASONS: Final = {
-    "early_stopping": ", the validation loss stopped improving",
+    "early_stopping": ", {score} stopped improving",
     "diverged": ", the training loss was not finite any more",
     "pruned": ", pruned",
     "callback": ", ended by a callback",
@@ -58,8 +58,8 @@ def build_final_table(summary: dict[str, Any]) -> "Table":
 
     run_dir = Path(summary["run_dir"])
     reason, failed = _END_REASONS.get(summary["ended_by"], ""), _FAILED.get(summary.get("failed", ""), "")
-    if monitor := summary.get("monitor", ""):
-        reason = reason.replace("the validation loss", monitor)
+    monitor = summary.get("monitor", "")
+    reason = reason.format(score=monitor or "the validation loss")
     metrics = ({monitor: summary[monitor]} if monitor.endswith("_loss") else {}) | metric_scores(summary)
     rows = {
         "state": f"{summary['state']}{reason}{failed}",
