@@ -17,7 +17,7 @@ from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.auto_exchange.choice import apply_choice, choose_exchange, earlier_choice
 from structlearn.hpc.callbacks.build_callbacks import build_callbacks
-from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import check_can_resume, check_same_experiment, freeze_config
@@ -373,14 +373,13 @@ def _check_configs_equal(config: Config, comm: Communicator) -> None:
 
 def _check_data_equal(fingerprint: str, comm: Communicator) -> None:
     """Check that all ranks read the same samples: one path may name different files on two nodes."""
-    everyone = comm.all_gather(fingerprint, "compare the data")
-    for rank, theirs in enumerate(everyone):
-        if theirs != everyone[0]:
-            raise ConfigError(
-                f"data: rank {rank} reads other samples than rank 0, under the same configuration; make the copies of "
-                f"the data set on their machines alike (a custom function must return the same on every rank: "
-                f"the run shards the samples itself, also those of a stream)"
-            )
+    differing = find_differing_ranks(comm, fingerprint, "compare the data")
+    if differing:
+        raise ConfigError(
+            f"data: rank {differing[0]} reads other samples than rank 0, under the same configuration; make the "
+            f"copies of the data set on their machines alike (a custom function must return the same on every rank: "
+            f"the run shards the samples itself, also those of a stream)"
+        )
 
 
 def _opening_line(

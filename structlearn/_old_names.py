@@ -148,7 +148,6 @@ MOVED_MODULES: Final = {
     "structlearn.hpc.data.columns": "structlearn.hpc.data.tables.column_encoding",
     "structlearn.hpc.data.constant": "structlearn.hpc.data.constant_baseline",
     "structlearn.hpc.data.conversion": "structlearn.hpc.data.tables.frame_converter",
-    "structlearn.hpc.data.custom.current_gpu": "structlearn.hpc.data.reading.reader_threads",
     "structlearn.hpc.data.custom.map_style": "structlearn.hpc.data.trees.pair_samples",
     "structlearn.hpc.data.custom.map_style_scan": "structlearn.hpc.data.trees.tree_dataset",
     "structlearn.hpc.data.custom.rng": "structlearn.hpc.data.reading.rng",

@@ -110,14 +110,14 @@ class TorchGroup:
 
     def start_all_to_all(self, into: Tensor, values: Tensor, label: str) -> PendingWork:
         """Start sending the j-th of equal parts of ``values`` to rank j, whose part arrives as the j-th of ``into``."""
-        return self._started(self._group.alltoall_base(_as_bytes(into), _as_bytes(values), [], []), label)
+        return self._started(self._group.alltoall_base(as_bytes(into), as_bytes(values), [], []), label)
 
     def start_all_gather(
         self, into: Tensor, values: Tensor, label: str, finish: Callable[[], object] | None = None
     ) -> PendingWork:
         """Start gathering each rank's ``values`` into its row of ``into``. ``finish`` is called when they are there."""
-        rows = list(_as_bytes(into).view(self.size, -1))
-        return self._started(self._group.allgather([rows], [_as_bytes(values)]), label, finish)
+        rows = list(as_bytes(into).view(self.size, -1))
+        return self._started(self._group.allgather([rows], [as_bytes(values)]), label, finish)
 
     def start_max(self, values: Tensor, label: str) -> PendingWork:
         """Start computing the maximum over the ranks, in place."""
@@ -125,7 +125,7 @@ class TorchGroup:
 
     def start_broadcast(self, values: Tensor, label: str, root: int) -> PendingWork:
         """Start broadcasting a contiguous tensor, in place."""
-        work = self._group.broadcast(_as_bytes(values), root) if values.numel() else None
+        work = self._group.broadcast(as_bytes(values), root) if values.numel() else None
         return self._started(work, label)
 
     def _started(self, work: Any, label: str, finish: Callable[[], object] | None = None) -> PendingWork:
@@ -187,5 +187,6 @@ class GroupAllToAll:
         return self._group.start_all_to_all(into, out.contiguous(), label)
 
 
-def _as_bytes(values: Tensor) -> Tensor:
+def as_bytes(values: Tensor) -> Tensor:
+    """Return a flat view of a contiguous tensor's bytes."""
     return values.detach().view(-1).view(torch.uint8)

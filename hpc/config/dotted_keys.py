@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG
 
 
-def flatten_keys(values: Mapping[str, Any], prefix: str = "", *, into_lists: bool = False) -> dict[str, Any]:
+def flatten_keys(values: Mapping[str, Any], *, into_lists: bool = False) -> dict[str, Any]:
     """Flatten nested mappings to ``{"data.name": "digits", ...}``. Empty mappings stay single values.
 
     So do lists, except that ``into_lists`` flattens lists of sections to keys such as ``penalties.0.name``.
     """
-    return dict(iter_dotted_items(values, prefix, into_lists=into_lists))
+    return dict(iter_dotted_items(values, "", into_lists=into_lists))
 
 
 def iter_dotted_items(

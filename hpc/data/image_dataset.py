@@ -27,6 +27,7 @@ from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.reading.prefetch import PendingBatch, pin_batch
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import configured_mean_std
+from structlearn.hpc.data.tables import read_path_table
 from structlearn.hpc.images.bit_depth import PixelRanges, describe_ranges, range_fits
 from structlearn.hpc.images.content_hash import Keys, content_keys, keys_checksum
 from structlearn.hpc.images.decode import ImageError, Values, decode_box, to_bytes
@@ -275,7 +276,7 @@ def read_image_dataset(
     """
     source = open_images(
         Path(config.root), imagenet=isinstance(config, ImageNet), legacy=config.legacy_reader,
-        columns=_named_columns(config), read_table=_read_table,
+        columns=_named_columns(config), read_table=read_path_table,
     )  # fmt: skip
     if check_files and not isinstance(source, PackedFile) and len(source.listing) <= MAX_PRECHECKED_FILES:
         _check_not_damaged(source, config)
@@ -302,12 +303,6 @@ def _named_columns(config: ImageFolders) -> ImageColumns:
     return config.columns if isinstance(config, CustomImages) else NO_COLUMNS
 
 
-def _read_table(path: Path) -> dict[str, list[str]]:
-    from structlearn.hpc.data.tables.table_file import read_text_columns  # it loads pandas
-
-    return read_text_columns(path)
-
-
 def read_unlabelled_images(
     path: Path, config: ImageFolders, metadata: Mapping[str, Any]
 ) -> tuple[ImageSamples, list[str]]:
@@ -323,7 +318,7 @@ def read_unlabelled_images(
     """
     source: ImageSource
     notes, config = list[str](), replace(config, root=str(path))
-    if listed := open_unlabelled(path, _named_columns(config), _read_table):
+    if listed := open_unlabelled(path, _named_columns(config), read_path_table):
         source = listed
     elif path.is_file() and not is_image(os.fsencode(path)):
         source = PackedFile(path)

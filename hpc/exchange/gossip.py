@@ -62,7 +62,7 @@ class GossipStrategy(AsynchronousExchange):
     its inboxes have pinned and device memory of their own; the others share one buffer on the device.
 
     Pruning keeps the push-sum weights, because every remaining element stays in its slice. The engine quiesces before
-    pruning, so in its runs a message never meets a model of another structure. Other callers may prune with messages in
+    pruning, so in its runs a message never meets a model of another structure. ``run.follow`` prunes with messages in
     flight, so each message carries its sender's structure version. An older message is pruned on arrival and mixed, so
     that its weight is not lost; a newer one is deferred until the receiver has pruned too.
 

@@ -28,16 +28,15 @@ def try_flock(descriptor: int, kind: int = fcntl.LOCK_EX) -> bool | None:
     return True
 
 
-def acquire_flock(descriptor: int, patience_s: float = 0.0, kind: int = fcntl.LOCK_EX) -> bool:
+def acquire_flock(descriptor: int, patience_s: float = 0.0) -> bool:
     """Lock an open file; return False if another process is seen to hold the lock.
 
     Args:
         descriptor: the file descriptor.
         patience_s: how long to wait for another process to release the lock.
-        kind: LOCK_EX, or LOCK_SH for a shared lock.
     """
     until = time.monotonic() + patience_s
-    while try_flock(descriptor, kind) is False:
+    while try_flock(descriptor) is False:
         if time.monotonic() >= until:
             return False
         time.sleep(0.1)

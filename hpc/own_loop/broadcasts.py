@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.torch_group import as_bytes
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 
 
@@ -17,8 +18,8 @@ def broadcast_tensors(tensors: Iterable[Tensor], comm: Communicator, label: str,
             continue
         own = each.detach().to("cpu").resolve_conj().contiguous()
         message = own.clone()
-        comm.broadcast_(_as_bytes(message), label, root)
-        if not torch.equal(_as_bytes(message), _as_bytes(own)):  # a constant may be expanded, and cannot be written
+        comm.broadcast_(as_bytes(message), label, root)
+        if not torch.equal(as_bytes(message), as_bytes(own)):  # a constant may be expanded, and cannot be written
             each.detach().copy_(message)
 
 
@@ -36,7 +37,3 @@ def broadcast_state(state: Any, comm: Communicator, label: str, root: int) -> An
         tensors = {name: torch.zeros(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in layout.items()}
     broadcast_tensors(tensors.values(), comm, label, root)
     return unflatten_state(skeleton, tensors)
-
-
-def _as_bytes(values: Tensor) -> Tensor:
-    return values.view(-1).view(torch.uint8)

@@ -127,11 +127,6 @@ class RankGroup:
         return self._exchange
 
     @property
-    def is_open(self) -> bool:
-        """Whether there is an exchange."""
-        return self._exchange is not None
-
-    @property
     def is_member(self) -> bool:
         """Whether this rank has not left."""
         return self._world.rank in self.members

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TextIO, cast
 
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, ImageColumns
+from structlearn.hpc.data.tables import read_path_table
 from structlearn.hpc.runtime.console import SafeOutput, format_bytes, message_stream, print_line, redraw_last_line
 from structlearn.hpc.runtime.errors import RunError
 
@@ -133,19 +134,13 @@ def verify_command(path: Path, *, imagenet: bool, as_json: bool, columns: ImageC
     return 1 if found else 0
 
 
-def _read_table(path: Path) -> dict[str, list[str]]:
-    from structlearn.hpc.data.tables.table_file import read_text_columns  # it loads pandas
-
-    return read_text_columns(path)
-
-
 def _open_source(
     path: Path, columns: ImageColumns, *, imagenet: bool, as_json: bool, summary: bool = True
 ) -> "ImageSource":
     try:
         from structlearn.hpc.images.open_dataset import describe_listing, open_images
 
-        source = open_images(path, imagenet=imagenet, columns=columns, read_table=_read_table)
+        source = open_images(path, imagenet=imagenet, columns=columns, read_table=read_path_table)
     except ModuleNotFoundError as error:
         raise RunError(f"data: {error.name} is not installed; pip install 'structlearn[train]'") from None
     if summary:

@@ -11,6 +11,7 @@ from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.config.sections.data_images import CustomImages
+from structlearn.hpc.data.tables import read_path_table
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.starter.starter_file import StarterFile, comment, entry
 
@@ -88,7 +89,7 @@ def images_file(root: Path, given: Mapping[str, Any]) -> StarterFile:
 
     section = validate_config({"data": {**given, "name": "images", "root": str(root)}}).data
     assert isinstance(section, CustomImages)
-    source = open_images(root, columns=section.columns, read_table=_read_path_table)
+    source = open_images(root, columns=section.columns, read_table=read_path_table)
     summary = summarize_images(source)
     side = summary.pixels["median"][0]
     size = given.get("size", max(8, min(side, _LARGEST_SIDE)))
@@ -106,12 +107,6 @@ def images_file(root: Path, given: Mapping[str, Any]) -> StarterFile:
     found = describe_listing(source.listing)
     to_do = "some images cannot be read; structlearn data verify lists them" if summary.unreadable else ""
     return replace(training_file(found, data, given, model, int(samples), 32), to_do=to_do)
-
-
-def _read_path_table(path: Path) -> dict[str, list[str]]:
-    from structlearn.hpc.data.tables.table_file import read_text_columns  # it loads pandas
-
-    return read_text_columns(path)
 
 
 def table_file(root: Path, given: Mapping[str, Any]) -> StarterFile:
