@@ -11,9 +11,9 @@ from typing import Any
 
 import torch
 
+from structlearn.hpc.script.checkpoints import get_rng_states, set_rng_states
 from structlearn.hpc.script.job import job
 from structlearn.hpc.script.row_writer import is_scalar
-from structlearn.hpc.script.script_state import get_rng_states, set_rng_states
 
 
 def _callback_class() -> Any:

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import structlearn
 from structlearn.hpc.config.loading import resolve_config
-from structlearn.hpc.data.loading.sample_order import rank_batches
+from structlearn.hpc.data.loading.batch_loader import rank_batches
 from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import EXCHANGE_FILE
 from structlearn.hpc.runtime.stop_signals import StopRequest

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from budget_pruning.tasks import Samples, accuracy, set_rate
 from torch.nn.parallel import DistributedDataParallel
 
-from structlearn.hpc.data.loading.sample_order import rank_batches
+from structlearn.hpc.data.loading.batch_loader import rank_batches
 from structlearn.hpc.machine.launcher import detect_launch
 
 if TYPE_CHECKING:

@@ -12,9 +12,8 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from structlearn.hpc.auto_exchange.device_timing import low_rank_size, measure_codecs
 from structlearn.hpc.auto_exchange.link_timing import measure_detours, measure_link
-from structlearn.hpc.auto_exchange.step_timing import measure_workload
+from structlearn.hpc.auto_exchange.step_timing import low_rank_size, measure_codecs, measure_workload
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import allowed_candidates

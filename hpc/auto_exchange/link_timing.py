@@ -6,7 +6,7 @@ from typing import Final
 
 import torch
 
-from structlearn.hpc.auto_exchange.device_timing import wait_for_device
+from structlearn.hpc.auto_exchange.step_timing import wait_for_device
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.exchange_choice.throughput_model import Link, allreduce_bytes

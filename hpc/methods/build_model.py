@@ -1,4 +1,7 @@
-"""Build the configured model: a built-in one, or one from a user's function."""
+"""Build the configured model: a built-in one, or one from a user's function.
+
+Its initialization (``model.initialisation``) is identical on all ranks.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -11,13 +14,22 @@ from torch import nn
 
 from structlearn import models
 from structlearn.arguments.spellings import released_value
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.processes_adapter import RankProcesses
+from structlearn.hpc.config.checks.model_checks import overwritten_init_problems
 from structlearn.hpc.config.checks.pretrained_checks import SAFETENSORS
+from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import NON_BUILDER_KEYS, CustomModel, ModelConfig
 from structlearn.hpc.config.shadowed_options import takes_option
 from structlearn.hpc.config.user_code import call_user_function, load_user_function
+from structlearn.hpc.data import BatchLoader, DataSet
+from structlearn.hpc.data.calibration_batch import calibration_inputs
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.methods.optim.name_patterns import matches_any, names_by_parameter
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.initialisation import STARTS, scale_residuals
+from structlearn.initialisation import STARTS, initialise, scale_residuals
+from structlearn.initialisation.residual_scaling import unfold_residuals
+from structlearn.models.activations import activation_layer
 from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.structure import Plan, Structure
 from structlearn.torch_utils.restore_state import current_device, preserve_rng_state, seed_generators
@@ -220,3 +232,40 @@ def apply_saved_plan(structure: Structure, plan: Plan) -> None:
     """Prune a new model as a training did. That may have fixed some sets of a block, which its plan does not name."""
     removed = [name for name, block in structure.blocks.items() if any(plan.keep.get(one) == () for one in block.sets)]
     structure.apply(Plan({**plan.keep, **structure.without_blocks(removed).keep}))
+
+
+def init_weights(config: Config, network: nn.Module, dataset: DataSet, loader: BatchLoader, comm: Communicator) -> None:
+    """Initialize a new model as configured. Collective.
+
+    Every rank draws the weights, so that all ranks hit the same errors. Then all take the weights of rank 0, because
+    data-dependent and orthogonal initializations round differently on different CPUs.
+
+    Args:
+        config: the run.
+        network: the model on the host, with any pretrained weights loaded, before methods change it.
+        dataset: the run's samples.
+        loader: their loader.
+        comm: the ranks.
+
+    Raises:
+        ConfigError: the initialization does not fit the model, or the run would overwrite it.
+    """
+    model, name, weights = config.model, init_name(config.model), pretrained_path(config.model)
+    if weights is not None:
+        unfold_residuals(network)
+    if name is None:
+        return
+    loads = isinstance(model, CustomModel) and any(map(model.options.get, ("weights", "pretrained")))  # by itself
+    if problems := list(overwritten_init_problems(config, name, trained=loads or weights is not None)):
+        raise ConfigError(problems)
+    needs = STARTS[name]
+    batch = calibration_inputs(dataset, loader, config.seed) if "batch" in needs else None
+    activation = (
+        None if isinstance(model, CustomModel) or "activation" not in needs else activation_layer(model.activation)
+    )
+    try:
+        with seeded_global_rngs(seed_for(config.seed, "init", 2)):
+            initialise(network, name, batch, activation=activation)
+    except ValueError as error:
+        raise ConfigError(f"model.initialisation: got {name}, but {error}") from error
+    RankProcesses(comm, "hear the initial weights").align(network)

@@ -1,4 +1,7 @@
-"""Build the training core of a run: its model with the configured methods, as ``structlearn.prepare`` does."""
+"""Build the training core of a run: its model with the configured methods, as ``structlearn.prepare`` does.
+
+Stochastic weight averaging differs: a run schedules its start.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -26,15 +29,39 @@ from structlearn.hpc.methods.build_optimizer import load_optimizer_method
 from structlearn.hpc.methods.module_modes import enter_training_mode
 from structlearn.hpc.methods.optim.freezing import check_head_is_trained, freeze_parameters
 from structlearn.hpc.methods.sparsity_levels import MaskFromFile
-from structlearn.hpc.methods.weight_averaging import RunSwa
 from structlearn.hpc.run_folder import is_resumable
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.method import Method, Setting, Task
+from structlearn.methods.swa import UniformAverage
 from structlearn.models.lstm import Recurrent
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 from structlearn.tasks.model_call import ModelCall
 from structlearn.training import IncompatibleMethodError
 from structlearn.training.core import TrainingCore
+
+
+class RunSwaAverage(UniformAverage):
+    """The SWA average of a run. Its start follows from the run's progress, so epochs, batches and ranks may change."""
+
+    is_due = False
+
+    def schedule_start(self, wait: int, *, due: bool) -> None:
+        """Start after ``wait`` more steps. Discard an average that started too early, because epochs were added."""
+        if wait > 0 and self.steps:
+            self.restart(0)
+        self.wait, self.is_due = max(wait, 0), due
+
+
+class RunSwa(Method):
+    """The method of the key ``swa``."""
+
+    name = "swa"
+    last = True
+    averages_weights = True
+
+    def act(self, model: nn.Module, setting: Setting) -> RunSwaAverage:
+        """Return an average whose start the run schedules."""
+        return RunSwaAverage(model, 0)
 
 
 def configured_methods(config: Config) -> dict[str, Method]:

@@ -14,6 +14,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
+from structlearn.hpc.methods.build_model import init_weights
 from structlearn.hpc.methods.build_optimizer import build_checked_optimizer
 from structlearn.hpc.methods.build_training import as_config_errors, begin_training, build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model
@@ -23,13 +24,12 @@ from structlearn.hpc.methods.optim.parameter_groups import UserParameters
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
-from structlearn.hpc.methods.weight_init import init_weights
-from structlearn.hpc.task.batch_notes import batch_notes
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.supervised_setup import (
     adapt_to_data,
+    batch_notes,
     constant_scores,
     loss_notes,
     trial_prediction,

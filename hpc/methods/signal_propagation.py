@@ -11,11 +11,11 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.calibration_batch import FixedBatches, calibration_inputs, saliency_batch_indices
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.methods import build_training
+from structlearn.hpc.methods.build_model import init_weights
 from structlearn.hpc.methods.model_check import check_model
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.data_inheritance import inherit_data_settings
 from structlearn.hpc.methods.sparsity_levels import as_sparsity_errors
-from structlearn.hpc.methods.weight_init import init_weights
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.initialisation import Report, report

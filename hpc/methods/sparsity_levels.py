@@ -3,18 +3,24 @@
 The levels of a lottery ticket depend on each other, so they are epochs of one run rather than separate runs. So are
 several sizes. A level starts before its first epoch, not after the last epoch of the previous level. The checkpoint
 between two levels thus holds the trained model, and any number of ranks can resume from it.
+
+A mask file, such as ``masks/level-00.safetensors``, has one boolean tensor per layer.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from torch import Tensor
+
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.config.sections.pruning import MaskFile
-from structlearn.hpc.files import mask_files
-from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.locks.fence import confirm_ownership
+from structlearn.hpc.run_folder import MASKS_DIR
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.methods.method import Setting
 from structlearn.methods.options import section
 from structlearn.sparse import Given, Sparsifier, Ticket
@@ -28,9 +34,7 @@ class MaskFromFile(MaskFile):
 
     def sparsifier(self, structure: Structure, setting: Setting, seed: int | None) -> Sparsifier:
         """Return a sparsifier that applies the file's masks."""
-        return Given(
-            structure, partial(mask_files.load_masks, self.file), **self._sparsifier_options(structure, setting, seed)
-        )
+        return Given(structure, partial(load_masks, self.file), **self._sparsifier_options(structure, setting, seed))
 
 
 @contextmanager
@@ -62,5 +66,29 @@ def begin_level_if_due(config: Config, training: TrainingCore, length: RunLength
         training.begin_level(step)
     is_dense = level == 0 and isinstance(sparsifier, Ticket)
     if sparsifier is not None and training.replicas.is_first and not is_dense:
-        mask_files.save_masks(Path(config.run_dir), level, sparsifier.masks.whole)
+        save_masks(Path(config.run_dir), level, sparsifier.masks.whole)
     return True
+
+
+def save_masks(run_dir: Path, level: int, masks: Mapping[str, Tensor]) -> None:
+    """Write the masks of a level. Raises RunError if that fails."""
+    from safetensors.torch import save
+
+    path = run_dir / MASKS_DIR / f"level-{level:02d}.safetensors"
+    try:
+        confirm_ownership()
+        path.parent.mkdir(exist_ok=True)
+        write_atomically(path, save(dict(masks)))
+    except OSError as error:
+        raise RunError(f"{path} could not be written ({error}); make room and start again") from error
+
+
+def load_masks(file: str) -> dict[str, Tensor]:
+    """Load the masks in a file. Raises ConfigError if it cannot be read."""
+    from safetensors import SafetensorError
+    from safetensors.torch import load_file
+
+    try:
+        return load_file(file)
+    except (SafetensorError, OSError) as error:
+        raise ConfigError(f"sparsity.file: {file} cannot be read ({error}); make the file again") from None

@@ -1,4 +1,7 @@
-"""`DistributedTraining`: what ``structlearn.prepare`` returns if a method exchanges weights between ranks."""
+"""`DistributedTraining`: what ``structlearn.prepare`` returns if a method exchanges weights between ranks.
+
+It checks `local_sgd` and `gossip` before the first step.
+"""
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
@@ -12,21 +15,23 @@ from torch.optim import Optimizer
 
 from structlearn.budget import StepPruner
 from structlearn.budget.cut_schedule import CutSchedule
+from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config.checks.distributed_checks import gossip_matrix_problems
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.own_loop.broadcasts import broadcast_model, broadcast_state, broadcast_tensors
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
-from structlearn.hpc.own_loop.option_checks import check_exchange_options, check_transport, find_difference
 from structlearn.hpc.own_loop.rank_group import RankGroup
 from structlearn.hpc.own_loop.replica import Replica, allocate_sent_state
 from structlearn.methods.exchange import ExchangeMethod
+from structlearn.methods.facts import Context
 from structlearn.methods.method import Method, Setting
 from structlearn.sparse.weight_scores import Batches
 from structlearn.torch_utils.averaging_rules import averaged_tensors, is_averaged
 from structlearn.torch_utils.example_inputs import Example
 from structlearn.training import Training
-from structlearn.training.compatibility import check_optimizer
+from structlearn.training.compatibility import check_optimizer, refuse_problems
 from structlearn.training.task_losses import Criterion
 from structlearn.training.training import Epoch
 from structlearn.training.wrappers import WrappedModel
@@ -334,3 +339,38 @@ class DistributedTraining(Training):
             broadcast_model(self.model, group.comm)
             group.steps = steps[0]
             group.open()
+
+
+def check_exchange_options(config: Config, methods: Sequence[Method], world_size: int) -> None:
+    """Raise ValueError if the exchange does not fit the ranks."""
+    context = Context(ranks=world_size)
+    name = context.label(config.exchange)
+    refuse_problems(methods, context)
+    for problem in gossip_matrix_problems(config, world_size, f"{name}: matrix"):
+        raise ValueError(problem)
+
+
+def check_transport(config: Config, comm: Communicator) -> None:
+    """Raise ValueError if the launcher's processes cannot send messages to single ranks."""
+    if config.exchange.is_asynchronous and comm.size > 1 and not comm.has_channels:
+        raise ValueError(
+            f"{config.exchange.name} needs MPI, but these processes were started by a launcher of torch.distributed; "
+            f"start them with mpiexec or srun, or use methods.local_sgd(...)"
+        )
+
+
+def find_difference(config: Config, methods: Sequence[Method], model: nn.Module, comm: Communicator) -> str:
+    """Return how the ranks' methods or tensors differ, as an error message; empty if they do not. Collective."""
+    tensors = (*model.named_parameters(), *model.named_buffers())
+    mine: list[Any] = [
+        repr(config.exchange),
+        f"the methods {', '.join(each.name for each in methods)}",
+        *(f"{name} of shape {tuple(each.shape)} in {each.dtype}" for name, each in tensors),
+        "no further tensor",
+    ]
+    first = comm.all_gather(mine if comm.rank == 0 else None, "compare the models")[0]
+    difference = next(([own, other] for own, other in zip(mine, first, strict=False) if own != other), None)
+    for rank, found in enumerate(comm.all_gather(difference, "compare the models")):
+        if found:
+            return f"rank {rank} has {found[0]}, where rank 0 has {found[1]}; all ranks need the same model and methods"
+    return ""

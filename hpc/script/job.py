@@ -213,8 +213,7 @@ class Job:
         self._write_checkpoint(self.run_dir, state)
 
     def _write_checkpoint(self, run_dir: Path, state: Mapping[str, Any]) -> None:
-        from structlearn.hpc.script.checkpoints import save_checkpoint
-        from structlearn.hpc.script.script_state import get_rng_states
+        from structlearn.hpc.script.checkpoints import get_rng_states, save_checkpoint
 
         log = self._rows.state_dict() if self.rank == 0 else None
         states, notes = self._objects.state_dict(state)
@@ -241,9 +240,8 @@ class Job:
         """
         if self.run_dir is None:
             return state
-        from structlearn.hpc.script.checkpoints import load_checkpoint
+        from structlearn.hpc.script.checkpoints import load_checkpoint, set_rng_states
         from structlearn.hpc.script.script_objects import is_restorable, restore
-        from structlearn.hpc.script.script_state import set_rng_states
 
         self._listen()
         self._objects.remember(state)

@@ -51,12 +51,12 @@ import torch
 
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.files.record import Record
+from structlearn.hpc.methods.build_training import RunSwaAverage
 from structlearn.hpc.methods.final_model import selected_plan_of
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping, initial_groups
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.size_counter import SizeCounter
 from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states
-from structlearn.hpc.methods.weight_averaging import RunSwaAverage
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.training_state import split_training_state
 from structlearn.hpc.task.loss_buffer import LossBuffer

@@ -1,14 +1,22 @@
-"""``structlearn forecast``: predict the throughput of sync, persyn and gossip, and recommend one of them."""
+"""``structlearn forecast``: predict the throughput of sync, persyn and gossip, and recommend one of them.
+
+The model size and the step time may come from a run's record.
+"""
 
 import json
+import math
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from pathlib import Path
+from statistics import NormalDist, median
 from typing import Any, Final
 
 from structlearn.hpc.config.exchange_choice.candidates import MAX_COST
 from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload, push_rate
+from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
+from structlearn.hpc.run_folder import RECORD_FILE
 from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.forecast.recommendation import (
@@ -24,13 +32,18 @@ from structlearn.jobs.forecast.recommendation import (
     describe_workload,
     workload_of,
 )
-from structlearn.jobs.forecast.run_profile import MAX_SPREAD, read_workload
 
+MAX_SPREAD: Final = 0.5
+"""Largest relative spread of step times that a normal distribution can represent."""
 _ALLOWED_RANGES: Final[dict[str, tuple[float, float]]] = {
     "latency_us": (0, 10**7), "bandwidth_gb": (0.0001, 10**4), "ranks_per_node": (1, 4096), "ranks": (2, 2**20),
     "parameters": (1, 10**13), "step_ms": (0.001, 10**8), "spread": (0, MAX_SPREAD), "slowest": (1, 1000),
     "layers": (1, 10**6), "tau": (1, 10**5), "bucket_mb": (0.001, 10**6),
 }  # fmt: skip
+_PHASES: Final = ("data", "forward", "backward", "optimizer")
+_MIN_EPOCHS_FOR_SPREAD: Final = 5
+"""Minimum number of epochs for estimating the spread."""
+_ADVICE: Final = "give the folder of a run that has trained an epoch, or --parameters and --step-ms in its place"
 
 
 @dataclass(frozen=True)
@@ -113,3 +126,37 @@ def print_forecast(forecast: Forecast, figure: Path | None, *, as_json: bool) ->
         lines.append(f"Gossip sends only {100 * sent:.2g} % of its pushes: a message is in flight for several steps.")
     lines += [CAUTION, f"figure: {figure}" if figure else "--out FILE.png draws it."]
     print_line("\n".join(lines), sys.stdout)
+
+
+def read_workload(run: Path) -> dict[str, Any]:
+    """Return the `Workload` fields that a run's folder or record provides: parameters, step_s, and possibly spread.
+
+    Only epochs with the final model size are used, except the first of them, which is warm-up. A record has no times of
+    single steps, so their spread is inferred from the differences between consecutive epochs. Medians keep epochs that
+    were resumed halfway from distorting the result.
+
+    Raises:
+        ConfigError: there is no record with a completed epoch.
+    """
+    file = run / RECORD_FILE if run.is_dir() else run
+    if not file.is_file():
+        raise ConfigError(f"{file}: no such file; {_ADVICE}")
+    try:
+        with open_unlocked(file) as record:
+            sizes, ends = (record["epochs"][name][()].tolist() for name in ("parameters", "step"))
+            seconds = map(sum, zip(*(record["profile"][name][()].tolist() for name in _PHASES), strict=True))
+        epochs = [
+            (end - start, took / (end - start))
+            for size, (start, end), took in zip(sizes, pairwise([0, *ends]), seconds, strict=False)
+            if size == sizes[-1] and end > start and 0 < took < math.inf
+        ]
+    except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:  # h5py's errors for a damaged file
+        raise ConfigError(f"{file}: not the record of a run ({' '.join(str(error).split())}); {_ADVICE}") from None
+    if not epochs:
+        raise ConfigError(f"{file}: no epoch has finished; {_ADVICE}")
+    steps, times = zip(*epochs[1:] or epochs, strict=True)
+    found = {"parameters": sizes[-1], "step_s": median(times)}
+    if len(times) >= _MIN_EPOCHS_FOR_SPREAD:
+        deviation = median(abs(b - a) for a, b in pairwise(times)) / NormalDist(sigma=math.sqrt(2)).inv_cdf(0.75)
+        found["spread"] = min(MAX_SPREAD, deviation * math.sqrt(median(steps)) / median(times))
+    return found

@@ -11,9 +11,9 @@ import transformers
 from transformers.trainer import TRAINER_STATE_NAME
 
 from structlearn.hpc.run_folder import RESUME_DIR
+from structlearn.hpc.script.checkpoints import get_rng_states, set_rng_states
 from structlearn.hpc.script.job import job
 from structlearn.hpc.script.row_writer import is_scalar
-from structlearn.hpc.script.script_state import get_rng_states, set_rng_states
 
 OLD_TRANSFORMERS: Final = (
     f"structlearn.huggingface needs transformers 4.51 or newer, and {transformers.__version__} is installed; run "

@@ -10,12 +10,12 @@ from structlearn.hpc.config.checks.distributed_checks import (
     fault_tolerance_problems,
     gossip_matrix_problems,
 )
+from structlearn.hpc.config.checks.method_checks import penalty_problems, regularizer_problems
 from structlearn.hpc.config.checks.metric_checks import metric_problems, monitor_problems
 from structlearn.hpc.config.checks.model_checks import architecture_problems, init_problems
 from structlearn.hpc.config.checks.optimizer_checks import optimizer_problems, precision_problems
 from structlearn.hpc.config.checks.pretrained_checks import pretrained_problems, teacher_problems
 from structlearn.hpc.config.checks.pruning_checks import unit_pruning_problems
-from structlearn.hpc.config.checks.regularization_checks import penalty_problems, regularizer_problems
 from structlearn.hpc.config.checks.training_checks import combination_problems, evaluation_problems
 from structlearn.hpc.config.exchange_choice.candidates import CANDIDATES, Candidate
 from structlearn.hpc.config.frozen_config import check_run_folder

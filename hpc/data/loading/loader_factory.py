@@ -12,8 +12,7 @@ from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.data.dataset import DataSet, TensorSamples
 from structlearn.hpc.data.loading.batch_loader import BatchLoader
 from structlearn.hpc.data.loading.in_memory import InMemoryLoader
-from structlearn.hpc.data.loading.prefetching_loader import PrefetchingLoader
-from structlearn.hpc.data.loading.stream_loader import StreamLoader
+from structlearn.hpc.data.loading.prefetching_loader import PrefetchingLoader, StreamLoader
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.tasks.batch_tree import iter_tensors
 

@@ -1,19 +1,36 @@
-"""The loader for samples that are read lazily. Threads of the rank read them ahead of the step."""
+"""The loaders for lazily read samples and for a training stream. Threads of the rank read ahead of the step.
+
+A step takes the next ``world_size * accumulate * batch_size`` positions of the stream, and rank r the r-th slice of
+them, as in ``batch_loader.py``. Passes follow each other without a gap, so no rank ever runs out of samples.
+
+Rejected: a shard of the stream for each rank. It saves reading, but the batches would depend on the number of ranks,
+and shards of unequal length would need a message in every step to agree on the end.
+"""
 
 import math
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from typing import Literal, cast
+from functools import cached_property, partial
+from itertools import count
+from typing import Literal, Self, cast
 
 import numpy as np
 import torch
 
 from structlearn.hpc.data.dataset import DataSet, PartName
 from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples
-from structlearn.hpc.data.loading.batch_loader import Batch, BatchLoader
-from structlearn.hpc.data.reading.prefetch import DeviceCopier, read_ahead
+from structlearn.hpc.data.loading.batch_loader import BatchLoader
+from structlearn.hpc.data.reading.prefetch import DeviceCopier, read_ahead, start_reading
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.hpc.data.trees.stream import PassStart, StreamCursor, StreamSamples
+from structlearn.hpc.data.trees.tree_samples import TreeSamples
+from structlearn.tasks.batch_tree import Batch
+from structlearn.torch_utils.seeding import seed_for
+
+_COLLATE_KEY = 3
+"""Key of the collate function's seeds. Those below it seed the streams of the three parts."""
+_Read = tuple[Batch, PassStart]
 
 
 class PrefetchingLoader(BatchLoader):
@@ -93,3 +110,109 @@ class PrefetchingLoader(BatchLoader):
     ) -> Generator[Batch, None, None]:
         started = (samples.start_batch(index, epoch, self._threads, self._format) for index in batches)
         return read_ahead(started, self._threads, self._ahead)
+
+
+class _Feed:
+    """An open stream, and the batches that are being read ahead from it."""
+
+    def __init__(self, samples: StreamSamples) -> None:
+        self.cursor = StreamCursor(samples)
+        self.batches: Generator[_Read, None, None] | None = None
+        self.next_number: int | None = None
+        """Number of the batch that `batches` yields next; None: they cannot be continued."""
+
+
+class StreamLoader(PrefetchingLoader):
+    """Load batches of ``StreamSamples``. The arguments are those of ``PrefetchingLoader``."""
+
+    _offset = 0
+    """The position at step 0. It is not 0 after a resume with a global batch of another size."""
+    _last_pass = PassStart()
+    """The pass of the batch that was used last."""
+
+    @property
+    def _train(self) -> StreamSamples:
+        return cast("StreamSamples", self._parts["train"])
+
+    @cached_property
+    def _head(self) -> TreeSamples:
+        return TreeSamples.of(self._train.head, "train", self._train.batcher)
+
+    @cached_property
+    def _feed(self) -> _Feed:
+        """The stream that training reads. It stays open from one call of `training_batches` to the next."""
+        return _Feed(self._train)
+
+    @property
+    def _global_batch(self) -> int:
+        return self._batch_size * self._accumulation_steps * self._world_size
+
+    def for_rank(self, rank: int | None, world_size: int) -> Self:
+        """Return a loader for another rank and world size, which opens the stream for itself."""
+        other = super().for_rank(rank, world_size)
+        vars(other).pop("_feed", None)
+        return other
+
+    def state_dict(self, step: int) -> dict[str, int]:
+        """Return the position after `step` steps, and the start of a pass before it."""
+        number, start = self._last_pass
+        return {"position": self._offset + step * self._global_batch, "pass": number, "pass_start": start}
+
+    def load_state_dict(self, state: Mapping[str, int], step: int) -> None:
+        """Let step `step` continue at a saved position, whatever the size of the global batch was."""
+        self._offset = state["position"] - step * self._global_batch
+        self._last_pass = PassStart(state["pass"], state["pass_start"])
+        self._feed.next_number = None
+
+    def training_batches(self, step: int) -> Iterator[Batch]:
+        """Yield this rank's training batches endlessly, skipping the first ``step`` steps."""
+        feed = self._feed
+        for number in count(step * self._accumulation_steps):
+            if feed.batches is None or feed.next_number != number:
+                if feed.batches is not None:
+                    feed.batches.close()
+                # A copy without the feed reads them: a reference cycle would keep the threads and the stream alive.
+                twin = self.for_rank(self._rank, self._world_size)
+                feed.batches = twin._read_stream(feed.cursor, count(number), self._last_pass)  # noqa: SLF001
+            feed.next_number = None  # an error ends the generator
+            batch, self._last_pass = next(feed.batches)
+            feed.next_number = number + 1
+            yield batch
+
+    def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
+        """Return the epoch's training batches from step ``start`` on, from an iterator of their own."""
+        per_epoch = self.steps_per_epoch * self._accumulation_steps
+        numbers = range(epoch * per_epoch + start * self._accumulation_steps, (epoch + 1) * per_epoch)
+        return (batch for batch, _ in self._read_stream(StreamCursor(self._train), numbers, PassStart()))
+
+    def indexed_batches(self, batches: Sequence[Indices]) -> Iterator[Batch]:
+        """Return batches of the stream's first samples. The indices are taken modulo the number of those."""
+        return self._read_batches(self._head, (index % len(self._head) for index in batches), None)
+
+    def first_batch(self) -> Batch:
+        """Return a batch of the stream's first samples, without opening it."""
+        return next(self.indexed_batches([np.arange(self._batch_size)]))
+
+    def _position(self, number: int) -> int:
+        """Return the position of this rank's batch with this number, counted from the start of the run."""
+        assert self._rank is not None, "a rank that does not train has no batches"
+        step, within = divmod(number, self._accumulation_steps)
+        first = step * self._global_batch
+        first += self._offset if first + self._offset >= 0 else 0  # below 0 where a lottery ticket starts again
+        return first + (self._rank * self._accumulation_steps + within) * self._batch_size
+
+    def _read_stream(
+        self, cursor: StreamCursor, numbers: Iterable[int], known: PassStart
+    ) -> Generator[_Read, None, None]:
+        """Yield the batches with these numbers on the device, each with the pass of its last sample."""
+        tasks = (partial(self._read, cursor, self._position(number), known) for number in numbers)
+        started = (start_reading(task, self._threads, self._format.device) for task in tasks)
+        with closing(self._copier.to_device(read_ahead(started, self._threads, self._ahead))) as on_device:
+            for batch, last_pass in on_device:
+                yield self._head.finish_batch(batch, self._format, training=True), last_pass
+
+    def _read(self, cursor: StreamCursor, position: int, known: PassStart) -> _Read:
+        batcher = self._train.batcher
+        samples, last_pass = cursor.read(position, self._batch_size, known)
+        draw = seed_for(batcher.seed, "data", _COLLATE_KEY, position)
+        return batcher.make_batch(samples, draw, f"the batch at sample {position} of the stream"), last_pass

@@ -27,14 +27,15 @@ from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import Batcher, given_targets, sole_input
-from structlearn.hpc.data.trees.class_numbering import RENUMBERED_KEY, number_classes
 from structlearn.hpc.data.trees.pair_samples import PairSamples
 from structlearn.hpc.data.trees.stream import StreamSamples, UserStream, is_stream
 from structlearn.hpc.data.trees.stream_split import ReadLimits, read_evaluation_stream
 from structlearn.hpc.data.trees.targets import (
+    RENUMBERED_KEY,
     TRIAL_SAMPLES,
     Part,
     declared_classes,
+    number_classes,
     pair_targets,
     read_batches,
     scan_pairs,

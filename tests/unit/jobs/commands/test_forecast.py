@@ -14,8 +14,8 @@ import pytest
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.cli import app
+from structlearn.jobs.commands.forecast import read_workload
 from structlearn.jobs.doctor import network_benchmark
-from structlearn.jobs.forecast.run_profile import read_workload
 
 LINK = "--latency-us 2 --bandwidth-gb 12"
 WHOLE = f"{LINK} --parameters 1000000 --step-ms 50"

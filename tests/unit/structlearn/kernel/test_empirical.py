@@ -10,7 +10,7 @@ from torch import nn
 
 from structlearn import models
 from structlearn.kernel import MatrixFree, empirical, empirical_kernel
-from structlearn.kernel.linear_fast_path import find_fast_path_layers
+from structlearn.kernel.empirical import find_fast_path_layers
 from structlearn.kernel.per_sample_function import PerSampleFunction
 from structlearn.sparse import sparsify
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from structlearn.hpc.data.loading.crop_and_flip import crop_and_flip, draw_crops_and_flips
+from structlearn.hpc.data.loading.in_memory import crop_and_flip, draw_crops_and_flips
 
 
 def slowly(images: Tensor, pad: int, changes: Tensor) -> Tensor:

@@ -12,9 +12,8 @@ from devices import DEVICE
 from structlearn.hpc.config.sections.data import Augment, DataConfig, ImageFiles, Tabular, TextFiles
 from structlearn.hpc.data.dataset import DataSet, TensorSamples
 from structlearn.hpc.data.loading import in_memory as module
-from structlearn.hpc.data.loading.crop_and_flip import crop_and_flip, draw_crops_and_flips
-from structlearn.hpc.data.loading.in_memory import Batch, InMemoryLoader
-from structlearn.hpc.data.loading.sample_order import rank_batches
+from structlearn.hpc.data.loading.batch_loader import rank_batches
+from structlearn.hpc.data.loading.in_memory import Batch, InMemoryLoader, crop_and_flip, draw_crops_and_flips
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.seeding import make_generator
 

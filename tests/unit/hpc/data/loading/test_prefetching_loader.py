@@ -13,8 +13,8 @@ from devices import DEVICE
 
 from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.lazy_samples import RawBatch
+from structlearn.hpc.data.loading.batch_loader import rank_batches
 from structlearn.hpc.data.loading.prefetching_loader import PrefetchingLoader
-from structlearn.hpc.data.loading.sample_order import rank_batches
 from structlearn.hpc.data.reading.prefetch import PendingBatch
 from structlearn.hpc.runtime.errors import RunError
 

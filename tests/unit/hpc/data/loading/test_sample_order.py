@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from structlearn.hpc.config.data_files.split_sizes import steps_per_epoch
-from structlearn.hpc.data.loading.sample_order import (
+from structlearn.hpc.data.loading.batch_loader import (
     MIN_STRETCH_SAMPLES,
     evaluation_shard,
     evaluation_stretches,

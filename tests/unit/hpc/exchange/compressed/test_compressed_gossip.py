@@ -11,8 +11,7 @@ from torch import nn
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
 from structlearn.hpc.exchange.compressed import gossip
-from structlearn.hpc.exchange.compressed.gossip import LastStep
-from structlearn.hpc.exchange.compressed.neighbors import OfferSchedule, neighbors_of
+from structlearn.hpc.exchange.compressed.gossip import LastStep, OfferSchedule, neighbors_of
 from structlearn.hpc.exchange.messages import message_format
 from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
 from tests.support import channel

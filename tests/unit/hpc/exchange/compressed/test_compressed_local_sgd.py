@@ -11,7 +11,7 @@ from torch.nn.utils import parameters_to_vector
 from structlearn.hpc.config.checks.method_checks import method_problems
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.exchange import PauseSchedule, build_exchange
-from structlearn.hpc.exchange.compressed import compressed_mean
+from structlearn.hpc.exchange.compressed import local_sgd
 from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.exchange.messages import flat_weights
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
@@ -113,7 +113,7 @@ def test_the_ranks_follow_the_algorithm_written_by_hand(size, tau, compress, del
 @pytest.mark.parametrize("compress", list(CODECS))
 def test_all_progress_arrives_in_the_end_and_the_anchors_have_the_same_bits(size, compress, monkeypatch):
     monkeypatch.setattr(flat_weights, "BUCKET_NUMEL", 1000)  # two buckets, both padded
-    monkeypatch.setattr(compressed_mean, "BUCKET_NUMEL", 1000)
+    monkeypatch.setattr(local_sgd, "BUCKET_NUMEL", 1000)
     ranks = together(size, lambda comm: Rank(comm, tau=1, compress=compress).train(6).train(40, scale=0))
     expected = vector(net()) + sum(each.made for each in ranks) / size
     anchors = [each.exchange.state_dict()["outer"]["anchor"] for each in ranks]
