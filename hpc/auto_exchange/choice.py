@@ -3,19 +3,24 @@
 A choice is plain data: ``exchange`` has the name and the keys of the section, ``label`` and ``reason`` put it into
 words, and ``measured`` has the numbers behind it. It is empty for a run that has not chosen. Checkpoints and the record
 hold it. So does a file of its own, which is there before the first checkpoint, and is quicker to read.
+
+The link between the ranks is measured by the all-reduces that training uses.
 """
 
 import json
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 from time import perf_counter
-from typing import Any
+from typing import Any, Final
 
-from structlearn.hpc.auto_exchange.link_timing import measure_detours, measure_link
-from structlearn.hpc.auto_exchange.step_timing import low_rank_size, measure_codecs, measure_workload
+import torch
+
+from structlearn.hpc.auto_exchange.step_timing import low_rank_size, measure_codecs, measure_workload, wait_for_device
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.checks.all_checks import allowed_candidates
 from structlearn.hpc.config.exchange_choice.candidates import (
     MAX_COST,
@@ -24,7 +29,7 @@ from structlearn.hpc.config.exchange_choice.candidates import (
     recommend_exchange,
     waiting_cost,
 )
-from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload
+from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload, allreduce_bytes
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import AutoExchange
@@ -36,6 +41,16 @@ from structlearn.hpc.run_folder import CHECKPOINTS_DIR, EXCHANGE_FILE, has_resul
 from structlearn.hpc.runtime.errors import RunError
 
 Choice = dict[str, Any]
+LABEL: Final = "measure the link (exchange.name: auto)"
+TIME_LIMIT_S: Final = 0.5
+"""No further message is sent after this time, once one has been long enough to show the bandwidth."""
+_FIRST_BYTES: Final = 2**14
+_GENTLE_BYTES: Final = 2**20
+"""Messages grow slowly up to this size, so that the one that exhausts a token bucket overshoots it by little."""
+_LARGEST_BYTES: Final = {"cpu": 2**23, "cuda": 2**27}
+_LONG_S: Final = 0.005
+"""A message that takes this long, beyond the latency, shows the bandwidth."""
+_REPEATS: Final = 3
 
 
 def earlier_choice(config: Config, comm: Communicator) -> Choice:
@@ -141,3 +156,54 @@ def _candidates(config: Config, comm: Communicator) -> list[Candidate]:
 def _is_allowed(choice: Choice, candidates: list[Candidate]) -> bool:
     name, compress = choice["exchange"]["name"], choice["exchange"].get("compress", "none")
     return any((each.name, each.compress) == (name, compress) for each in candidates)
+
+
+def measure_link(comm: Communicator, device: torch.device) -> Link:
+    """Return the link between the ranks, the same on all of them. Collective.
+
+    Short messages give the latency. Then messages grow until three in a row are long, or have the largest size, and the
+    median of these gives the bandwidth. The earlier ones open TCP's window, and use up the burst that a traffic shaper
+    allows. A hiccup of a rank makes only one message long, so it does not count.
+    """
+    device = device if comm.supports_device(device) else torch.device("cpu")
+    largest = _LARGEST_BYTES[device.type]
+    values = torch.zeros(largest // 4, device=device)
+
+    def timed(size: float) -> float:
+        """Return the longest time of any rank for a mean of this many bytes."""
+        wait_for_device(device)
+        began = perf_counter()
+        comm.start_mean(values[: max(comm.size, int(size) // 4)], LABEL).wait()
+        wait_for_device(device)
+        return max(1, comm.start_max(round(1e9 * (perf_counter() - began)), LABEL).wait()) / 1e9
+
+    short = [timed(0)]  # the first one sets up connections, and waits for late ranks
+    while len(short) < _REPEATS or (len(short) < 3 * _REPEATS and sum(short[1:]) < _LONG_S):
+        short.append(timed(0))
+    empty_s, elapsed = min(short), sum(short[1:])
+    long_s, size, rates = max(_LONG_S, empty_s), float(_FIRST_BYTES), list[float]()
+    while len(rates) < _REPEATS and not (rates and elapsed > TIME_LIMIT_S):
+        seconds = timed(size)
+        elapsed += seconds
+        sending_s = max(seconds - empty_s, seconds / 10)
+        if sending_s >= long_s or size == largest:
+            rates.append(allreduce_bytes(size, comm.size) / sending_s)
+            size *= 1.5 * long_s / sending_s
+        else:
+            rates.clear()
+            size *= 1.5 if size < _GENTLE_BYTES and empty_s < _LONG_S / 5 else 4
+        size = min(size, largest)
+    return Link(empty_s / 2, median(rates), allreduce_s=empty_s)
+
+
+def measure_detours(comm: Communicator) -> dict[str, Link]:
+    """Return the link between the hosts, for the strategies that take it although all-reduces do not. Collective.
+
+    Gossip always goes through MPI and the host. So does compressed local SGD, unless NCCL or gloo carries it.
+    """
+    cpu = torch.device("cpu")
+    if isinstance(comm, TorchCommunicator) and comm.has_channels:
+        return {"gossip": measure_link(comm.host, cpu)}
+    if comm.device_pointers:
+        return dict.fromkeys(("gossip", "persyn"), measure_link(comm, cpu))
+    return {}

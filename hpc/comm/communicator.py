@@ -133,7 +133,7 @@ class Communicator(ABC):
     has_channels = False
     """Whether :meth:`open_channel` works: only with MPI."""
     device_pointers = False
-    """Whether sums and means accept CUDA tensors; False until ``cuda_aware_mpi.py`` has tested it."""
+    """Whether sums and means accept CUDA tensors; False until ``backend_selection.py`` has tested it."""
     _deadline_s = math.inf
 
     def cuda_aware(self) -> bool:

@@ -19,8 +19,7 @@ import numpy as np
 from structlearn.hpc.comm.allreduce import BruckMean, PairwiseMean, should_use_bruck
 from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
 from structlearn.hpc.comm.deadlines import rank_timeout
-from structlearn.hpc.comm.large_counts import split_for_mpi, start_large_message
-from structlearn.hpc.comm.transfer import MpiAllToAll
+from structlearn.hpc.comm.transfer import MpiAllToAll, split_for_mpi, start_large_message
 from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi, usable_cores
 from structlearn.hpc.runtime.errors import ConfigError
 

@@ -18,11 +18,10 @@ from structlearn.hpc.config.default_sets import (
     latest_defaults_version,
     restore_earlier_defaults,
 )
-from structlearn.hpc.config.derived_defaults import UNTIL_EPOCH_KEY, apply_derived_defaults
+from structlearn.hpc.config.derived_defaults import STEM_KEY, UNTIL_EPOCH_KEY, apply_derived_defaults
 from structlearn.hpc.config.dotted_keys import flatten_keys, replace_dotted_key
 from structlearn.hpc.config.error_messages import explain_validation_error
 from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
-from structlearn.hpc.config.pretrained_stem import STEM_KEY
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY

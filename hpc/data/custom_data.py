@@ -1,18 +1,31 @@
-"""Custom data: call the user's function (``data.name: "module:function"``), and read its result as pairs or trees."""
+"""Custom data: call the user's function (``data.name: "module:function"``), and read its result as pairs or trees.
 
-from collections.abc import Mapping
+Pairs that it returns as two arrays stay in memory.
+"""
+
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
 from torch import Tensor
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.user_code import call_user_function
-from structlearn.hpc.data.custom.arrays import is_array
-from structlearn.hpc.data.custom.user_function import RETURN_ADVICE, is_array_pair, pair_or_dataset, read_arrays
-from structlearn.hpc.data.dataset import PartName, RawDataset
+from structlearn.hpc.data.custom.arrays import (
+    Array,
+    check_parts_match,
+    column_names,
+    is_array,
+    select_columns,
+    to_array,
+    to_input_tensor,
+)
+from structlearn.hpc.data.custom.class_names import encode_classes
+from structlearn.hpc.data.custom.target_encoding import TargetEncoding, infer_task, largest_token
+from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
+from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.trees.columns import Columns, is_columns
@@ -27,6 +40,10 @@ PART_NAMES: Final[Mapping[str, PartName]] = {
     "train": "train", "valid": "valid", "val": "valid", "validation": "valid", "test": "test",
 }  # fmt: skip
 """The names that a function may give to the parts, mapped to the canonical ones."""
+RETURN_ADVICE: Final = (
+    "return (inputs, targets), an object with a length and samples by index, an IterableDataset, a dict of columns, "
+    "or a dict of these with the keys train, valid and test"
+)
 
 
 def read_custom_data(
@@ -114,3 +131,103 @@ def _tree_dataset(result: Any, name: str, part: PartName) -> Any:
     if not len(result):
         raise ConfigError(f"{name} returned no samples for {part!r}; give some, or leave it out")
     return result
+
+
+def is_array_pair(result: Any) -> bool:
+    """Return whether a part is an array of inputs and one of targets."""
+    return isinstance(result, tuple | list) and len(result) == 2 and all(map(is_array, result))
+
+
+def read_arrays(config: CustomData, parts: Mapping[PartName, Any], name: str, prior: PriorTraining) -> RawDataset:
+    """Return the samples of parts that are an array of inputs and one of targets each."""
+    pairs = {part: pair_or_dataset(given, f"{name} returned", part) for part, given in parts.items()}
+    order, order_notes = _inherited_order(column_names(pairs["train"][0]), prior.pretrained_metadata)
+    found, targets, details = _convert_arrays(pairs, name, prior.evaluated or {"input_names": order})
+    task = config.task
+    if task == "auto":
+        task = infer_task([targets["train"]], found["train"], f"the targets of {config.name}")
+    encoding = TargetEncoding(task, is_strict=True, input_axes=found["train"].dim())
+    targets = {part: encoding.check(given, f"{name}: the targets of {part!r}") for part, given in targets.items()}
+    if task == "classification":
+        encoding, encoded = encode_classes(encoding, parts, targets, name, prior, config)
+    else:
+        scans, size = {}, targets["train"].shape[1:]
+        for part, checked in targets.items():
+            if task == "segmentation" and checked.shape[1:] != size:
+                raise ConfigError(
+                    f"{name} returned masks of {checked.shape[1:]} for {part!r}, but {size} for 'train'; make them "
+                    f"alike"
+                )
+            scans[part] = replace(encoding.scan(checked, largest_token(found[part])), samples=len(checked))
+        names = tuple(details.get("target_names", ())) if task == "multilabel" else ()
+        encoding = encoding.fit(scans, names, name, prior)
+        encoded = {part: encoding.encode(checked, name) for part, checked in targets.items()}
+    samples = {part: TensorSamples(found[part], encoded[part]) for part in found}
+    notes, details = encoding.notes + order_notes, {**details, **encoding.details}
+    return RawDataset(
+        samples["train"], samples.get("valid"), samples.get("test"), encoding.labels, task, notes, details
+    )
+
+
+def _inherited_order(names: list[str], metadata: Mapping[str, Any]) -> tuple[list[str], tuple[str, ...]]:
+    """Return the input columns in the order that pretrained weights expect, and a note if the order changes."""
+    before = list(metadata.get("input_names") or metadata.get("columns", ()))
+    if names == before or len(names) != len(before):
+        return names, ()
+    if set(names) == set(before):
+        return before, (f"model.weights: the columns are put in the order of its training, {before[0]!r} first",)
+    new, old = next(pair for pair in zip(names, before, strict=True) if pair[0] != pair[1])
+    return names, (f"model.weights: has other columns, which are matched by position ({new!r} for {old!r})",)
+
+
+def _convert_arrays(
+    pairs: Mapping[PartName, tuple[Any, Any]], name: str, metadata: Mapping[str, Any]
+) -> tuple[dict[PartName, Tensor], dict[PartName, Array], dict[str, Any]]:
+    """Return inputs, targets and their metadata. DataFrames get the column order that was used in training."""
+    input_names = metadata.get("input_names") or column_names(pairs["train"][0])
+    target_names = metadata.get("target_names") or column_names(pairs["train"][1])
+    found, targets = {}, {}
+    for part, (given, wanted) in pairs.items():
+        of_inputs, of_targets = (f"{name}: the {kind} of {part!r}" for kind in ("inputs", "targets"))
+        found[part] = to_input_tensor(select_columns(given, input_names, of_inputs), of_inputs)
+        targets[part] = to_array(select_columns(wanted, target_names, of_targets), of_targets)
+    _check_arrays(found, targets, name)
+    names = {key: each for key, each in (("input_names", input_names), ("target_names", target_names)) if each}
+    return found, targets, names | describe_inputs(found["train"])
+
+
+def pair_or_dataset(result: Any, returned: str, part: PartName) -> Any:
+    """Return a part as a pair of arrays or as a map-style dataset. Raises ConfigError for anything else."""
+    if isinstance(result, TensorDataset) and len(result.tensors) == 2:
+        return result.tensors[0], result.tensors[1]
+    if is_array_pair(result):
+        return result[0], result[1]
+    by_index = hasattr(result, "__len__") and hasattr(result, "__getitem__")
+    if not by_index or isinstance(result, tuple | str | bytes | Mapping) or is_array(result):
+        length = f" of {len(result)}" if isinstance(result, tuple) else ""
+        hint = "; for samples without targets set data.task: custom" if is_array(result) else ""
+        if isinstance(result, DataLoader):
+            hint = (
+                "; the run makes the batches, so return the loader's dataset, and name its collate_fn in data.collate"
+            )
+        elif isinstance(result, Iterator):
+            hint = "; an iterator cannot start again, so yield the samples from an IterableDataset's __iter__"
+        raise ConfigError(f"{returned} {type(result).__name__}{length} for {part!r}; {RETURN_ADVICE}{hint}")
+    if not len(result):
+        raise ConfigError(f"{returned} no samples for {part!r}; give some, or leave it out")
+    return result
+
+
+def _check_arrays(found: Mapping[PartName, Tensor], targets: Mapping[PartName, Array], name: str) -> None:
+    """Check that parts have samples, as many targets as inputs, and samples of one shape and type."""
+    for part, values in found.items():
+        if len(values) != len(targets[part]):
+            raise ConfigError(
+                f"{name} returned {len(values)} inputs, but {len(targets[part])} targets, for {part!r}; give one "
+                f"target for each input"
+            )
+        if not values.numel() or not targets[part].size:
+            raise ConfigError(
+                f"{name} returned no samples for {part!r} {tuple(values.shape)}; give some, or leave it out"
+            )
+    check_parts_match(found, name)

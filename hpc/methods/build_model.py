@@ -1,9 +1,11 @@
 """Build the configured model: a built-in one, or one from a user's function.
 
 Its initialization (``model.initialisation``) is identical on all ranks.
+
+Each module gets its training or evaluation mode for the run, and a message reports them.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
 from importlib import import_module
@@ -32,12 +34,14 @@ from structlearn.initialisation.residual_scaling import unfold_residuals
 from structlearn.models.activations import activation_layer
 from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.structure import Plan, Structure
-from structlearn.torch_utils.restore_state import current_device, preserve_rng_state, seed_generators
+from structlearn.torch_utils.restore_state import current_device, preserve_rng_state, restore_modes, seed_generators
 from structlearn.torch_utils.seeding import seed_for
+from structlearn.torch_utils.train_eval_modes import eval_modules
 
 WIDTHS_KEY: Final = "initial_widths"
 """The entry of a run's metadata with the widths that its model was narrowed to before training, by coupled set. A run
 that prunes to a size has it even if it is empty: only the weights of runs with this entry pass their widths on."""
+_MAX_LISTED: Final = 5
 
 
 class DataSizes(Protocol):
@@ -269,3 +273,28 @@ def init_weights(config: Config, network: nn.Module, dataset: DataSet, loader: B
     except ValueError as error:
         raise ConfigError(f"model.initialisation: got {name}, but {error}") from error
     RankProcesses(comm, "hear the initial weights").align(network)
+
+
+def enter_training_mode(model: nn.Module) -> None:
+    """Put all modules of a new model in training mode, except those that the user has put in `eval()`."""
+    kept = set(eval_modules(model))
+    restore_modes({module: name not in kept for name, module in model.named_modules()})
+
+
+def describe_modes(model: nn.Module) -> list[str]:
+    """Return a message about the modules of a new model that are in evaluation mode, if there are any."""
+    kept = dict.fromkeys(eval_modules(model))
+    switched = dict.fromkeys(name for name, each in model.named_modules() if not each.training and name not in kept)
+    parts = []
+    if kept:
+        parts.append(f"in evaluation mode throughout training (no dropout, frozen statistics): {_list_outermost(kept)}")
+    if switched:
+        parts.append(f"calling train() on {_list_outermost(switched)}; it is normal for loaded models to be in eval()")
+    return [f"model: {'; '.join(parts)}"] if parts else []
+
+
+def _list_outermost(names: Collection[str]) -> str:
+    """Return a short list of the modules whose containers are not among the names."""
+    listed = [name or "the model" for name in names if not name or name.rpartition(".")[0] not in names]
+    more = f" and {len(listed) - _MAX_LISTED} more" if len(listed) > _MAX_LISTED else ""
+    return ", ".join(listed[:_MAX_LISTED]) + more

@@ -24,9 +24,8 @@ from structlearn.hpc.config.sections.pruning import MaskFile
 from structlearn.hpc.config.sections.regularization import CustomMethod
 from structlearn.hpc.config.user_code import call_user_function
 from structlearn.hpc.methods import build_model
-from structlearn.hpc.methods.build_model import DataSizes
+from structlearn.hpc.methods.build_model import DataSizes, enter_training_mode
 from structlearn.hpc.methods.build_optimizer import load_optimizer_method
-from structlearn.hpc.methods.module_modes import enter_training_mode
 from structlearn.hpc.methods.optim.freezing import check_head_is_trained, freeze_parameters
 from structlearn.hpc.methods.sparsity_levels import MaskFromFile
 from structlearn.hpc.run_folder import is_resumable

@@ -14,12 +14,11 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import FixedBatches, saliency_batch_indices
-from structlearn.hpc.methods.build_model import init_weights
+from structlearn.hpc.methods.build_model import describe_modes, init_weights
 from structlearn.hpc.methods.build_optimizer import build_checked_optimizer
 from structlearn.hpc.methods.build_training import as_config_errors, begin_training, build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model
 from structlearn.hpc.methods.model_check import check_model, example_output
-from structlearn.hpc.methods.module_modes import describe_modes
 from structlearn.hpc.methods.optim.parameter_groups import UserParameters
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths

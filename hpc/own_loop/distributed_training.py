@@ -20,10 +20,15 @@ from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.config.checks.distributed_checks import gossip_matrix_problems
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.compute import Compute
-from structlearn.hpc.own_loop.broadcasts import broadcast_model, broadcast_state, broadcast_tensors
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
 from structlearn.hpc.own_loop.rank_group import RankGroup
-from structlearn.hpc.own_loop.replica import Replica, allocate_sent_state
+from structlearn.hpc.own_loop.replica import (
+    Replica,
+    allocate_sent_state,
+    broadcast_model,
+    broadcast_state,
+    broadcast_tensors,
+)
 from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.facts import Context
 from structlearn.methods.method import Method, Setting

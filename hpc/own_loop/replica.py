@@ -1,6 +1,9 @@
-"""One rank's model in a user's loop: its exchange, its pauses, and the user's changes that all ranks must follow."""
+"""One rank's model in a user's loop: its exchange, its pauses, and the user's changes that all ranks must follow.
 
-from collections.abc import Iterator, Sequence
+Broadcasts give all ranks the weights, or the whole state, of one.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
@@ -13,11 +16,12 @@ from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
+from structlearn.hpc.comm.torch_group import as_bytes
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange import Exchange, PauseSchedule, build_exchange
 from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_state
-from structlearn.hpc.own_loop.broadcasts import broadcast_tensors
+from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
 from structlearn.hpc.own_loop.rank_group import FINISH, RankGroup
 from structlearn.methods.exchange import ExchangeMethod, gossip
@@ -241,3 +245,31 @@ class Replica(UserLoop):
                 group.steps = max(group.comm.all_gather(steps, "compare the states"))
             group.open()
         self._has_loaded_weights = steps is not None
+
+
+def broadcast_tensors(tensors: Iterable[Tensor], comm: Communicator, label: str, root: int = 0) -> None:
+    """Overwrite dense tensors with those of one rank. They pass through the host one at a time. Collective."""
+    for each in tensors if comm.size > 1 else ():
+        if each.layout != torch.strided or not each.numel():
+            continue
+        own = each.detach().to("cpu").resolve_conj().contiguous()
+        message = own.clone()
+        comm.broadcast_(as_bytes(message), label, root)
+        if not torch.equal(as_bytes(message), as_bytes(own)):  # a constant may be expanded, and cannot be written
+            each.detach().copy_(message)
+
+
+def broadcast_model(model: nn.Module, comm: Communicator) -> None:
+    """Overwrite a model's parameters and buffers with those of rank 0. Collective."""
+    broadcast_tensors([*model.parameters(), *model.buffers()], comm, "hear the weights of rank 0")
+
+
+def broadcast_state(state: Any, comm: Communicator, label: str, root: int) -> Any:
+    """Return the nested state that one rank gives, as plain values and tensors. Collective."""
+    skeleton, tensors = flatten_state(state if comm.rank == root else None)
+    layout = {name: [str(each.dtype).removeprefix("torch."), list(each.shape)] for name, each in tensors.items()}
+    skeleton, layout = comm.all_gather([skeleton, layout], label)[root]
+    if comm.rank != root:
+        tensors = {name: torch.zeros(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in layout.items()}
+    broadcast_tensors(tensors.values(), comm, label, root)
+    return unflatten_state(skeleton, tensors)

@@ -14,9 +14,8 @@ from structlearn.hpc.config.sections.custom_code import TaskSection
 from structlearn.hpc.config.user_code import call_user_function, describe_user_error
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import build_custom_loss
-from structlearn.hpc.task.custom_task import CustomTask
+from structlearn.hpc.task.custom_task import CustomTask, ModelLossTask
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
-from structlearn.hpc.task.model_loss import ModelLossTask
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.methods.method import Task as TaskKind

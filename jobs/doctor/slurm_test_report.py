@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.machine.interconnect import SLINGSHOT_ADVICE
+from structlearn.hpc.machine.cores_and_mpi import SLINGSHOT_ADVICE
 from structlearn.jobs.clusters.backends import mpi_plugin_for
 from structlearn.jobs.doctor import lock_check, network_benchmark
 from structlearn.jobs.doctor.machine_checks import Finding, gpu_findings, transport_finding

@@ -87,7 +87,7 @@ from structlearn.jobs.doctor.network_benchmark import measure_link
 if world.size == 2:
     say(locks=try_locks(Path(sys.argv[1]), world.rank, world.Barrier), link=None)
     say(link=measure_link(world))
-from structlearn.hpc.machine.interconnect import slingshot_problem
+from structlearn.hpc.machine.cores_and_mpi import slingshot_problem
 say(slingshot=slingshot_problem(MPI.Get_library_version()))
 world.Barrier()
 if "torch" in sys.modules and torch.cuda.device_count():

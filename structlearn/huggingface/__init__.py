@@ -30,7 +30,7 @@ from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import override_attribute, preserve_modes
 from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
 from structlearn.training import Training
-from structlearn.training.model_conventions import model_inputs
+from structlearn.training.prepare_model import model_inputs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

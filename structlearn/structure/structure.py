@@ -23,9 +23,8 @@ from structlearn.structure.trial_cut import skippable_blocks
 from structlearn.structure.trial_search import search
 from structlearn.structure.uncut_sizes import record_uncut_sizes
 from structlearn.structure.unreached.other_calls import Trials
-from structlearn.structure.unreached.other_uses import find_protections
+from structlearn.structure.unreached.other_uses import find_protections, trace_all_experts
 from structlearn.structure.unreached.protection import initially_protected
-from structlearn.structure.unreached.routed_experts import trace_all_experts
 from structlearn.torch_utils.example_inputs import example_arguments
 from structlearn.torch_utils.reductions import sum_except_axis, sum_squares_except_axis, upcast
 

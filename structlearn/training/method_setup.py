@@ -13,7 +13,7 @@ from structlearn.interfaces.process_group import is_distributed
 from structlearn.interfaces.step_hook import StepHook
 from structlearn.methods.method import Method
 from structlearn.regularizers import InputNoise, Regularizers, Shade
-from structlearn.regularizers.forward_check import ForwardCheck
+from structlearn.regularizers.regularizer import ForwardCheck
 from structlearn.regularizers.shadow import Shadowed
 from structlearn.torch_utils.example_inputs import call_on_copy, example_arguments, runs_on_copy
 from structlearn.torch_utils.model_traits import model_traits

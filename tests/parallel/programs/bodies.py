@@ -28,7 +28,7 @@ def sum_is_over_all_ranks(comm: Communicator) -> None:
 
 def more_than_mpi_can_count_arrives_whole(comm: Communicator) -> None:
     """With a small limit; ``large_messages.py`` has the real sizes."""
-    with patch("structlearn.hpc.comm.large_counts.MAX_COUNT", 999):
+    with patch("structlearn.hpc.comm.transfer.MAX_COUNT", 999):
         for count in (999, 1000, 1998, 20_001):
             whole = torch.arange(count, dtype=torch.float32)
             summed, mean, told = (whole + 2 * comm.rank for _ in range(3))

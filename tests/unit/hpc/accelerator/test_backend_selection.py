@@ -3,13 +3,13 @@
 import pytest
 import torch
 
-from structlearn.hpc.accelerator import backend_selection, cuda_aware_mpi
+from structlearn.hpc.accelerator import backend_selection
 from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.checks.distributed_checks import backend_problems, launcher_problems
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.machine import cores_and_mpi, interconnect
+from structlearn.hpc.machine import cores_and_mpi
 from structlearn.hpc.runtime.errors import RunError
 
 CUDA = torch.device("cuda", 0)
@@ -38,7 +38,7 @@ def machine(monkeypatch):
 
         monkeypatch.setattr(backend_selection, "device_identity", lambda _: "A")
         monkeypatch.setattr(backend_selection, "devices_mutually_visible", lambda *_: visible)
-        monkeypatch.setattr(cuda_aware_mpi, "devices_mutually_visible", lambda *_: visible)
+        monkeypatch.setattr(backend_selection, "devices_mutually_visible", lambda *_: visible)
         monkeypatch.setattr(backend_selection, "start_store", lambda *_: type("Store", (), {"deadline_s": 9}))
         monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: nccl)
         monkeypatch.setattr(TorchCommunicator, "start", start)
@@ -117,9 +117,9 @@ def test_under_rocm_mpi_is_asked_about_rocm(symbols, aware, monkeypatch):
 
 
 def test_a_wheel_on_slingshot_is_a_problem_and_the_library_of_the_site_is_none(tmp_path, monkeypatch):
-    monkeypatch.setattr(interconnect.metadata, "version", lambda _: "5.0.2")
-    assert not interconnect.slingshot_problem("MPICH Version: 5.0.2", tmp_path)
+    monkeypatch.setattr(cores_and_mpi.metadata, "version", lambda _: "5.0.2")
+    assert not cores_and_mpi.slingshot_problem("MPICH Version: 5.0.2", tmp_path)
     (tmp_path / "cxi0").touch()
-    assert "Slingshot" in interconnect.slingshot_problem("MPICH Version: 5.0.2", tmp_path)
-    assert not interconnect.slingshot_problem("MPICH Version: 4.2.3", tmp_path)
-    assert not interconnect.slingshot_problem("MPI VERSION : CRAY MPICH version 8.1.28", tmp_path)
+    assert "Slingshot" in cores_and_mpi.slingshot_problem("MPICH Version: 5.0.2", tmp_path)
+    assert not cores_and_mpi.slingshot_problem("MPICH Version: 4.2.3", tmp_path)
+    assert not cores_and_mpi.slingshot_problem("MPI VERSION : CRAY MPICH version 8.1.28", tmp_path)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from structlearn.hpc.accelerator import cuda_aware_mpi
+from structlearn.hpc.accelerator import backend_selection
 from structlearn.hpc.comm.allreduce import BruckMean, PairwiseMean, should_use_bruck
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
@@ -58,10 +58,10 @@ class Rank(SingleProcess):
 def cpu_for_cuda(monkeypatch):
     """The trial takes place on the CPU."""
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
-    monkeypatch.setattr(cuda_aware_mpi, "device_identity", lambda _: "A")
-    works = cuda_aware_mpi.device_pointers_work
+    monkeypatch.setattr(backend_selection, "device_identity", lambda _: "A")
+    works = backend_selection.device_pointers_work
     monkeypatch.setattr(
-        cuda_aware_mpi, "device_pointers_work", lambda comm, device: works(comm, CPU if device == CUDA else device)
+        backend_selection, "device_pointers_work", lambda comm, device: works(comm, CPU if device == CUDA else device)
     )
 
 
@@ -79,7 +79,7 @@ def cpu_for_cuda(monkeypatch):
 )
 def test_a_library_is_asked_then_tried_and_all_ranks_must_agree(comm, tried, allowed):
     assert not comm.device_pointers
-    cuda_aware_mpi.configure_device_pointers(Config(), comm, CUDA)
+    backend_selection.configure_device_pointers(Config(), comm, CUDA)
     assert comm.asked == 1
     assert (comm.tried > 0, comm.device_pointers) == (tried, allowed)
 
@@ -96,7 +96,7 @@ def test_a_library_is_asked_then_tried_and_all_ranks_must_agree(comm, tried, all
 )
 def test_it_is_not_even_asked_where_it_is_not_needed(config, device):
     comm = Rank()
-    cuda_aware_mpi.configure_device_pointers(config, comm, device)
+    backend_selection.configure_device_pointers(config, comm, device)
     assert (comm.asked, comm.tried, comm.device_pointers) == (0, 0, False)
 
 
@@ -104,13 +104,13 @@ def test_it_is_not_even_asked_where_it_is_not_needed(config, device):
 @pytest.mark.parametrize("exchange", [Sync(), PerSyn(tau=3), Easgd(tau=3, mode="sync")])
 def test_it_is_asked_where_somebody_waits_for_a_sum(exchange):
     comm = Rank()
-    cuda_aware_mpi.configure_device_pointers(Config(exchange=exchange), comm, CUDA)
+    backend_selection.configure_device_pointers(Config(exchange=exchange), comm, CUDA)
     assert comm.device_pointers
 
 
 def test_alone_there_is_nobody_to_hand_anything_to():
     comm = SingleProcess()
-    cuda_aware_mpi.configure_device_pointers(Config(), comm, CUDA)
+    backend_selection.configure_device_pointers(Config(), comm, CUDA)
     assert not comm.device_pointers
     assert (comm.supports_device(CPU), comm.supports_device(CUDA)) == (True, False)
 
@@ -120,24 +120,24 @@ def test_it_is_not_tried_where_a_rank_does_not_see_the_device_of_another():
     """srun --gpus-per-task hides it, and a library that wants to open its memory ends the run in the trial."""
     comm = Rank()
     comm.hidden = {"A"}
-    cuda_aware_mpi.configure_device_pointers(Config(), comm, CUDA)
+    backend_selection.configure_device_pointers(Config(), comm, CUDA)
     assert (comm.asked, comm.tried, comm.device_pointers) == (1, 0, False)
 
 
 @pytest.mark.usefixtures("cpu_for_cuda")
 def test_a_trial_that_fails_in_its_second_call_keeps_its_memory_and_has_kept_nobody_long(monkeypatch):
     """MPI may still write to it, and the others wait for a rank that does not come."""
-    monkeypatch.setattr(cuda_aware_mpi, "_LEAKED_BUFFERS", held := [])
+    monkeypatch.setattr(backend_selection, "_LEAKED_BUFFERS", held := [])
 
     def start_mean(self, values, what):
         raise RuntimeError("no such memory")
 
     monkeypatch.setattr(Rank, "start_mean", start_mean)
     comm = Rank()
-    cuda_aware_mpi.configure_device_pointers(Config(), comm, CUDA)
+    backend_selection.configure_device_pointers(Config(), comm, CUDA)
     assert not comm.device_pointers
     assert len(held) == 4
-    assert comm.seconds == cuda_aware_mpi.TEST_TIMEOUT_S
+    assert comm.seconds == backend_selection.TEST_TIMEOUT_S
 
 
 @pytest.mark.usefixtures("cpu_for_cuda")
@@ -148,7 +148,7 @@ def test_an_error_is_a_no(error, monkeypatch):
 
     monkeypatch.setattr(Rank, "all_reduce_", sum_)
     comm = Rank()
-    cuda_aware_mpi.configure_device_pointers(Config(), comm, CUDA)
+    backend_selection.configure_device_pointers(Config(), comm, CUDA)
     assert not comm.device_pointers
 
 
@@ -159,7 +159,7 @@ def test_a_rank_that_does_not_come_ends_the_run_and_the_way_out_is_named(monkeyp
 
     monkeypatch.setattr(Rank, "all_reduce_", sum_)
     with pytest.raises(RankTimeoutError, match=r"compute\.device_pointers: never"):
-        cuda_aware_mpi.configure_device_pointers(Config(), Rank(), CUDA)
+        backend_selection.configure_device_pointers(Config(), Rank(), CUDA)
 
 
 @pytest.mark.gpu
@@ -170,7 +170,7 @@ def test_what_is_tried_is_on_the_device(monkeypatch):
         Rank, "all_reduce_", lambda self, values, what: (seen.add(values.device.type), sum_(self, values, what))
     )
     comm = Rank()
-    cuda_aware_mpi.configure_device_pointers(Config(), comm, torch.device("cuda", 0))
+    backend_selection.configure_device_pointers(Config(), comm, torch.device("cuda", 0))
     assert comm.device_pointers
     assert seen == {"cuda"}
 

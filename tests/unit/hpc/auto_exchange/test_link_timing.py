@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from structlearn.hpc.auto_exchange import choice, link_timing
+from structlearn.hpc.auto_exchange import choice
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
 from structlearn.hpc.config.exchange_choice.candidates import CANDIDATES, recommend_exchange
 from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload
@@ -43,8 +43,8 @@ class ShapedLink:
 )
 def test_the_sustained_bandwidth_is_found_quickly(bandwidth, latency_s, burst, hiccup, monkeypatch):
     comm = ShapedLink(bandwidth, latency_s, burst, hiccup)
-    monkeypatch.setattr(link_timing, "perf_counter", lambda: comm.now)
-    link = link_timing.measure_link(comm, torch.device("cpu"))
+    monkeypatch.setattr(choice, "perf_counter", lambda: comm.now)
+    link = choice.measure_link(comm, torch.device("cpu"))
     assert (link.bandwidth, link.latency_s) == pytest.approx((bandwidth, latency_s), rel=0.02)
     assert comm.now < 0.8  # on the simulated clock
 
@@ -52,7 +52,7 @@ def test_the_sustained_bandwidth_is_found_quickly(bandwidth, latency_s, burst, h
 def test_beside_nccl_gossip_is_judged_by_the_link_between_the_hosts(monkeypatch):
     host, nccl = ShapedLink(1e6, 1e-4, 0, 0), Link(5e-6, 2e11, 1e-5)
     comm = Mock(TorchCommunicator, host=host, size=2, has_channels=True, all_gather=lambda value, _: [value] * 2)
-    monkeypatch.setattr(link_timing, "perf_counter", lambda: host.now)
+    monkeypatch.setattr(choice, "perf_counter", lambda: host.now)
     monkeypatch.setattr(choice, "measure_link", lambda *_: nccl)
     monkeypatch.setattr(choice, "measure_workload", lambda *_: Workload(slowest=3, gpu=True))
     monkeypatch.setattr(choice, "measure_codecs", lambda *_: {})
@@ -65,6 +65,6 @@ def test_beside_nccl_gossip_is_judged_by_the_link_between_the_hosts(monkeypatch)
 
 
 def test_cuda_aware_mpi_carries_compressed_messages_through_the_host(monkeypatch):
-    monkeypatch.setattr(link_timing, "measure_link", lambda _, device: device.type)
-    assert link_timing.measure_detours(Mock(device_pointers=True)) == {"gossip": "cpu", "persyn": "cpu"}
-    assert link_timing.measure_detours(Mock(device_pointers=False)) == {}
+    monkeypatch.setattr(choice, "measure_link", lambda _, device: device.type)
+    assert choice.measure_detours(Mock(device_pointers=True)) == {"gossip": "cpu", "persyn": "cpu"}
+    assert choice.measure_detours(Mock(device_pointers=False)) == {}

@@ -16,7 +16,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import resolve_config, resolve_for_resume
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.target_encoding import TargetEncoding, infer_task
-from structlearn.hpc.data.custom.user_function import read_arrays
+from structlearn.hpc.data.custom_data import read_arrays
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError

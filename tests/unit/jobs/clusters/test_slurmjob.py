@@ -15,7 +15,7 @@ from slurm_commands import slurm_config
 from waiting import SimulatedClock, is_sleep_command, start_timeouts_when
 
 from structlearn.hpc.runtime.errors import RunError
-from structlearn.jobs.clusters import slurm_time_limit, slurmjob
+from structlearn.jobs.clusters import slurmjob
 from structlearn.jobs.clusters.launchers import srun_prefix
 from structlearn.jobs.clusters.slurmjob import SlurmJob, skip_used_step_ids, wait_for_steps
 from structlearn.jobs.sweep.attempts import CANCELLED, Attempt, append_attempt, append_mark, read_attempts
@@ -284,10 +284,10 @@ def test_a_run_that_began_after_slurms_signal_is_stopped_by_its_job(fake, pair, 
 )
 def test_the_time_to_train(fake, monkeypatch, capfd, end, sbatch, seconds, requests) -> None:
     fake(scontrol=shown("RunTime=00:01:00 TimeLimit=00:10:00"))
-    monkeypatch.setattr(slurm_time_limit, "time", SimpleNamespace(time=lambda: 1000))
-    monkeypatch.setattr(slurm_time_limit, "_script_age", lambda: 100)
+    monkeypatch.setattr(slurmjob, "time", SimpleNamespace(time=lambda: 1000))
+    monkeypatch.setattr(slurmjob, "_script_age", lambda: 100)
     monkeypatch.setenv("SLURM_JOB_END_TIME", end)
-    assert slurm_time_limit.seconds_to_train(Resources(sbatch=sbatch)) == seconds
+    assert slurmjob.seconds_to_train(Resources(sbatch=sbatch)) == seconds
     assert len(fake.called("scontrol")) == requests
     assert ("raise resources.timeout_min" in capfd.readouterr().err) == (end == "1080")
 
@@ -301,7 +301,7 @@ def test_the_clock_starts_with_the_batch_script(tmp_path, monkeypatch, name) -> 
         after = time.clock_gettime(time.CLOCK_BOOTTIME)
         monkeypatch.setattr(os, "getpgrp", lambda: script.pid)
         monkeypatch.setattr(time, "clock_gettime", lambda _: after + 100)
-        age = slurm_time_limit._script_age()
+        age = slurmjob._script_age()
     assert before - 1 <= after + 100 - age <= after if name == "slurm_script" else age == 0
 
 
@@ -311,4 +311,4 @@ def test_the_clock_starts_with_the_batch_script(tmp_path, monkeypatch, name) -> 
 )
 def test_a_limit_that_was_raised_is_used(fake, limit, more) -> None:
     fake(scontrol=shown(f"RunTime=00:57:59 TimeLimit={limit}"))
-    assert slurm_time_limit.extra_seconds(Resources()) == more
+    assert slurmjob.extra_seconds(Resources()) == more

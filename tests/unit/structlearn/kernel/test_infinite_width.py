@@ -11,7 +11,7 @@ from structlearn import models
 from structlearn.initialisation import edge_of_chaos
 from structlearn.initialisation.depth_correlation import correlation_gaps
 from structlearn.kernel import empirical_kernel, infinite_kernel, ntk_perceptron
-from structlearn.kernel.dual_activation import DualActivation
+from structlearn.kernel.infinite_width import DualActivation
 
 X = torch.randn(5, 10, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 HARD = torch.cat([X, X[:1], -X[:1], 2 * X[:1], X[:1] + 0.01 * X[1:2], 1e-3 * X[2:3], 0 * X[:1]])

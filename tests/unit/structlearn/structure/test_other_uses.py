@@ -11,7 +11,7 @@ from torch import nn
 import structlearn
 from structlearn import methods as m
 from structlearn.structure import Plan, Structure, structure
-from structlearn.structure.unreached import routed_experts
+from structlearn.structure.unreached import other_uses
 from structlearn.torch_utils.flop_count import count_flops
 
 X = torch.randn(64, 16, generator=torch.Generator().manual_seed(0))
@@ -174,7 +174,7 @@ def test_a_training_that_began_without_protection_ends_alike(monkeypatch):
 def test_a_training_that_began_with_some_experts_continues_with_all(monkeypatch):
     budget = m.budget(parameters=0.9, until_step=9)
     with monkeypatch.context() as patch:
-        patch.setattr(routed_experts, "BATCH_SIZES", ())
+        patch.setattr(other_uses, "BATCH_SIZES", ())
         run, optimizer = prepared(Experts(), budget)
     state = train(run, optimizer, range(6)).state_dict()
     resumed, other = prepared(Experts(), budget)
