@@ -230,6 +230,11 @@ def describe_last_heartbeats(
     return "\n  ".join(text for *_, text in seen)
 
 
+def is_any_process_gone(run_dir: Path) -> bool:
+    """Return whether the process of a rank on this machine has ended."""
+    return any(_process_problem(beat) == PROCESS_GONE for beat in read_heartbeats(run_dir))
+
+
 def _process_problem(beat: dict[str, Any]) -> str:
     """Return why a rank on this machine cannot continue, according to /proc; "" if there is no known reason."""
     if beat["host"] != socket.gethostname() or not Path("/proc/self/stat").exists():

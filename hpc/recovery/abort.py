@@ -13,7 +13,7 @@ from typing import Final
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.ulfm import UlfmCommunicator
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.files.heartbeat import PROCESS_GONE, describe_last_heartbeats, find_unresponsive_ranks
+from structlearn.hpc.files.heartbeat import describe_last_heartbeats, find_unresponsive_ranks, is_any_process_gone
 from structlearn.hpc.machine.launcher import LaunchInfo, WorldSizeMismatchError, detect_launch
 from structlearn.hpc.recovery.resource_errors import explain_disk_error, explain_memory_error
 from structlearn.hpc.run_folder import LOGS_DIR, has_results, is_resumable, read_status, write_final_status
@@ -75,7 +75,7 @@ def abort_all_ranks(
         if holding and not _keeps_status(error, run_dir) and not (left and _error_reported_since(run_dir, began)):
             write_final_status(run_dir, "stopped" if code == EXIT_STOPPED else "failed", f"{prefix}{message}", code)
     except OSError as trouble:  # a full disk, perhaps
-        if "cannot be written" not in message:
+        if explain_disk_error(original.__cause__ or original, config.run_dir) is None:  # or the message says so
             message += f"\n(and {run_dir} could not be written to: {trouble})"
     finally:
         if not isinstance(error, WorldSizeMismatchError) or rank == 0:  # all ranks have it: one message is enough
@@ -154,13 +154,9 @@ def _describe_other_ranks(config: Config, comm: Communicator, *, lost: bool, han
 def _describe_heartbeats(run_dir: Path, deadline_s: float, *, lost: bool) -> str:
     """Describe the last heartbeats. MPI reports a killed rank before the kernel does, which first frees its memory."""
     until = time.monotonic() + PROCESS_EXIT_WAIT_S
-    while (
-        PROCESS_GONE not in (seen := describe_last_heartbeats(run_dir, deadline_s=deadline_s))
-        and lost
-        and time.monotonic() < until
-    ):
+    while lost and not is_any_process_gone(run_dir) and time.monotonic() < until:
         time.sleep(0.005)
-    return seen
+    return describe_last_heartbeats(run_dir, deadline_s=deadline_s)
 
 
 def _keeps_status(error: BaseException, run_dir: Path) -> bool:

@@ -1,8 +1,7 @@
 """Choose the task of a run, and try it on one batch, so that a mismatch is reported before the first step."""
 
 import inspect
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import fields, replace
 from typing import Any, NamedTuple
 
@@ -86,18 +85,13 @@ def build_task(
     if data.batch is None:
         return built_in if config.task is None else _create_custom_task(config.task, built_in)
     batch = data.batch()
-    with _as_config_errors(), trial_pass(model):
-        if config.task is not None:
-            return _try_custom_task(_create_custom_task(config.task, built_in), model, batch)
-        built_in.call = built_in.call.on_device(model, batch, device)
-        with evaluating(model):
-            return _fit_to_output(config.model.name, built_in, model, batch, notify)
-
-
-@contextmanager
-def _as_config_errors() -> Iterator[None]:
     try:
-        yield
+        with trial_pass(model):
+            if config.task is not None:
+                return _try_custom_task(_create_custom_task(config.task, built_in), model, batch)
+            built_in.call = built_in.call.on_device(model, batch, device)
+            with evaluating(model):
+                return _fit_to_output(config.model.name, built_in, model, batch, notify)
     except RunError as error:
         raise ConfigError(str(error)) from error
 

@@ -6,12 +6,14 @@ import socket
 import subprocess
 import sys
 import time
+from functools import partial
 
 import pytest
 from waiting import PATIENCE_S
 
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.files.heartbeat import is_any_process_gone
 from structlearn.hpc.recovery import abort
 from structlearn.hpc.recovery.abort import abort_all_ranks, exit_on_device_failure
 from structlearn.hpc.runtime.errors import RankTimeoutError, RunError
@@ -78,12 +80,13 @@ def test_a_rank_that_is_lost_is_gone_for_mpi_a_moment_before_it_is_for_the_kerne
         sign = {"rank": rank, "pid": pid, "host": socket.gethostname(), "heartbeat": now, "doing": "training"}
         (tmp_path / "logs" / f"rank-{rank:04d}.json").write_text(json.dumps(sign))
 
-    def describe_then_kill(run_dir, **options):
-        description = describe(run_dir, lambda: now, **options)
+    def look_then_kill(run_dir):
+        is_gone = is_any_process_gone(run_dir)
         victim.kill()
-        return description
+        return is_gone
 
-    monkeypatch.setattr(abort, "describe_last_heartbeats", describe_then_kill)
+    monkeypatch.setattr(abort, "is_any_process_gone", look_then_kill)
+    monkeypatch.setattr(abort, "describe_last_heartbeats", partial(describe, clock=lambda: now))
     monkeypatch.setattr(abort, "PROCESS_EXIT_WAIT_S", PATIENCE_S)
     abort_all_ranks(GONE, validate_config({"run_dir": str(tmp_path)}), Leaving(), holding=True)
     victim.wait()
