@@ -16,7 +16,7 @@ from structlearn.hpc import data, exchange
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.auto_exchange.choice import apply_choice, choose_exchange, earlier_choice
-from structlearn.hpc.callbacks.callback_list import build_callbacks
+from structlearn.hpc.callbacks.build_callbacks import build_callbacks
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.dotted_keys import flatten_keys

@@ -10,7 +10,8 @@ from torch import nn
 from structlearn.hpc.accelerator.gpu_check import check_gpu
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.compute import Compute
-from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, count_cuda_devices, usable_cores
+from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, usable_cores
+from structlearn.hpc.machine.gpus import count_cuda_devices
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.backend_precision import set_tf32

@@ -1,29 +1,17 @@
-"""All callbacks of a run, built from its configuration, as the training loop calls them."""
+"""All callbacks of a run, as the training loop calls them."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 import torch
-from torch import nn
-from torch.optim import Optimizer
 
-from structlearn.alrao import Alrao, PerUnit
-from structlearn.hpc.callbacks.alrao_posterior import AlraoCallback
 from structlearn.hpc.callbacks.callback import HOOKS, Callback, CallbackContext, implements
 from structlearn.hpc.callbacks.custom_callback import CustomCallback, OptimizerEdits
-from structlearn.hpc.callbacks.gradient_statistics import GradientNoiseCallback, SmoothnessCallback
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.optimizer import Alrao as AlraoConfig
-from structlearn.hpc.config.sections.optimizer import AlraoAdam
-from structlearn.hpc.exchange import Exchange
-from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.files.record import Record
-from structlearn.hpc.task.task import Task
 from structlearn.pruning.cut_decision import Decision
 
 ENDED_BY_CALLBACK: Final = "callback"
@@ -167,36 +155,3 @@ class CallbackList:
         for each in self.custom:
             seen[each.name] += 1
             yield f"{each.name} {seen[each.name]}", each
-
-
-def build_callbacks(
-    config: Config,
-    model: nn.Module,
-    optimizer: Optimizer,
-    task: Task,
-    exchange: Exchange,
-    lr: Callable[[], float],
-    notify: Callable[[str], None],
-) -> CallbackList:
-    """Return Alrao's callback, those that the section ``record`` asks for, and the user's.
-
-    Args:
-        config: the run.
-        model: its model.
-        optimizer: its optimizer.
-        task: its task.
-        exchange: its distributed strategy.
-        lr: returns the current learning rate.
-        notify: called with a message for the user.
-    """
-    builtin = list[RecordingCallback]()
-    if isinstance(config.optimizer, AlraoConfig | AlraoAdam):
-        assert isinstance(model, Alrao)
-        assert isinstance(optimizer, PerUnit)
-        builtin.append(AlraoCallback(config.optimizer, model, optimizer))
-    if config.record.noise_every is not None and isinstance(exchange, SyncStrategy) and not config.compute.scales_loss:
-        builtin.append(GradientNoiseCallback(config, model, task, exchange, notify))
-    if (every := config.record.smoothness_every) is not None:
-        builtin.append(SmoothnessCallback(every, model, task, exchange, lr))
-    custom = [CustomCallback(f"callbacks.{number}", each) for number, each in enumerate(config.callbacks)]
-    return CallbackList(CallbackContext(model, optimizer, Path(config.run_dir)), builtin, custom)

@@ -1,18 +1,10 @@
-"""64-bit hashes of inputs and of samples of any structure, by which another process or run recognizes a sample."""
+"""64-bit hashes of samples' inputs, by which a sample is recognized in another run."""
 
-import hashlib
-from collections.abc import Iterator, Mapping
-from dataclasses import fields, is_dataclass
-from pathlib import PurePath
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
-import torch
 from torch import Tensor
-
-from structlearn.hpc.data.trees.collate import has_entries
-from structlearn.tasks.batch_tree import split_batch
 
 Keys = npt.NDArray[np.uint64]
 
@@ -40,52 +32,3 @@ def splitmix64(values: Keys) -> Keys:
     values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return values ^ (values >> np.uint64(31))
-
-
-def hash_tree(tree: Any) -> int:
-    """Return a hash of all values in a tree. An object of an unknown class counts by the name of that class only."""
-    digest = hashlib.sha256()
-    for piece in _pieces(tree):
-        digest.update(piece)
-    return int.from_bytes(digest.digest()[:8], "little")
-
-
-def count_bytes(tree: Any) -> int:
-    """Return the size of the values in a tree."""
-    return sum(map(len, _pieces(tree)))
-
-
-def split_sample(sample: Any) -> tuple[Any, Any]:
-    """Return a sample's inputs and its target, which is None if it has none."""
-    return split_batch(sample) if isinstance(sample, Mapping) or has_entries(sample) else (sample, None)
-
-
-def _pieces(value: Any) -> Iterator[bytes | memoryview]:
-    if isinstance(value, Tensor):
-        dense = value.detach().cpu().to_dense()
-        value = (dense.float() if dense.dtype == torch.bfloat16 else dense).numpy()
-    if isinstance(value, np.ndarray | np.generic) and value.dtype.kind != "O":
-        yield f"{value.dtype.str}{value.shape}".encode()
-        yield np.ascontiguousarray(value).reshape(-1).view(np.uint8).data
-    elif isinstance(value, bytes):
-        yield value
-    elif value is None or isinstance(value, str | int | float):
-        yield f"{value!a},".encode()
-    elif isinstance(value, list) and set(map(type, value)) <= {int, float}:  # tokens: one call for all
-        yield repr(value).encode()
-    elif isinstance(value, Mapping | list | tuple | np.ndarray):
-        yield b"("
-        for each in value.items() if isinstance(value, Mapping) else value:
-            yield from _pieces(each)
-        yield b")"
-    else:
-        yield from _pieces(_content(value))
-
-
-def _content(value: Any) -> Any:
-    """Return what identifies an object that is neither a container nor an array."""
-    if hasattr(value, "getbands"):  # a PIL image
-        return np.asarray(value)
-    if is_dataclass(value):
-        return [getattr(value, field.name) for field in fields(value)]
-    return value.name if isinstance(value, PurePath) else type(value).__name__

@@ -11,9 +11,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.machine.gpus import count_cuda_devices, torch_gpu_platform
-
-__all__ = ["count_cpu_cores", "count_cuda_devices", "is_cuda_aware_mpi", "usable_cores"]
+from structlearn.hpc.machine.gpus import torch_gpu_platform
 
 _CUDA: Final = (("MPIX_Query_cuda_support",), 0)
 _ROCM: Final = (("MPIX_Query_rocm_support", "MPIX_Query_hip_support"), 2)

@@ -23,8 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.machine import cores_and_mpi
-from structlearn.hpc.machine.cores_and_mpi import count_cuda_devices
-from structlearn.hpc.machine.gpus import visible_devices_variable
+from structlearn.hpc.machine.gpus import count_cuda_devices, visible_devices_variable
 from structlearn.hpc.runtime.errors import RunError
 
 FOLDER_VARIABLE: Final = "STRUCTLEARN_LOCAL"

@@ -1,38 +1,24 @@
-"""``structlearn init``: recognize images, a table, a text or a script, and write a commented starting file for it."""
+"""``structlearn init``: write a commented starting file for images, a table, a text or a script."""
 
-import contextlib
 import itertools
 import os
 import re
 import shlex
 import shutil
 import sys
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from structlearn.hpc.config.checks.all_checks import check_config
-from structlearn.hpc.config.data_files.image_roots import is_pattern, is_shard
-from structlearn.hpc.config.data_files.locate import UNSUPPORTED_SUFFIXES, is_table
 from structlearn.hpc.config.loading import load_raw_values, resolve_config
 from structlearn.hpc.config.yaml_io import parse_yaml
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.status_table import printable
-from structlearn.jobs.starter.for_data import digits_file, images_file, table_file, text_file
-from structlearn.jobs.starter.for_script import is_python, script_file
-from structlearn.jobs.starter.starter_file import StarterFile, comment, entry
-
-_EXPECTED: Final = (
-    "give a folder with a folder of images for each class, a table (such as .csv), a text (.txt) or a script (.py, .sh)"
-)
-_DATA_KINDS: Final = {"images": images_file, "tabular": table_file, "text": text_file}
-_TEXT_SUFFIXES: Final = frozenset({".txt", ".text", ".md", ""})
-_IMAGE_PATH: Final = re.compile(r"\.(jpe?g|png|webp|bmp|tiff?|gif|ppm|avif)\b", re.IGNORECASE)
-_NOTES: Final = re.compile(r"readme|licen[sc]e|notes?\b|[.~]", re.IGNORECASE)
-_LINES_LOOKED_AT: Final = 200
+from structlearn.jobs.starter.recognize import starter_for
+from structlearn.jobs.starter.starter_file import comment, entry
 
 
 def write_starter_file(path: Path | None, out: Path | None, overrides: Sequence[str], *, force: bool) -> int:
@@ -99,79 +85,3 @@ def _plain_name(path: Path) -> str:
 def _unused_run_dir(name: str) -> str:
     folders = (f"runs/{name}{f'-{number}' if number > 1 else ''}" for number in itertools.count(1))
     return next(folder for folder in folders if not os.path.lexists(folder))
-
-
-def starter_for(path: Path | None, given: Mapping[str, Any]) -> StarterFile:
-    """Return the starting file for a path; without one, for the embedded digits.
-
-    Args:
-        path: what the user has.
-        given: keys of the section `data` that the user has set. Its `name` overrules what the path looks like.
-
-    Raises:
-        RunError: the path holds nothing to train on, or it is ambiguous.
-    """
-    if path is None:
-        return digits_file(given)
-    if not path.exists() and not is_pattern(path):
-        raise ConfigError(f"{path}: does not exist; {_EXPECTED}")
-    if "name" in given:
-        if str(given["name"]) not in _DATA_KINDS:
-            raise ConfigError(f"--data.name: got {given['name']}; allowed with a path: {', '.join(_DATA_KINDS)}")
-        return _DATA_KINDS[given["name"]](path, given)
-    if path.is_dir():
-        return _folder_file(path, given)
-    kind = _kind_of_file(path) if path.is_file() else "images"
-    if kind != "script":
-        return _DATA_KINDS[kind](path, given)
-    if given:
-        raise ConfigError(f"--data.{next(iter(given))}: {path} is a script, which reads its own data; leave it out")
-    return script_file(path)
-
-
-def _folder_file(folder: Path, given: Mapping[str, Any]) -> StarterFile:
-    """Return the starting file for a folder: of images, of a file for each split, or with a single data file."""
-    entries = sorted(each for each in folder.iterdir() if not _NOTES.match(each.name))
-    files = [each for each in entries if is_table(each) and each.is_file()]
-    training = [each for each in files if "train" in each.name.lower() or each.suffix == ".data"]
-    kind = _kind_of_file((training or files)[0]) if files else "images"
-    if kind == "images":
-        return images_file(folder, given)
-    if any(each.is_dir() or is_shard(each) for each in entries):
-        with contextlib.suppress(RunError):  # a table beside the folders of classes
-            return images_file(folder, given)
-    alone = len(files) == 1 and not files[0].with_suffix(".test").exists()
-    return _DATA_KINDS[kind](files[0] if alone else folder, given)
-
-
-def _kind_of_file(path: Path) -> str:
-    suffix = path.suffix.lower()
-    if is_shard(path) or suffix in {".h5", ".hdf5"}:
-        return "images"
-    if suffix in {".npz", ".parquet", ".xlsx", *UNSUPPORTED_SUFFIXES}:  # the reader of tables says what to convert
-        return "tabular"
-    if is_python(path) or suffix in {".sh", ".bash"} or (not suffix and os.access(path, os.X_OK)):
-        return "script"
-    if not is_table(path) and suffix not in _TEXT_SUFFIXES:
-        raise ConfigError(f"{path}: the kind of this file is not known; {_EXPECTED}, or set --data.name")
-    from structlearn.hpc.data.tables.csv_dialect import first_characters
-
-    lines = [line for line in first_characters(path).splitlines() if line.strip()][:_LINES_LOOKED_AT]
-    if sum(bool(_IMAGE_PATH.search(line)) for line in lines) > len(lines) / 2 and _lists_images(path):
-        return "images"
-    return "text" if suffix in _TEXT_SUFFIXES and not _looks_like_table(lines) else "tabular"
-
-
-def _lists_images(path: Path) -> bool:
-    """Return whether there may be images beside a table that names some. Otherwise the names are just a column."""
-    return any(each.is_dir() or _IMAGE_PATH.search(each.name) for each in path.parent.iterdir())
-
-
-def _looks_like_table(lines: list[str]) -> bool:
-    """Return whether nearly all lines have the same number of cells. Prose has commas and blanks, but few numbers."""
-    numeric = sum(bool(re.search(r"\d", line)) for line in lines) >= 0.9 * (len(lines) - 1)
-    for separator in (r"\t", r"[;|]\S", r",\S", *([r",", r";", r"\s+"] if numeric else [])):
-        counts = Counter(len(re.findall(separator, line.strip())) for line in lines).most_common(1)
-        if counts and counts[0][0] and counts[0][1] >= max(2, 0.9 * len(lines)):
-            return True
-    return False

@@ -29,8 +29,7 @@ from structlearn.hpc.run_folder import (
 from structlearn.hpc.runtime.console import message_stream, print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RANK_LOST_MESSAGE, ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
-from structlearn.jobs.ranks.mpi_launch import check_mpiexec, check_rank_count, launch_ranks
-from structlearn.jobs.ranks.rank_monitor import RankMonitor
+from structlearn.jobs.ranks.mpi_launch import RankMonitor, check_mpiexec, check_rank_count, launch_ranks
 
 EXIT_TIMEOUT_S: Final = 60.0
 """Minimum seconds that the other ranks get to exit after the first one: torch and MPI are slow on a busy machine."""

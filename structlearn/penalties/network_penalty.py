@@ -18,8 +18,7 @@ from structlearn.penalties.penalized_layers import (
     linear_maps,
     per_group,
 )
-from structlearn.penalties.penalty import L1, L2, GroupLasso, SparseGroupLasso
-from structlearn.penalties.proximal_step import apply_proximal_step, check_proximal
+from structlearn.penalties.penalty import L1, L2, GroupLasso, SparseGroupLasso, apply_proximal_step, check_proximal
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -9,7 +9,7 @@ from structlearn.arguments.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty, SparseGroupLasso
 from structlearn.penalties.layer_factors import FACTOR_RULES, Rule, group_norm_factors, l1_factor, l2_factor
 from structlearn.penalties.penalized_layers import batch_norm_scales
-from structlearn.penalties.proximal_step import check_proximal
+from structlearn.penalties.penalty import check_proximal
 from structlearn.pruning.pruner import PenaltyPruner, Verdict
 from structlearn.pruning.unit_weight_groups import group_by_unit, inputs_by_group, penalized_weights
 

@@ -10,7 +10,7 @@ import torch
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_positive
 from structlearn.interfaces.step_hook import StepHook
-from structlearn.penalties.proximal_step import apply_proximal_step
+from structlearn.penalties.penalty import apply_proximal_step
 from structlearn.pruning.connection_strengths import JudgedSets
 from structlearn.pruning.phase_schedule import Phase, PhaseSchedule
 from structlearn.pruning.rescale_after_cut import rescale_cut_layers, scaled_layers
@@ -337,7 +337,7 @@ class PenaltyPruner(StrengthPruner):
         strength: lambda. In every step, the objective is the batch's mean loss plus `strength` times the penalty.
         threshold: Threshold for pruning a unit, as defined by each method.
         proximal: Apply the penalty by a proximal step after each optimizer step, with the same step size, instead of
-            adding it to the gradient (:mod:`structlearn.penalties.proximal_step`). Only proximal steps produce exact
+            adding it to the gradient (:mod:`structlearn.penalties.penalty`). Only proximal steps produce exact
             zeros; with subgradients, weights hover around 0. For plain SGD this is the proximal gradient method, and
             with momentum it has the same fixed points. Other optimizers are refused: they scale each parameter's step
             differently, so the proximal step would correspond to a different penalty.

@@ -10,7 +10,7 @@ import torch
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice
 from structlearn.penalties import L1, L2, GroupLasso, Penalty
-from structlearn.penalties.proximal_step import check_proximal
+from structlearn.penalties.penalty import check_proximal
 from structlearn.pruning.connection_strengths import JudgedSets
 from structlearn.pruning.pruner import PenaltyPruner, Verdict
 from structlearn.pruning.rescale_after_cut import scaled_layers

@@ -29,7 +29,6 @@ from structlearn.training.training import Training
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from structlearn.methods.method import Task
     from structlearn.torch_utils.example_inputs import Example
 
 

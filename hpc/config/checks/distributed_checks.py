@@ -6,7 +6,7 @@ from functools import partial
 from structlearn.hpc.config.gossip_matrix import read_gossip_matrix
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Easgd, Gossip
-from structlearn.hpc.machine.cores_and_mpi import count_cuda_devices
+from structlearn.hpc.machine.gpus import count_cuda_devices
 from structlearn.hpc.machine.launcher import needs_mpi_message
 from structlearn.hpc.runtime.errors import collect_problems
 

@@ -19,8 +19,9 @@ from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.lazy_samples import Samples
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
-from structlearn.hpc.data.sample_hashing import Keys, hash_tree, split_sample
+from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.trees.batcher import Batcher
+from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.torch_utils.seeding import make_generator, seed_for
 

@@ -14,8 +14,9 @@ import numpy as np
 
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.prior_training import legacy_reading_note
-from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, hash_tree, split_sample
+from structlearn.hpc.data.sample_hashing import CHANCE_SHARE
 from structlearn.hpc.data.trees.stream import CHUNK, StreamSamples, UserStream
+from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.data.trees.tree_samples import MAX_HASHED_SAMPLES, TreeSamples, evenly_spaced
 from structlearn.hpc.runtime.errors import ConfigError
 

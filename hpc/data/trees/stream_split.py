@@ -10,7 +10,6 @@ from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.dataset import PartName, RawDataset, Samples
 from structlearn.hpc.data.prior_training import legacy_reading_note
-from structlearn.hpc.data.sample_hashing import count_bytes, hash_tree
 from structlearn.hpc.data.stratified_sampling import Split
 from structlearn.hpc.data.train_test_split import Partition
 from structlearn.hpc.data.trees.stream import PassStart, StreamCursor, StreamSamples, UserStream
@@ -20,6 +19,7 @@ from structlearn.hpc.data.trees.stream_overlap import (
     legacy_overlap_notes,
     shuffles_and_augments,
 )
+from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree
 from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, TreeSamples
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.seeding import make_generator

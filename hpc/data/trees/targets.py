@@ -24,13 +24,13 @@ from structlearn.hpc.data.custom.target_encoding import TargetScan, check_two_cl
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.integer_targets import are_mostly_distinct, quantity_notes
 from structlearn.hpc.data.prior_training import PriorTraining, legacy_reading_note
-from structlearn.hpc.data.sample_hashing import split_sample
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import Batcher, sole_input
 from structlearn.hpc.data.trees.columns import Columns
 from structlearn.hpc.data.trees.pair_samples import PairSamples
 from structlearn.hpc.data.trees.stream import UserStream
 from structlearn.hpc.data.trees.stream_split import SCANNED_SAMPLES
+from structlearn.hpc.data.trees.tree_hash import split_sample
 from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX

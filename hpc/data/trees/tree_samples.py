@@ -15,12 +15,13 @@ from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.lazy_samples import BatchFormat, LazySamples
 from structlearn.hpc.data.reading.prefetch import PendingBatch, start_reading
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
-from structlearn.hpc.data.sample_hashing import Keys, count_bytes, hash_tree, split_sample, splitmix64
+from structlearn.hpc.data.sample_hashing import Keys, splitmix64
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import Batcher, sole_input, with_targets
 from structlearn.hpc.data.trees.columns import Columns
 from structlearn.hpc.data.trees.stream import UserStream
+from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree, split_sample
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.tasks.batch_tree import Batch, map_tensors, split_batch
 from structlearn.torch_utils.seeding import per_sample_uniforms

@@ -212,7 +212,7 @@ def become(request):
     show(COMMAND, request["argv"])
     show(ENVIRONMENT, [f"{key}={value}" for key, value in {**request["environ"], _ASKED_BY: request["pid"]}.items()])
     # The command looks which ranks it has started itself: for those that were forked here, look at who asked for them.
-    watch = sys.modules["structlearn.jobs.ranks.rank_monitor"]
+    watch = sys.modules["structlearn.jobs.ranks.mpi_launch"]
     started_here = watch._is_descendant
     watch._is_descendant = lambda pid: started_here(_started_by(pid))
 

@@ -10,21 +10,21 @@ from dataclasses import asdict
 import pytest
 from wandb_stand_in import HISTORY, serving
 
+from structlearn.analysis.exports.follow import open_live_run
 from structlearn.analysis.exports.history import HistoryPoint, RunHistory, points_until
-from structlearn.analysis.exports.live_runs import open_live_run
 from structlearn.analysis.exports.wandb_run import ENVIRONMENT
 from structlearn.hpc.config.sections.loggers import TensorBoardLogger, WandbLogger, missing_library_warnings
 from structlearn.hpc.reporting.loggers import RunLoggers
 
 ATTEMPTS = """
 import json, pathlib, sys
-from structlearn.analysis.exports import live_runs
+from structlearn.analysis.exports import follow
 from structlearn.analysis.exports.history import HistoryPoint, RunHistory
 
-live_runs._CONNECT_TIMEOUT_S = 300
+follow._CONNECT_TIMEOUT_S = 300
 options, *attempts = json.loads(sys.argv[1])
 for resumed_at, saved, state, losses in attempts:
-    live = live_runs.open_live_run(options, pathlib.Path("wandb").absolute(), {"epoch": resumed_at}, print)
+    live = follow.open_live_run(options, pathlib.Path("wandb").absolute(), {"epoch": resumed_at}, print)
     points = [HistoryPoint(epoch, "epoch", epoch, {"loss": loss}) for epoch, loss in enumerate(losses, 1)]
     run = RunHistory("run", "id", state, {}, {}, points)
     live.update(run, {"epoch": saved})

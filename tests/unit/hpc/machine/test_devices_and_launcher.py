@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from structlearn.hpc.machine import cores_and_mpi
-from structlearn.hpc.machine.cores_and_mpi import count_cuda_devices, is_cuda_aware_mpi
+from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi
+from structlearn.hpc.machine.gpus import count_cuda_devices
 from structlearn.hpc.machine.launcher import LaunchInfo, detect_launch, world_size_mismatch
 from structlearn.hpc.runtime.errors import ConfigError
 

@@ -30,8 +30,8 @@ from structlearn.hpc.reporting import loggers
 # Limits that a busy machine does not reach. Without Python's option -P, the loggers get a warm start.
 loggers.STOP_TIMEOUT_S = loggers.FINISH_TIMEOUT_S = 300
 loggers._COMMAND = (sys.executable, "-c", '''
-from structlearn.analysis.exports import follow, live_runs
-follow._EXIT_TIMEOUT_S = live_runs._CONNECT_TIMEOUT_S = 300
+from structlearn.analysis.exports import follow
+follow._EXIT_TIMEOUT_S = follow._CONNECT_TIMEOUT_S = 300
 follow.main()
 ''')
 

@@ -20,8 +20,7 @@ from structlearn.hpc.runtime.errors import OUT_OF_MEMORY_ADVICE, RANK_LOST_MESSA
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs import cli
 from structlearn.jobs.ranks import start_training
-from structlearn.jobs.ranks.mpi_launch import LaunchResult
-from structlearn.jobs.ranks.rank_monitor import HOST
+from structlearn.jobs.ranks.mpi_launch import HOST, LaunchResult
 
 Called = Callable[..., tuple[int, str, str]]
 

@@ -49,13 +49,13 @@ DEADLINE_S = 300.0
 SITE = """
 import os, sys
 if "structlearn.jobs.clusters.local_runner" in sys.orig_argv:
-    import structlearn.hpc.machine.cores_and_mpi
+    import structlearn.hpc.machine.gpus
     import structlearn.jobs.ranks.job_controller
     structlearn.jobs.ranks.fork_server.set_up_process = lambda *_, **__: None
     real = structlearn.jobs.ranks.job_controller.JobController
     ranks = [sys.executable, "-S", os.environ["FAKE_RANKS"]]
     os.sched_getaffinity = lambda _: set(range(int(os.environ["FAKE_CORES"])))
-    structlearn.hpc.machine.cores_and_mpi.count_cuda_devices = lambda *_: int(os.environ["FAKE_GPUS"])
+    structlearn.hpc.machine.gpus.count_cuda_devices = lambda *_: int(os.environ["FAKE_GPUS"])
     structlearn.jobs.ranks.job_controller.JobController = lambda run_dirs, _, *rest, **more: real(
         run_dirs, lambda run_dir: [*ranks, str(run_dir)], *rest, **more)
 """

@@ -14,7 +14,7 @@ import psutil
 import pytest
 from waiting import PATIENCE_S, wait_until
 
-from structlearn.jobs.ranks.rank_monitor import HOST, RankMonitor
+from structlearn.jobs.ranks.mpi_launch import HOST, RankMonitor
 
 linux = pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="needs Linux's pidfd_open")
 Processes = list["subprocess.Popen[bytes]"]

@@ -1,0 +1,53 @@
+"""Build the callbacks of a run from its configuration."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from torch import nn
+from torch.optim import Optimizer
+
+from structlearn.alrao import Alrao, PerUnit
+from structlearn.hpc.callbacks.alrao_posterior import AlraoCallback
+from structlearn.hpc.callbacks.callback import CallbackContext
+from structlearn.hpc.callbacks.callback_list import CallbackList, RecordingCallback
+from structlearn.hpc.callbacks.custom_callback import CustomCallback
+from structlearn.hpc.callbacks.gradient_statistics import GradientNoiseCallback, SmoothnessCallback
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.optimizer import Alrao as AlraoConfig
+from structlearn.hpc.config.sections.optimizer import AlraoAdam
+from structlearn.hpc.exchange import Exchange
+from structlearn.hpc.exchange.sync_ddp import SyncStrategy
+from structlearn.hpc.task.task import Task
+
+
+def build_callbacks(
+    config: Config,
+    model: nn.Module,
+    optimizer: Optimizer,
+    task: Task,
+    exchange: Exchange,
+    lr: Callable[[], float],
+    notify: Callable[[str], None],
+) -> CallbackList:
+    """Return Alrao's callback, those that the section ``record`` asks for, and the user's.
+
+    Args:
+        config: the run.
+        model: its model.
+        optimizer: its optimizer.
+        task: its task.
+        exchange: its distributed strategy.
+        lr: returns the current learning rate.
+        notify: called with a message for the user.
+    """
+    builtin = list[RecordingCallback]()
+    if isinstance(config.optimizer, AlraoConfig | AlraoAdam):
+        assert isinstance(model, Alrao)
+        assert isinstance(optimizer, PerUnit)
+        builtin.append(AlraoCallback(config.optimizer, model, optimizer))
+    if config.record.noise_every is not None and isinstance(exchange, SyncStrategy) and not config.compute.scales_loss:
+        builtin.append(GradientNoiseCallback(config, model, task, exchange, notify))
+    if (every := config.record.smoothness_every) is not None:
+        builtin.append(SmoothnessCallback(every, model, task, exchange, lr))
+    custom = [CustomCallback(f"callbacks.{number}", each) for number, each in enumerate(config.callbacks)]
+    return CallbackList(CallbackContext(model, optimizer, Path(config.run_dir)), builtin, custom)
