@@ -28,7 +28,6 @@ from structlearn.analysis.exports.wandb_run import ENVIRONMENT, WandbRun, projec
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-    from pathlib import Path
     from typing import TextIO
 
     from structlearn.analysis.exports.history import HistoryPoint, RunHistory

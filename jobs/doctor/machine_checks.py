@@ -18,10 +18,9 @@ from structlearn.hpc.config.sections.data import ImageFiles
 from structlearn.hpc.machine.cores_and_mpi import (
     SLINGSHOT_ADVICE,
     count_cpu_cores,
-    count_cuda_devices,
     slingshot_problem,
 )
-from structlearn.hpc.machine.gpus import torch_gpu_platform, visible_devices_variable
+from structlearn.hpc.machine.gpus import count_cuda_devices, torch_gpu_platform, visible_devices_variable
 from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.ranks import probes

@@ -48,7 +48,7 @@ PLANTED = {
         ("hpc/config/sections/named_unions.py", "import structlearn.hpc.comm.connect"),
     ],
     "jobs imports only the listed modules of hpc": [
-        ("jobs/ranks/mpi_launch.py", "import structlearn.hpc.files.heartbeat"),
+        ("jobs/ranks/python_api.py", "import structlearn.hpc.files.heartbeat"),
     ],
     "the configuration is checked without torch, MPI or HDF5": [
         ("hpc/config/yaml_io.py", "import h5py"),

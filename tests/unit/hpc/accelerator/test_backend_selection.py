@@ -38,7 +38,6 @@ def machine(monkeypatch):
 
         monkeypatch.setattr(backend_selection, "device_identity", lambda _: "A")
         monkeypatch.setattr(backend_selection, "devices_mutually_visible", lambda *_: visible)
-        monkeypatch.setattr(backend_selection, "devices_mutually_visible", lambda *_: visible)
         monkeypatch.setattr(backend_selection, "start_store", lambda *_: type("Store", (), {"deadline_s": 9}))
         monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: nccl)
         monkeypatch.setattr(TorchCommunicator, "start", start)
