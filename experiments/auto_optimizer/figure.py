@@ -1,17 +1,20 @@
-"""The tables and the figure of this experiment, from what ``run.py`` and ``alrao.py`` wrote.
+"""The tables and the figure of this experiment, from the runs that ``run.py`` has finished.
 
 python experiments/auto_optimizer/figure.py [--results DIR] [--out DIR]
 """
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from statistics import median
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-import numpy as np
 import pandas as pd
+from curves import merit, read_curve, sign
 from matplotlib.figure import Figure
-from tasks import DEVELOPMENT, HELD_OUT, TASKS
+from matplotlib.lines import Line2D
+from tasks import SEEDS, TASKS, UNSEEN, Task
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
@@ -20,192 +23,214 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 HERE: Final = Path(__file__).parent
-SEEDS: Final = 3
-SIDES: Final = {
-    "auto": "auto",
-    "schedule_free": "Schedule-Free",
-    "prodigy": "Prodigy",
-    "alrao": "Alrao-Adam",
-    "adam": "default Adam",
-}
-COLUMNS: Final = {"adamw": "tuned AdamW", **SIDES}
-GROUPS: Final = {"development": DEVELOPMENT, "held-out": HELD_OUT}
-LIMIT: Final = 6.0
-"""The figure cuts off differences beyond this."""
-COUNTS: Final = [f"⁽{digit}⁾" for digit in "⁰¹²³⁴"]
-"""Marks on a mean of fewer seeds or tasks than planned."""
+TITLES: Final = {"recipe": "tuned recipe", "muon": "tuned Muon", "released": "auto, rule 1", "auto": "auto"}
+COLORS: Final = {"recipe": "black", "muon": PALETTE[2], "released": PALETTE[5], "auto": PALETTE[1]}
+UNITS: Final = {"accuracy": "accuracy, %", "PSNR": "PSNR, dB"}
 
 
-def is_regression(task: str) -> bool:
-    return TASKS[task].kind == "regression"
+class Result(NamedTuple):
+    """The runs of one side on one task, at its best setting."""
+
+    lr: str
+    weight_decay: str
+    settings_tried: int
+    finals: pd.Series[float]
+    """The final score of each seed; nan if it has diverged."""
+    curve: pd.DataFrame
+    """The mean over the seeds, as far as all of them came."""
 
 
-def read(path: Path) -> pd.DataFrame:
-    """Return the runs with their `score`: accuracy, or a regression's loss. Of AdamW only the best rate is kept."""
-    runs = pd.read_csv(path)
-    runs["loss"] = runs.loss.fillna(np.inf)
-    runs["score"] = runs.loss.where(runs.task.map(is_regression), runs.accuracy)
-    kept = [runs[runs.side != "adamw"]]
-    for task, tried in runs[runs.side == "adamw"].groupby("task"):
-        scores = tried.groupby("lr").score.agg(["mean", "size"]).query(f"size == {SEEDS}")["mean"]
-        if len(scores):
-            best = scores.index[int(scores.argmin() if is_regression(str(task)) else scores.argmax())]
-            assert tried.lr.min() < best < tried.lr.max(), f"{task}: AdamW's best rate, {best}, is at an edge"
-            kept.append(tried[tried.lr == best])
-    return pd.concat(kept)
+Results = dict[str, dict[str, Result]]
+"""By task and side. Sides without runs are missing."""
 
 
-def select(runs: pd.DataFrame, task: str, side: str) -> pd.DataFrame:
-    return runs[(runs.task == task) & (runs.side == side)]
+def summarize(task: Task, runs: pd.DataFrame) -> Result:
+    """Return the result of the setting that has the most seeds, or during tuning that of the best so far."""
+    settings = [rows.to_dict("records") for _, rows in runs.groupby(["lr", "weight_decay"], sort=False)]
+    best = max(settings, key=lambda rows: (len(rows), merit(task, rows[0])))
+    curves = [read_curve(task, row) for row in best]
+    finals = pd.Series([curve.test.iloc[-1] if curve.step.iloc[-1] == task.steps else math.nan for curve in curves])
+    mean = sum(curves[1:], curves[0]) / len(curves)
+    return Result(best[0]["lr"], best[0]["weight_decay"], len(settings), finals, mean.dropna(subset="test"))
 
 
-def differences(runs: pd.DataFrame, task: str, side: str) -> pd.Series[float]:
-    """Return how much better each seed is than tuned AdamW's mean: in points, or in % of a regression's loss."""
-    scores, tuned = select(runs, task, side).score, select(runs, task, "adamw").score.mean()
-    return (100 * (1 - scores / tuned) if is_regression(task) else scores - tuned).dropna()
+def read_results(folder: Path) -> Results:
+    results: Results = {name: {} for name in TASKS}
+    for side in ("published", *TITLES):
+        if (folder / f"{side}.csv").exists():
+            for name, runs in pd.read_csv(folder / f"{side}.csv", dtype=str, na_filter=False).groupby("task"):
+                results[str(name)][side] = summarize(TASKS[str(name)], runs)
+    return results
 
 
-def task_differences(runs: pd.DataFrame, group: str, side: str) -> pd.Series[float]:
-    """Return the mean difference on each task of a group that has an accuracy, and has been run."""
-    means = [differences(runs, task, side).mean() for task in GROUPS[group] if not is_regression(task)]
-    return pd.Series(means, dtype=float).dropna()
+def task_title(name: str) -> str:
+    return TASKS[name].title + (" (unseen)" if name in UNSEEN else "")
 
 
-def format_seeds(values: pd.Series[float], digits: int) -> str:
-    """Format the mean and the standard deviation, and the number of seeds if some are missing."""
-    if values.empty:
-        return ""
-    if failed := int(np.isinf(values).sum()):
-        return f"{failed} of {len(values)} diverged"
-    spread = f" ± {values.std():.{digits}f}" if len(values) > 1 else ""
-    return f"{values.mean():.{digits}f}{spread}" + ("" if len(values) == SEEDS else f" (n = {len(values)})")
+def unit(task: Task) -> str:
+    return UNITS.get(task.metric, task.metric)
 
 
-def format_range(rates: pd.Series[float]) -> str:
-    return " to ".join(dict.fromkeys(f"{each:.2g}" for each in (rates.min(), rates.max()))) if len(rates) else ""
+def seed_note(result: Result) -> str:
+    return "" if len(result.finals) == len(SEEDS) else f" (n = {len(result.finals)})"
 
 
-def score_table(runs: pd.DataFrame) -> pd.DataFrame:
-    """Return the test score of each task and side, the rates, and each group's average difference in accuracy."""
-    rows = []
-    for group, tasks in GROUPS.items():
-        for name, task in tasks.items():
-            digits, unit = (5, "loss") if is_regression(name) else (1, "%")
-            row = {"tasks": group, "task": f"{task.title} ({unit})"}
-            row |= {title: format_seeds(select(runs, name, side).score, digits) for side, title in COLUMNS.items()}
-            row["AdamW's rate"] = format_range(select(runs, name, "adamw").lr)
-            rows.append(row | {"auto's rate": format_range(select(runs, name, "auto").chosen_lr)})
-        row = {"tasks": group, "task": "average difference in accuracy (points)"}
-        for side, title in SIDES.items():
-            if len(found := task_differences(runs, group, side)):
-                row[title] = f"{found.mean():+.2f} (n = {len(found)})"
-        rows.append(row)
-    return pd.DataFrame(rows).fillna("")
+def format_score(result: Result | None) -> str:
+    """Format the mean and the standard deviation of the final scores."""
+    if result is None:
+        return "not run"
+    finals = result.finals
+    if finals.isna().any():
+        return f"{finals.isna().sum()} of {len(finals)} diverged"
+    digits = 1 if abs(finals.mean()) > 10 else 3
+    spread = f" ± {finals.std():.{digits}f}" if len(finals) > 1 else ""
+    return f"{finals.mean():.{digits}f}{spread}{seed_note(result)}"
 
 
-def loss_table(runs: pd.DataFrame) -> pd.DataFrame:
-    """Return the test loss of each task and side."""
+def format_difference(task: Task, result: Result, recipe: Result) -> str:
+    """Format how much better than the tuned recipe a side ends."""
+    gain = sign(task) * (result.finals.mean() - recipe.finals.mean())
+    if task.metric == "accuracy":
+        return f"{gain:+.1f} points"
+    if task.metric == "PSNR":
+        return f"{gain:+.1f} dB"
+    return f"{100 * gain / abs(recipe.finals.mean()):+.1f} %"
+
+
+def published_table(results: Results) -> pd.DataFrame:
     return pd.DataFrame(
-        {"tasks": group, "task": task.title}
-        | {
-            title: format_seeds(select(runs, name, side).loss, 5 if is_regression(name) else 3)
-            for side, title in COLUMNS.items()
+        {
+            "task": task.title,
+            "score": unit(task),
+            "published": task.published_score,
+            "reproduced": format_score(results[name].get("published")),
+            "tuned recipe": format_score(results[name].get("recipe")),
+            "auto": format_score(results[name].get("auto")),
         }
-        for group, tasks in GROUPS.items()
-        for name, task in tasks.items()
+        for name, task in TASKS.items()
+        if task.published
     )
 
 
-def alrao_table(variants: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
-    """Return the test scores of `alrao.py`, above those of plain `auto` and tuned AdamW with the same seeds."""
-    references = runs[runs.side.isin(["auto", "adamw"])].merge(variants[["task", "seed"]].drop_duplicates())
-    references = references.assign(variant=references.side.map(COLUMNS)).sort_values("variant")
-    rows: dict[str, dict[str, str]] = {}
-    for (variant, task), found in pd.concat([variants, references]).groupby(["variant", "task"], sort=False):
-        name = str(task)
-        cell = format_seeds(found.loss, 5) if is_regression(name) else format_seeds(found.accuracy, 1)
-        heading = f"{TASKS[name].title} ({'loss' if is_regression(name) else '%'})"
-        rows.setdefault(str(variant), {"variant": str(variant)})[heading] = cell
-    return pd.DataFrame(list(rows.values())).fillna("")
+def score_table(results: Results) -> pd.DataFrame:
+    rows = []
+    for name, sides in results.items():
+        row = {"task": task_title(name), "score": unit(TASKS[name])}
+        for side, title in TITLES.items():
+            row[title] = format_score(sides.get(side))
+            if side != "recipe" and {side, "recipe"} <= sides.keys() and sides[side].finals.notna().all():
+                row[title] += f" ({format_difference(TASKS[name], sides[side], sides['recipe'])})"
+        rows.append(row)
+    return pd.DataFrame(rows)
 
 
-def draw_bar(axes: Axes, y: float, values: pd.Series[float], note: str, *, average: bool = False) -> None:
-    """Draw the mean of some differences as a labelled bar. Seeds are dots; a bar that is cut off ends in an arrow."""
-    if values.empty:
-        axes.text(-0.3, y, "not run", ha="right", va="center", color=GREY)
+def share_to_reach(task: Task, result: Result, recipe: Result, column: str) -> float:
+    """Return the share of the recipe's steps or seconds after which a side first has the recipe's final score."""
+    end = recipe.curve.iloc[-1]
+    leads = (sign(task) * (result.curve.test - end.test)).round(9).to_numpy()
+    shares = (result.curve[column] / end[column]).to_numpy()
+    if not (leads >= 0).any():
+        return math.inf
+    first = int((leads >= 0).argmax())
+    if first == 0:
+        return float(shares[0])
+    overshoot = leads[first] / (leads[first] - leads[first - 1])
+    return float(shares[first] - overshoot * (shares[first] - shares[first - 1]))
+
+
+def format_share(share: float) -> str:
+    return f"{share:.2f}" if math.isfinite(share) else "never"
+
+
+def speed_table(results: Results) -> pd.DataFrame:
+    rows = {name: {"task": task_title(name)} for name in TASKS}
+    medians = {"task": "median, from scratch"}
+    for side, title in TITLES.items():
+        for column, heading in (("step", f"{title}: steps"), ("train_seconds", f"{title}: time")):
+            from_scratch = []
+            for name, sides in results.items():
+                rows[name][heading] = ""
+                if {side, "recipe"} <= sides.keys():
+                    share = share_to_reach(TASKS[name], sides[side], sides["recipe"], column)
+                    rows[name][heading] = format_share(share) + seed_note(sides[side])
+                    if TASKS[name].head_factor is None:
+                        from_scratch.append(share)
+            if from_scratch:
+                medians[heading] = f"{format_share(median(from_scratch))} ({len(from_scratch)} tasks)"
+    return pd.DataFrame([*rows.values(), medians]).fillna("")
+
+
+def settings_table(results: Results) -> pd.DataFrame:
+    return pd.DataFrame(
+        {
+            "task": task_title(name),
+            "side": TITLES.get(side, side),
+            "rate": result.lr,
+            "weight decay": result.weight_decay,
+            "settings tried": str(result.settings_tried),
+            "seeds": str(len(result.finals)),
+            "seconds a run": f"{result.curve.train_seconds.max():.1f}",
+            "core's GFLOP/s": f"{result.curve.gflops.mean():.0f}",
+        }
+        for name, sides in results.items()
+        for side, result in sides.items()
+    )
+
+
+def line_width(side: str) -> float:
+    return 1.9 if side == "auto" else 1.0
+
+
+def draw_task(axes: Axes, name: str, sides: dict[str, Result]) -> None:
+    """Draw each side's mean curve, and the recipe's final score."""
+    axes.set_title(TASKS[name].title + ("*" if name in UNSEEN else ""))
+    axes.set_ylabel(unit(TASKS[name]))
+    curves = {side: sides[side].curve for side in TITLES if side in sides and len(sides[side].curve)}
+    if not curves:
+        axes.text(0.5, 0.5, "not run", ha="center", color=GREY)
+        axes.set(xticks=[], yticks=[])
         return
-    mean = float(values.mean())
-    color, end = PALETTE[0 if mean >= 0 else 1], float(np.clip(mean, -LIMIT, LIMIT))
-    axes.barh(y, end, height=0.62, color=color, linewidth=0)
-    if end != mean:
-        axes.plot(end, y, marker="<" if mean < 0 else ">", markersize=8, color=color, markeredgewidth=0, clip_on=False)
-    if not average:
-        shown = values[values.abs() < LIMIT]
-        axes.plot(shown, [y] * len(shown), "o", color="black", markersize=1.8, markeredgewidth=0)
-    # The label goes on the side of zero that the bar leaves free, beyond the dots.
-    free = 0.0 if average else float(np.clip(values.max() if mean < 0 else values.min(), -LIMIT / 3, LIMIT / 3))
-    x, align = (max(free, 0) + 0.4, "left") if mean < 0 else (min(free, 0) - 0.4, "right")
-    label = f"{mean:+.1f}{note}".replace("-", "−") if np.isfinite(mean) else "diverged"
-    axes.text(x, y, label, ha=align, va="center", fontweight="bold" if average else "normal")
+    for side, curve in curves.items():
+        seconds, scores = curve.train_seconds.to_numpy(), curve.test.to_numpy()
+        axes.plot(seconds, scores, "o-", color=COLORS[side], linewidth=line_width(side), markersize=3, markevery=[-1])
+        if seed_note(sides[side]):
+            axes.text(seconds[-1], scores[-1], seed_note(sides[side]), color=COLORS[side], ha="right", va="bottom")
+        if side == "recipe":
+            axes.axhline(scores[-1], color=GREY, linestyle="--", linewidth=0.7, zorder=1)
+    # The first scores are far off, and would flatten the part in which the sides differ.
+    shown = pd.concat([curve.test.iloc[len(curve) // 6 :] for curve in curves.values()])
+    margin = 0.12 * (shown.max() - shown.min()) + 0.001 * abs(shown.max())
+    axes.set_ylim(shown.min() - margin, shown.max() + margin)
+    axes.set_xlim(left=0)
+    axes.locator_params(nbins=4)
 
 
-def draw_side(axes: Axes, runs: pd.DataFrame, side: str) -> dict[float, str]:
-    """Draw one side's differences on all tasks, and return the labels of the rows by position."""
-    labels, y = {}, 0.0
-    for group, tasks in GROUPS.items():
-        labels[y] = f"{group.capitalize()} tasks"
-        for name in sorted(tasks, key=is_regression):
-            y += 1
-            values = differences(runs, name, side)
-            note = " %" * is_regression(name) + COUNTS[len(values)] * (len(values) < SEEDS)
-            draw_bar(axes, y, values, note)
-            labels[y] = tasks[name].title + " (loss)" * is_regression(name)
-        y += 1
-        means = task_differences(runs, group, side)
-        missing = len(means) < sum(not is_regression(name) for name in tasks)
-        draw_bar(axes, y, means, COUNTS[len(means)] if missing else "", average=True)
-        labels[y] = "Average of the accuracies"
-        axes.axhspan(y - 0.5, y + 0.5, color="#EEEEEE", linewidth=0, zorder=0)
-        axes.vlines(0, y - len(tasks) - 0.5, y + 0.5, color="black", linewidth=0.7)
-        y += 1.3
-    axes.set(xlim=(-LIMIT - 0.6, LIMIT + 0.6), ylim=(y - 0.7, -0.5), xticks=(-5, 0, 5))
-    axes.set_title(SIDES[side], fontsize=9.5, fontweight="bold" if side == "auto" else "normal")
-    axes.grid(visible=False)
-    axes.spines["left"].set_visible(False)
-    axes.tick_params(axis="y", length=0, labelsize=8)
-    return labels
-
-
-def figure(runs: pd.DataFrame) -> Figure:
-    """Return a panel for each side, with its difference to tuned AdamW on each task."""
+def figure(results: Results) -> Figure:
     with figure_style():
-        made = Figure(figsize=(PAGE_WIDTH, 3.9), layout="constrained")
-        panels = made.subplots(1, len(SIDES), sharey=True, squeeze=False)[0]
-        for axes, side in zip(panels, SIDES, strict=True):
-            labels = draw_side(axes, runs, side)
-        panels[0].set_yticks(list(labels), list(labels.values()))
-        for label in panels[0].get_yticklabels():
-            label.set_fontweight("bold" if label.get_text().endswith(" tasks") else "normal")
-        panels[0].tick_params(axis="y", pad=6)
-        made.suptitle("Without tuning: difference to AdamW at its best learning rate", fontsize=10)
-        incomplete = any(text.get_text().endswith(tuple(COUNTS)) for axes in panels for text in axes.texts)
+        made = Figure(figsize=(1.2 * PAGE_WIDTH, 5.4), layout="constrained")
+        for axes, (name, sides) in zip(made.subplots(3, 4).flat, results.items(), strict=True):
+            draw_task(axes, name, sides)
+        lines = [Line2D([], [], color=COLORS[side], linewidth=line_width(side), label=TITLES[side]) for side in TITLES]
+        target = Line2D([], [], color=GREY, linestyle="--", linewidth=0.7, label="the recipe's final score")
+        made.legend(handles=[*reversed(lines), target], loc="outside upper center", ncols=5, fontsize=8.5)
         made.supxlabel(
-            "Points of test accuracy (regression: % of the test loss); right of zero is better than tuned AdamW.\n"
-            f"Bars are means, dots are seeds; arrows mark bars that are cut off at {LIMIT:g}."
-            + " ⁽ⁿ⁾: only n seeds or tasks."
-            * incomplete,
-            fontsize=7.5,
+            "Seconds of training on one CPU core. Test scores, means of three seeds; all sides take the same number of "
+            "steps. *Unseen task.",
+            fontsize=8,
         )
     return made
 
 
 def main() -> None:
-    results, out = parse_figure_folders(__doc__, HERE)
-    runs = read(results / "runs.csv")
-    tables = {"table": score_table(runs), "table-losses": loss_table(runs)}
-    if (results / "alrao.csv").exists():
-        tables["table-alrao"] = alrao_table(pd.read_csv(results / "alrao.csv"), runs)
-    publish_results(tables, {"figure": figure(runs)}, out)
+    folder, out = parse_figure_folders(__doc__, HERE)
+    results = read_results(folder)
+    tables = {
+        "table": score_table(results),
+        "table-speed": speed_table(results),
+        "table-published": published_table(results),
+        "table-settings": settings_table(results),
+    }
+    publish_results(tables, {"figure": figure(results)}, out)
 
 
 if __name__ == "__main__":

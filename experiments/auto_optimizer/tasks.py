@@ -1,78 +1,244 @@
-"""The ten tasks, and the loop that trains and tests a model on one."""
+"""The twelve tasks: what all sides share, each task's recipe, and where its tuning starts."""
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal, NamedTuple
 
-import data
-import models
-import torch
-from torch import Tensor, nn
-
-from structlearn.models import build
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
+SEEDS: Final = (0, 1, 2)
+DATA_FOLDER: Final = {"folder": None}
+"""In a section, asks for the folder with the data sets."""
+ADAMW: Final = {"name": "adam", "decoupled": True, "decay": "weights", "clip_norm": 1.0}
+LINEAR_DECAY: Final = {"name": "linear", "warmup_fraction": 0.05}
+CONSTANT: Final = {"name": "constant"}
 
 
-class Task(NamedTuple):
-    """A model, its data and its budget."""
+class Setting(NamedTuple):
+    """The two values that are tuned."""
+
+    lr: float
+    weight_decay: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class Task:
+    """A model, its data, its length and its recipe. Dicts are sections of a configuration."""
 
     title: str
-    model: Callable[[], nn.Module]
-    data: Callable[[Path], data.Data]
-    batch_size: int
+    metric: Literal["accuracy", "loss", "MSE", "RMSE", "PSNR"]
+    model: dict[str, Any]
+    data: dict[str, Any]
+    objective: str | None = None
+    """The name of a custom `task`."""
     steps: int
-    middle_lr: float
-    """Where AdamW's grid of rates is centered at first."""
-    kind: Literal["classification", "sequence", "regression"] = "classification"
+    evaluations: int = 20
+    evaluation_batch: int = 1000
+    stops_early: bool = False
+    """Whether the model that has validated best so far counts, in place of the current one."""
+
+    optimizer: dict[str, Any] = field(default_factory=ADAMW.copy)
+    schedule: dict[str, Any] = field(default_factory=LINEAR_DECAY.copy)
+    callbacks: tuple[str, ...] = ()
+    head_factor: float | None = None
+    """For a pretrained model, the rate of its new head relative to that of the rest."""
+    published: Setting | None = None
+    published_score: str = ""
+
+    start: Setting
+    lr_factor: float = 2.0
+    """The ratio of neighboring rates on the grid."""
+    decays: tuple[float, ...] = (0.0, 0.01, 0.1, 0.3, 1.0, 3.0)
+    is_costly: bool = False
+    """Whether rate and decay are climbed only once each."""
+    muon_lr: float
+    matrices: tuple[str, ...] = ("hidden",)
+    """Patterns for the modules whose weights Muon takes."""
+    matrix_ndim: int = 2
 
 
 DEVELOPMENT: Final = {
-    "mlp": Task("MLP", partial(build, "mlp", (1, 28, 28), 10, widths=(128, 128)), data.fashion, 1024, 600, 1e-2),
-    "cnn_bn": Task("CNN with BatchNorm", models.batch_norm_cnn, data.cifar, 64, 500, 1e-2),
-    "gpt": Task("GPT", models.gpt, data.shakespeare, 16, 700, 1e-2, "sequence"),
-    "table": Task(
-        "Tabular regression", partial(build, "mlp", (26,), 1, widths=(128, 128)), data.diamonds, 16, 5000, 3e-3,
-        "regression",
+    "cora": Task(
+        title="Cora GCN",
+        metric="accuracy",
+        model={"name": "networks:Gcn", **DATA_FOLDER},
+        data={"name": "splits:cora", **DATA_FOLDER, "batch_size": 140},
+        steps=200,
+        stops_early=True,
+        optimizer={"name": "adam", "groups": [{"match": "head", "weight_decay": 0.0}]},
+        schedule=CONSTANT,
+        published=Setting(0.01, 5e-4),
+        published_score="81.5",
+        start=Setting(0.01, 5e-4),
+        decays=(0.0, 1e-4, 2.5e-4, 5e-4, 1e-3, 2e-3, 4e-3),
+        muon_lr=0.04,
     ),
-    "minilm": Task("Fine-tuning MiniLM", models.MiniLM, data.wordnet, 16, 150, 3e-4),
-}  # fmt: skip
-HELD_OUT: Final = {
-    "cnn": Task("CNN without BatchNorm", partial(build, "cnn", (3, 32, 32), 10, width=0.5), data.cifar, 32, 800, 1e-3),
-    "resnet": Task("ResNet", partial(build, "resnet18", (1, 28, 28), 10, width=0.125), data.fashion, 32, 400, 1e-2),
-    "lstm": Task("LSTM", partial(build, "lstm", (64,), 65, dropout=0.0), data.shakespeare, 16, 500, 1e-2, "sequence"),
-    "vit": Task("ViT", models.vit, data.fashion, 64, 600, 3e-3),
-    "resnet18": Task("Fine-tuning ResNet-18", models.pretrained_resnet, data.cifar, 32, 150, 3e-3),
+    "sine": Task(
+        title="Sine network",
+        metric="PSNR",
+        model={"name": "networks:Siren"},
+        data={"name": "splits:photograph", "batch_size": 48 * 48, "validation": 0, "standardize_targets": False},
+        steps=1000,
+        start=Setting(4e-3, 0.0),
+        decays=(0.0, 0.1, 0.3, 1.0, 3.0),
+        muon_lr=4e-3,
+    ),
+    "etth1": Task(
+        title="ETTh1 DLinear",
+        metric="MSE",
+        model={"name": "networks:DLinear"},
+        data={"name": "splits:etth1", **DATA_FOLDER, "batch_size": 32, "standardize_targets": False},
+        steps=8 * 256,
+        evaluations=16,
+        evaluation_batch=128,
+        stops_early=True,
+        optimizer={"name": "adam", "decoupled": True},
+        schedule={"name": "step", "factor": 0.5, "milestones": [256 * epoch for epoch in range(2, 8)]},
+        published=Setting(5e-3, 0.0),
+        published_score="0.375",
+        start=Setting(5e-3, 0.0),
+        decays=(0.0, 0.1, 0.3, 1.0, 3.0),
+        muon_lr=2.5e-3,
+        matrices=("trend", "remainder"),
+    ),
+    "gaussian": Task(
+        title="Gaussian likelihood",
+        metric="loss",
+        model={"name": "networks:mlp", "units": 64, "layers": 2, "drop": 0, "head": 2},
+        data={"name": "splits:noisy_function", "batch_size": 16, "task": "regression", "standardize_targets": False},
+        objective="networks:GaussianLikelihood",
+        steps=20_000,
+        start=Setting(5e-3, 0.1),
+        decays=(0.0, 0.01, 0.03, 0.1, 0.3, 1.0),
+        muon_lr=5e-3,
+    ),
+    "california": Task(
+        title="California MLP",
+        metric="RMSE",
+        model={"name": "networks:mlp", "units": 208, "layers": 2, "drop": 0.172, "head": 1},
+        data={"name": "splits:california", **DATA_FOLDER, "batch_size": 256},
+        steps=8000,
+        evaluations=40,
+        stops_early=True,
+        schedule=CONSTANT,
+        published=Setting(5.64e-4, 0.0288),
+        published_score="0.495 ± 0.006",
+        start=Setting(2.256e-3, 0.0288),
+        decays=(0.0, 0.0288, 0.1, 0.3, 1.0),
+        muon_lr=0.01,
+    ),
+    "cnn": Task(
+        title="Residual CNN",
+        metric="accuracy",
+        model={"name": "networks:residual_cnn"},
+        data={"name": "splits:cifar", **DATA_FOLDER, "sizes": [3000, 1500, 2500], "batch_size": 50},
+        steps=30 * 60,
+        evaluations=10,
+        evaluation_batch=100,
+        optimizer={"name": "sgd", "momentum": 0.9, "nesterov": True, "decay": "weights", "clip_norm": 5.0},
+        start=Setting(0.1, 5e-3),
+        decays=(5e-4, 2e-3, 5e-3, 1e-2, 2e-2),
+        is_costly=True,
+        muon_lr=0.02,
+        matrix_ndim=4,
+    ),
+    "minilm": Task(
+        title="Fine-tuning MiniLM",
+        metric="accuracy",
+        model={"name": "networks:MiniLM"},
+        data={"name": "splits:trec_tokens", **DATA_FOLDER, "batch_size": 16},
+        steps=72,
+        evaluations=4,
+        evaluation_batch=20,
+        head_factor=30,
+        start=Setting(2e-4, 0.01),
+        decays=(0.01, 1.0),
+        is_costly=True,
+        muon_lr=4e-4,
+        matrices=("bert.encoder",),
+    ),
+    "gpt": Task(
+        title="nanoGPT Shakespeare",
+        metric="loss",
+        model={"name": "networks:Gpt"},
+        data={"name": "splits:shakespeare", **DATA_FOLDER, "batch_size": 12, "validation": 0},
+        steps=2000,
+        evaluations=10,
+        evaluation_batch=24,
+        optimizer=ADAMW | {"betas": [0.9, 0.99]},
+        schedule={"name": "cosine", "warmup_fraction": 0.05, "floor": 0.1},
+        published=Setting(1e-3, 0.1),
+        published_score="1.88",
+        start=Setting(6e-3, 0.1),
+        decays=(0.1, 0.3),
+        is_costly=True,
+        muon_lr=6e-3,
+    ),
 }
-TASKS: Final = DEVELOPMENT | HELD_OUT
-
-
-def batches(task: Task, samples: data.Data, seed: int) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield the batches of a run: shuffled passes over the training data, the same for every optimizer."""
-    generator, needed = torch.Generator().manual_seed(seed), task.steps * task.batch_size
-    passes = [
-        torch.randperm(len(samples.inputs), generator=generator) for _ in range(-(-needed // len(samples.inputs)))
-    ]
-    for indices in torch.cat(passes)[:needed].split(task.batch_size):
-        yield samples.inputs[indices], samples.targets[indices]
-
-
-def task_loss(task: Task, outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the mean squared error of a regression, or else the cross-entropy."""
-    if task.kind == "regression":
-        return nn.functional.mse_loss(outputs, targets)
-    return nn.functional.cross_entropy(outputs.flatten(0, -2), targets.flatten())
-
-
-@torch.no_grad()
-def evaluate(task: Task, model: nn.Module, samples: data.Data) -> tuple[float, float | None]:
-    """Return the test loss, and the test accuracy in percent, which a regression does not have."""
-    model.eval()
-    outputs = torch.cat([model(each) for each in samples.test_inputs.split(100)])
-    loss = float(task_loss(task, outputs, samples.test_targets))
-    if task.kind == "regression":
-        return loss, None
-    return loss, 100 * float((outputs.argmax(-1) == samples.test_targets).float().mean())
+UNSEEN: Final = {
+    "vae": Task(
+        title="VAE, batch 1,024",
+        metric="loss",
+        model={"name": "networks:Vae"},
+        data={"name": "splits:fashion", **DATA_FOLDER, "batch_size": 1024, "task": "classification"},
+        objective="networks:MeanOutput",
+        steps=600,
+        optimizer=ADAMW | {"betas": [0.9, 0.99]},
+        start=Setting(0.01, 0.01),
+        muon_lr=0.02,
+        matrices=("encoder", "decoder.stem", "decoder.hidden"),
+    ),
+    "resnet18": Task(
+        title="Fine-tuning ResNet-18",
+        metric="accuracy",
+        model={"name": "networks:pretrained_resnet"},
+        data={"name": "splits:cifar", **DATA_FOLDER, "sizes": [4000, 500, 1500], "batch_size": 32},
+        steps=90,
+        evaluations=3,
+        evaluation_batch=250,
+        head_factor=3,
+        start=Setting(2e-3, 0.01),
+        decays=(0.01, 1.0),
+        is_costly=True,
+        muon_lr=4e-3,
+        matrices=("*",),
+        matrix_ndim=4,
+    ),
+    "trec": Task(
+        title="TREC CNN",
+        metric="accuracy",
+        model={"name": "networks:SentenceCnn", "words": 8765},
+        data={"name": "splits:trec_words", **DATA_FOLDER, "batch_size": 50},
+        steps=10 * 98,
+        evaluations=10,
+        evaluation_batch=100,
+        stops_early=True,
+        optimizer={"name": "torch.optim:Adadelta", "rho": 0.95, "eps": 1e-6},
+        schedule=CONSTANT,
+        callbacks=("sides:LimitHeadNorms",),
+        published=Setting(1.0, 0.0),
+        published_score="88.2",
+        start=Setting(1.0, 0.0),
+        decays=(0.0, 1e-4, 1e-3),
+        is_costly=True,
+        muon_lr=4e-3,
+        matrix_ndim=3,
+    ),
+    "adult": Task(
+        title="Adult MLP",
+        metric="accuracy",
+        model={"name": "networks:mlp", "units": 400, "layers": 4, "drop": 0.231, "head": 2},
+        data={"name": "splits:adult", **DATA_FOLDER, "batch_size": 256},
+        steps=2000,
+        evaluations=10,
+        stops_early=True,
+        schedule=CONSTANT,
+        published=Setting(1.06e-4, 0.0795),
+        published_score="85.40 ± 0.18",
+        start=Setting(1.06e-4, 0.0795),
+        lr_factor=3.0,
+        decays=(0.0795, 1.0),
+        is_costly=True,
+        muon_lr=5e-4,
+    ),
+}
+TASKS: Final = DEVELOPMENT | UNSEEN

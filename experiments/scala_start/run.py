@@ -2,7 +2,7 @@
 
     python experiments/scala_start/run.py DATA [--results FOLDER]
 
-DATA holds the data sets as for experiments/auto_optimizer. Finished runs are skipped.
+DATA holds the data sets that experiments/README.md lists. Finished runs are skipped.
 """
 
 import argparse
@@ -49,7 +49,7 @@ SCALED_SIDES: Final = {
 
 def load_data(network: str, folder: Path) -> list[Tensor]:
     """Return inputs and targets for training, then for testing."""
-    readers = runpy.run_path(str(HERE.parent / "auto_optimizer" / "data.py"))
+    readers = runpy.run_path(str(HERE.parent / "shared_data.py"))
     if network == "mlp":
         return list(readers["fashion"](folder))
     return [

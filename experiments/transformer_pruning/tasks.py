@@ -18,8 +18,8 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 from structlearn import save_pruned
 
 sys.path.append(str(Path(__file__).parents[1]))
-from auto_optimizer.data import MINILM, wordnet
 from budget_pruning.tasks import set_rate
+from shared_data import MINILM, wordnet
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -5,11 +5,8 @@ from __future__ import annotations
 from typing import cast
 
 import torch
-from data import CONTEXT, MINILM
+from shared_data import CONTEXT, MINILM
 from torch import Tensor, nn
-
-from structlearn.models import build
-from structlearn.models.torchvision_weights import from_published
 
 
 class Transformer(nn.Module):
@@ -53,18 +50,6 @@ def batch_norm_cnn() -> nn.Module:
     for before, after, stride in ((3, 16, 1), (16, 32, 2), (32, 64, 2), (64, 64, 2)):
         layers += [nn.Conv2d(before, after, 3, stride, padding=1, bias=False), nn.BatchNorm2d(after), nn.ReLU()]
     return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
-
-
-def pretrained_resnet() -> nn.Module:
-    """Return timm's ResNet-18, trained on ImageNet, with a new output layer."""
-    from huggingface_hub import hf_hub_download
-    from safetensors.torch import load_file
-
-    model = build("resnet18", (3, 32, 32), 1000, stem="imagenet")
-    weights = load_file(hf_hub_download("timm/resnet18.a1_in1k", "model.safetensors"))
-    model.load_state_dict(from_published("resnet18", model, weights))
-    model.head = nn.Linear(512, 10)
-    return model
 
 
 class MiniLM(nn.Module):
