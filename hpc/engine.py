@@ -243,6 +243,7 @@ class Engine:
             if number == 1:
                 trial = self.state.recurrent_state.wrap(self._forward, keep=False)
                 components.callbacks.before_step(self.state.local_steps + 1, trial, batch)
+                components.training.rate_control.watch_first_step()
             scaled_loss = step.add(forward, batch)
             timer.enter("backward")
             components.exchange.before_backward(last=number == count)
@@ -438,5 +439,6 @@ class Engine:
             step, strategy = self.state.progress.step, self.components.config.exchange.name
             raise RunError(
                 f"after step {step} the ranks hold different networks (checksums {digests}), though "
-                f"{strategy} keeps them equal; a device or the network between them is faulty"
+                f"{strategy} keeps them equal; a device or the network between them is faulty, or the ranks have "
+                f"different kinds of processor, which round differently"
             )

@@ -10,7 +10,7 @@ from tasks import LINEAR_DECAY, Setting, Task
 if TYPE_CHECKING:
     from structlearn.hpc.callbacks.callback import CallbackContext
 
-RELEASED: Final = {"name": "auto"}
+RELEASED: Final = {"name": "auto", "rule": 1}
 UNTUNED: Final = {"released": RELEASED, "auto": {"name": "auto"}}
 SIDES: Final = ("recipe", "published", "released", "muon", "auto")
 

@@ -90,7 +90,6 @@ DEVELOPMENT: Final = {
         steps=8 * 256,
         evaluations=16,
         evaluation_batch=128,
-        stops_early=True,
         optimizer={"name": "adam", "decoupled": True},
         schedule={"name": "step", "factor": 0.5, "milestones": [256 * epoch for epoch in range(2, 8)]},
         published=Setting(5e-3, 0.0),

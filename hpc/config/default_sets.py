@@ -113,6 +113,10 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Changed("exchange.bucket_mb", before=2.0, names=("sync",)),
     ),
     8: (Derived("encode_targets_for_built_in_models"),),
+    9: (
+        Changed("optimizer.rule", before=1, names=("auto",)),
+        Changed("optimizer.weight_decay", before=0.0, names=("auto",)),
+    ),
 }
 """What each set changed from the one before."""
 

@@ -20,6 +20,11 @@ class ExchangeReplicas(RankProcesses):
         self.replicated = exchange.replicated
         self.has_other_weights = exchange.has_other_weights
         self.has_server = exchange.num_workers < exchange.comm.size
+        self.divides_work = exchange.sends_whole_gradients and exchange.comm.size > 1
+
+    def sum_shares(self, values: Tensor) -> None:
+        """All-reduce a tensor where it is, as gradients are."""
+        self._comm.all_reduce_(values.view(-1), "share the optimizer's work")
 
     def consensus(self) -> AbstractContextManager[None]:
         """Return a context in which the model holds the strategy's consensus."""

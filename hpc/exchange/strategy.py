@@ -94,6 +94,8 @@ class Exchange(ABC):
     """Whether all ranks hold the same parameters and optimizer state after every step, which a checkpoint then stores
     only once.
     """
+    sends_whole_gradients: ClassVar[bool] = False
+    """Whether each step all-reduces the gradients. Beside that, an occasional message of their size costs little."""
     has_center: ClassVar[bool] = False
     """Whether the consensus model is a center variable, which takes no steps and so has no weight average."""
 

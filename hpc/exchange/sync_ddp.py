@@ -40,6 +40,7 @@ class SyncStrategy(Exchange):
     """
 
     replicated: ClassVar[bool] = True
+    sends_whole_gradients: ClassVar[bool] = True
 
     def __init__(
         self,

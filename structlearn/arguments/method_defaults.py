@@ -8,7 +8,7 @@ Changing a value changes new runs: add an entry to ``hpc/config/default_sets.py`
 have begun keep the old one.
 """
 
-from typing import Final
+from typing import Any, Final
 
 # SGD, where no optimizer is chosen.
 SGD_LR: Final = 0.02
@@ -84,3 +84,6 @@ CODEC_BLOCK_BYTES: Final = {"bf16": 2 * CODEC_BLOCK, "int8": 4 + CODEC_BLOCK, "s
 
 IGNORE_INDEX: Final = -100
 """The label that torch's losses ignore."""
+
+AUTO_SETTING: Final[dict[str, Any]] = {"lr": 1.0, "betas": (0.9, 0.99), "warmup_steps": 40, "r": 2.0}
+"""The options of `auto`'s first rule. Its `lr` is a factor on the chosen rate; `r` lets the average forget the start."""

@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from structlearn.interfaces.replicas import Replicas
+    from structlearn.torch_utils.model_hooks import ModelHooks
 
 
 class RateControl:
@@ -20,6 +21,11 @@ class RateControl:
 
     chooses_lr = False
     """Whether the hook sets the learning rate. It then needs the gradients before they are clipped."""
+    model_hooks: ModelHooks | None = None
+    """The hooks of :meth:`watch_first_step`. They must be detached while the model is copied."""
+
+    def watch_first_step(self) -> None:
+        """Observe the coming forward and backward passes, unless those of a step have been seen."""
 
     def connect(self, replicas: Replicas, report: Callable[[int, str], object]) -> None:
         """Receive the ranks, and the function that takes a level of `logging` and a message for the user."""

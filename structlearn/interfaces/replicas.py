@@ -35,6 +35,8 @@ class Replicas(Collectives):
     """Whether training depends on weights that differ from this rank's, so that it can restart only at a pause."""
     has_server = False
     """Whether rank 0 is a dedicated parameter server, which takes no steps."""
+    divides_work = False
+    """Whether the ranks may divide an optimizer's work. Those of a script do not: under `Join`, some take no step."""
 
     def __init__(self, model: nn.Module | None = None) -> None:
         super().__init__(torch.device("cpu"))
@@ -51,6 +53,10 @@ class Replicas(Collectives):
     def to(self, purpose: str) -> Self:
         """Return these ranks, with the words that name the coming operations if they time out."""
         return self
+
+    def sum_shares(self, values: Tensor) -> None:
+        """All-reduce in place, within a step, a contiguous tensor of which each rank has computed a part."""
+        values.copy_(self.total(values))
 
     def consensus(self) -> AbstractContextManager[None]:
         """Return a context in which the model holds the weights that represent all ranks."""

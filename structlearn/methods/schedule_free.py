@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import Setting
 from structlearn.methods.optimizer_method import OptimizerMethod, mark_auto_decay
-from structlearn.methods.options import Fraction, Natural, NonNegative, Positive, initial_decay, section
+from structlearn.methods.options import Fraction, Natural, NonNegative, OneOrTwo, Positive, initial_decay, section
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -14,8 +14,7 @@ if TYPE_CHECKING:
 
     from structlearn.schedule_free import AutoRate, ScheduleFreeAdamW, ScheduleFreeAverage
 
-AUTO_SETTING: Final[dict[str, Any]] = {"lr": 1.0, "betas": (0.9, 0.99), "warmup_steps": 40, "r": 2.0}
-"""The options of `auto`'s optimizer. Its `lr` is a factor on the chosen rate; `r` lets the average forget the start."""
+AUTO_SETTING: Final = defaults.AUTO_SETTING
 
 
 @section
@@ -44,12 +43,11 @@ class ScheduleFreeMethod(OptimizerMethod):
 
     def optimizer(self, parameters: "Iterable[Any]") -> "ScheduleFreeAdamW":
         """Return the optimizer for parameters or parameter groups."""
-        decay = initial_decay(self.weight_decay)
-        optimizer = self.optimizer_class()(parameters, weight_decay=decay, **self._optimizer_options())
+        optimizer = self._create_optimizer(parameters, initial_decay(self.weight_decay))
         mark_auto_decay(optimizer, self.weight_decay)
         return optimizer
 
-    def _optimizer_options(self) -> dict[str, Any]:
+    def _create_optimizer(self, parameters: "Iterable[Any]", weight_decay: Any) -> "ScheduleFreeAdamW":
         raise NotImplementedError
 
 
@@ -86,11 +84,19 @@ class auto(ScheduleFreeMethod):
     """
 
     name: Literal["auto"] = "auto"
+    weight_decay: NonNegative | Literal["auto"] | None = None  # type: ignore[assignment]
+    """Decoupled weight decay, for the parameters that `decay` names. `auto` sets it from the validation loss. null: 0.1
+    for the weight matrices of layers, and none for other parameters."""
+    rule: OneOrTwo = 2
+    """1 is for trainings that began with it: Adam's direction, no default weight decay, and a rate from the first
+    losses (those of `run.loss`) and gradients. A stored run or state brings its own rule."""
 
     chooses_lr = True
 
-    def _optimizer_options(self) -> dict[str, Any]:
-        return AUTO_SETTING
+    def _create_optimizer(self, parameters: "Iterable[Any]", weight_decay: Any) -> "ScheduleFreeAdamW":
+        from structlearn.schedule_free.auto_optimizer import AutoOptimizer
+
+        return AutoOptimizer(parameters, weight_decay=weight_decay, rule=self.rule)
 
     def act(self, model: "nn.Module", setting: Setting) -> "AutoRate":
         """Return the hook that chooses the rate, recovers from divergence, and provides the average."""
@@ -129,8 +135,9 @@ class schedule_free(ScheduleFreeMethod):
     r: NonNegative = 0.0
     """Step t has the weight t^r in the average."""
 
-    def _optimizer_options(self) -> dict[str, Any]:
-        return {name: getattr(self, name) for name in ("lr", "betas", "eps", "warmup_steps", "r")}
+    def _create_optimizer(self, parameters: "Iterable[Any]", weight_decay: Any) -> "ScheduleFreeAdamW":
+        options = {name: getattr(self, name) for name in ("lr", "betas", "eps", "warmup_steps", "r")}
+        return self.optimizer_class()(parameters, weight_decay=weight_decay, **options)
 
     def act(self, model: "nn.Module", setting: Setting) -> "ScheduleFreeAverage":
         """Return the hook that provides the average."""

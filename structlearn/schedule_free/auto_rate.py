@@ -1,7 +1,6 @@
 """The step hook of `auto`: it sets the learning rate, watches for divergence, and recovers from it.
 
-The rate comes from the weights and the first gradients. Rejected: trial runs at several rates, which repeat steps, and
-need several ranks or control of the user's loop.
+Rejected: trial runs at several rates, which repeat steps, and need several ranks or control of the user's loop.
 """
 
 from __future__ import annotations
@@ -16,22 +15,23 @@ from torch import Tensor, nn
 
 from structlearn.interfaces.rate_control import RateControl
 from structlearn.interfaces.replicas import Replicas
-from structlearn.schedule_free.optimizer import ScheduleFreeAverage
+from structlearn.schedule_free.auto_optimizer import WARMUP_STEPS, AutoOptimizer
+from structlearn.schedule_free.last_good_state import LastGoodState
 from structlearn.schedule_free.rate_probe import MAX_RATE, NEW_LAYER_FACTOR, PROBE_STEPS, RateProbe
-from structlearn.torch_utils.averaging_rules import averaged_buffers, averaged_tensors, real_view
+from structlearn.schedule_free.rate_rule import choose_rates
+from structlearn.schedule_free.step_control import StepControl
+from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.delayed_read import DelayedRead
-from structlearn.torch_utils.reductions import accumulation_dtype
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     from torch.optim import Optimizer
 
     from structlearn.interfaces.process_group import Collectives
-    from structlearn.structure import Cut
 
 PROBE_EVERY: Final = 4
-"""Steps between two measurements of the gradient while the rate is chosen. The first ones also give the loss."""
+"""Steps between two measurements of the gradient, at the start. The first ones also give rule 1 its loss."""
 CHECK_EVERY: Final = 16
 """Steps between two measurements after that."""
 SNAPSHOT_EVERY: Final = 64
@@ -58,21 +58,20 @@ class Health:
     recoveries: int = 0
 
 
+def _interval(step: int) -> int:
+    return PROBE_EVERY if step <= PROBE_STEPS else CHECK_EVERY
+
+
 def _is_measured(step: int) -> bool:
-    return step % (PROBE_EVERY if step <= PROBE_STEPS else CHECK_EVERY) == 0
+    return step % _interval(step) == 0
 
 
-def _mean_magnitude(tensors: Iterable[Tensor]) -> float:
-    views = [real_view(each.detach()) for each in tensors]
-    total = sum(float(each.abs().sum(dtype=torch.promote_types(each.dtype, torch.float32))) for each in views)
-    return total / max(1, sum(each.numel() for each in views))
-
-
-class AutoRate(ScheduleFreeAverage, RateControl):
+class AutoRate(LastGoodState, RateControl):
     """Chooses the learning rate of a Schedule-Free optimizer, and returns to the last good state if training diverges.
 
     Each measurement is read at the next one, when the device has long finished it. Decisions depend only on the
-    gradients and on one all-reduced loss, so synchronous ranks make the same ones.
+    gradients and on all-reduced numbers, so synchronous ranks make the same ones. The rule is the optimizer's; a plain
+    :class:`ScheduleFreeAdamW` gets rule 1.
 
     Args:
         model: The model, on its device.
@@ -80,10 +79,8 @@ class AutoRate(ScheduleFreeAverage, RateControl):
         ranks: The ranks that create the hook together; by default those of torch.distributed.
 
     Attributes:
-        values: The last good state: averaged weights and buffers at a step with an ordinary gradient.
         replicas: The processes that hold the same model after each step.
         recovers_alone: Whether to call :meth:`recover` in the step. If not, the caller watches :attr:`has_diverged`.
-        report: Called with a level of `logging` and a message for the user.
     """
 
     chooses_lr = True
@@ -96,39 +93,54 @@ class AutoRate(ScheduleFreeAverage, RateControl):
         # DistributedDataParallel will give all ranks the weights of rank 0.
         self.probe = RateProbe(**self.replicas.agree(asdict(RateProbe.from_model(model, pretrained=pretrained))))
         self.health = Health()
-        self.report: Callable[[int, str], object] = logging.getLogger("structlearn").log
         self._losses = torch.zeros(2, device=self._device)
         """Sum and number of the first losses."""
-        self._norm = torch.zeros((), device=self._device)
-        """The norm of the current step's gradient, if it is measured."""
+        self._measured: list[Tensor] = []
+        """The norm of the current step's gradient, if it is measured, and the comparison with the one before."""
         self._pending: DelayedRead | None = None
-        self._copy_model()
+        self._step_control: StepControl | None = None
 
     def bind(self, optimizer: Optimizer) -> None:
         """Remember the optimizer, and give it the first learning rate."""
         super().bind(optimizer)
+        if isinstance(optimizer, AutoOptimizer):
+            self._step_control = StepControl(self.model, optimizer)
+            self.model_hooks = self._step_control.row_counter
+        self._assign_roles()
         self._set_rate()
 
+    @property
+    def _control(self) -> StepControl | None:
+        """None under rule 1, to which the optimizer may change whenever it loads a state."""
+        control = self._step_control
+        return None if control is None or control.optimizer.rule == 1 else control
+
+    def _assign_roles(self) -> None:
+        if self._step_control is not None:
+            self._step_control.assign_roles(pretrained=self.probe.pretrained)
+
+    def watch_first_step(self) -> None:
+        """Count the rows of the first step."""
+        if self._control is not None:
+            self._control.watch_first_step()
+
     def connect(self, replicas: Replicas, report: Callable[[int, str], object]) -> None:
-        """Receive the ranks. Unless they are synchronous, each chooses its rate from its own gradients."""
+        """Receive the ranks. Unless they are synchronous, each decides from its own gradients."""
         self._all_ranks, self.report = replicas, report
-        self.replicas = replicas.in_step.to("agree on the initial loss")
+        self.replicas = replicas.in_step.to("agree on the size of the first steps")
         self.recovers_alone = not replicas.has_other_weights
+        if self._step_control is not None:
+            self._step_control.optimizer.replicas = replicas.in_step
 
     def inspect_weights(self) -> None:
         """Choose the first learning rate for the weights that were loaded, and take them as the last good state."""
         self.probe = RateProbe.from_model(self.model, pretrained=self._pretrained)
         self._copy_model()
+        self._assign_roles()
         self._set_rate()
 
-    def after_load(self, names: Collection[str], *, is_whole: bool) -> None:
-        """Begin a new average at the loaded weights. If they are the whole model, they are the last good state."""
-        super().after_load(names, is_whole=is_whole)
-        if is_whole:
-            self._copy_model()
-
     def parameters_added(self, added: Sequence[Tensor]) -> None:
-        """Choose the rate again if most of the trained weights are new: it was chosen for the others' gradients."""
+        """Start again if most of the trained weights are new: they need a warm-up, and an average of their own."""
         trained = sum(parameter.numel() for group in self.optimizer.param_groups for parameter in group["params"])
         if 2 * sum(parameter.numel() for parameter in added) > trained and self.steps:
             self.read_measurement()
@@ -136,9 +148,8 @@ class AutoRate(ScheduleFreeAverage, RateControl):
             recoveries = self.health.recoveries
             self.start_again()
             self.health.recoveries = recoveries
-        for name, tensor in self._changing_tensors().items():
-            if name not in self.values:
-                self.values[name] = tensor.detach().to(accumulation_dtype(tensor), copy=True)
+        super().parameters_added(added)
+        self._assign_roles()
         self._set_rate()
 
     # --- the learning rate -----------------------------------------------------------------------------
@@ -146,7 +157,7 @@ class AutoRate(ScheduleFreeAverage, RateControl):
     @property
     def rate(self) -> float:
         """The current learning rate, without the warm-up."""
-        return self.probe.rate(self.steps) / BACKOFF**self.health.recoveries
+        return self._rates()[0] / BACKOFF**self.health.recoveries
 
     def describe_rate(self) -> str:
         """Return a sentence that states the learning rate in use."""
@@ -160,18 +171,22 @@ class AutoRate(ScheduleFreeAverage, RateControl):
         if self.steps < PROBE_STEPS:
             self.report(logging.INFO, self.describe_rate())
 
-    def _new_layer_factor(self) -> float:
-        return min(NEW_LAYER_FACTOR, MAX_RATE / self.probe.rate(self.steps))
+    def _rates(self) -> tuple[float, float]:
+        """Return the rate before any recovery, and the factor for new layers."""
+        if self._control is not None:
+            return choose_rates(self.probe, self.steps)
+        rate = self.probe.rate(self.steps)
+        return rate, min(NEW_LAYER_FACTOR, MAX_RATE / rate)
 
     def _set_rate(self) -> None:
         self.optimizer.scale = self.rate
         names = set(self.probe.new_parameters)
         new = [each for name, each in self.model.named_parameters() if name in names] if names else []
-        self.optimizer.factors = dict.fromkeys(new, self._new_layer_factor())
+        self.optimizer.factors = dict.fromkeys(new, self._rates()[1])
 
     def observe_loss(self, loss: Tensor) -> None:
-        """Add a loss of the first steps to the initial loss."""
-        if self.steps < PROBE_EVERY:
+        """Under rule 1, add a loss of the first steps to the initial loss."""
+        if self._control is None and self.steps < PROBE_EVERY:
             value = loss.detach().float().mean().to(self._device)
             counted = torch.stack([value, torch.ones_like(value)])
             self._losses += counted.where(value.abs() < torch.finfo(torch.float32).max, 0)
@@ -184,8 +199,16 @@ class AutoRate(ScheduleFreeAverage, RateControl):
             for name, each in self.model.named_parameters():
                 if name in self.values:
                     self.values[name].copy_(each.detach())
+        control = self._control
+        if control is not None:
+            control.before_step(self.replicas)
+        elif self.model_hooks is not None:  # a state of rule 1 was loaded
+            self.model_hooks.remove()
         if _is_measured(self.steps + 1):
-            self._norm = self._gradient_norm()
+            norm = self._gradient_norm()
+            self._measured = [norm] if control is None else [norm, *control.compare_gradient(norm)]
+        elif control is not None and _is_measured(self.steps + 2):
+            control.remember_gradient(self._gradient_norm())
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Every few steps, act on the previous measurement and start a new one."""
@@ -196,6 +219,8 @@ class AutoRate(ScheduleFreeAverage, RateControl):
     @torch.no_grad()
     def _after_measured_step(self) -> None:
         self.read_measurement()
+        if self._control is not None:
+            self._control.adjust_beta(self.steps, _interval(self.steps))
         if recovers := self.has_diverged and self.recovers_alone:
             self.recover()
         self._set_rate()
@@ -203,11 +228,13 @@ class AutoRate(ScheduleFreeAverage, RateControl):
             self.report(logging.INFO, self.describe_rate())
         if recovers:  # this step's gradient belongs to the weights that were discarded
             return
-        norm = self._norm
+        measured = torch.stack(self._measured)
         if self.steps % SNAPSHOT_EVERY == 0 and not self.health.diverged:
-            self._take_snapshot(norm < self._limit(SUSPICIOUS))
-        losses = self.replicas.total(self._losses) if self.steps == PROBE_EVERY else torch.zeros_like(self._losses)
-        self._pending, self.health.measured_step = DelayedRead(torch.cat([norm[None], losses])), self.steps
+            self._take_snapshot(measured[0] < self._limit(SUSPICIOUS))
+        if self._control is None:
+            losses = self.replicas.total(self._losses) if self.steps == PROBE_EVERY else torch.zeros_like(self._losses)
+            measured = torch.cat([measured, losses])
+        self._pending, self.health.measured_step = DelayedRead(measured), self.steps
 
     @torch.no_grad()
     def _gradient_norm(self) -> Tensor:
@@ -221,19 +248,26 @@ class AutoRate(ScheduleFreeAverage, RateControl):
         return torch.stack(norms).sum()
 
     def _limit(self, factor: float) -> float:
-        """Return `factor` times the usual norm. A norm at which the current rate is right is always usual."""
+        """Return `factor` times the usual norm. Under rule 1, a norm at which the rate is right is always usual."""
         if not self.health.usual_norm:
             return math.inf
-        return factor * max(self.health.usual_norm, self.probe.loss / self.probe.rate(0))
+        if self._control is None:
+            return factor * max(self.health.usual_norm, self.probe.loss / self.probe.rate(0))
+        return factor * self.health.usual_norm
 
     def read_measurement(self) -> None:
         """Take the last measurement into account, if there is one that has not been."""
         if self._pending is None:
             return
-        (norm, loss_sum, count), health, self._pending = self._pending.read(), self.health, None
-        if loss_sum > 0 and not self.probe.keeps_loss:
-            self.probe.loss = loss_sum / count
-        if health.diverged or not norm < self._limit(EXPLODED):
+        (norm, *others), health, self._pending = self._pending.read(), self.health, None
+        if self._control is None:
+            lasting_norm, (loss_sum, count) = norm, others
+            if loss_sum > 0 and not self.probe.keeps_loss:
+                self.probe.loss = loss_sum / count
+        else:  # a single spike is clipped, and is no divergence
+            lasting_norm, cosine = others
+            self._control.cosine = cosine if math.isfinite(cosine) else None
+        if health.diverged or not lasting_norm < self._limit(EXPLODED):
             if not health.diverged and health.recoveries == MAX_RECOVERIES:
                 self.report(
                     logging.ERROR,
@@ -247,36 +281,18 @@ class AutoRate(ScheduleFreeAverage, RateControl):
         if health.measured_step < PROBE_STEPS:
             self.probe.batch_norms = len(self._norms) - len(self.frozen)
             self.probe.add_norm(norm)
-        # It may rise by a fifth in one measurement, so that slow growth is usual and an explosion is not.
-        rising = min(norm, 1.2 * health.usual_norm) if health.usual_norm else norm
+        self._update_usual_norm(lasting_norm)
+
+    def _update_usual_norm(self, norm: float) -> None:
+        """Let it rise by a limited factor, so that slow growth is usual and an explosion is not."""
+        health = self.health
+        if self._control is not None and health.measured_step < WARMUP_STEPS:
+            return  # the first gradients of a deep model may be smaller by any factor
+        factor = 1.2 if self._control is None else SUSPICIOUS
+        rising = min(norm, factor * health.usual_norm) if health.usual_norm else norm
         health.usual_norm = max(health.usual_norm, rising)
 
-    # --- the last good state ---------------------------------------------------------------------------
-
-    def _changing_tensors(self) -> dict[str, Tensor]:
-        buffers = averaged_buffers(self.model)
-        tensors = averaged_tensors(self.model).items()
-        return {name: each for name, each in tensors if each.requires_grad or name in buffers}
-
-    def _copy_model(self) -> None:
-        tensors = self._changing_tensors().items()
-        self.values = {name: each.detach().to(accumulation_dtype(each), copy=True) for name, each in tensors}
-
-    def _take_snapshot(self, healthy: Tensor) -> None:
-        """Overwrite the last good state with the averaged weights if `healthy`, which stays on the device."""
-        leads = self.leads()
-        for name, tensor in self._changing_tensors().items():
-            average = (tensor - leads[name] if name in leads else tensor).to(accumulation_dtype(tensor))
-            if (good := self.values.get(name)) is not None and good.shape == average.shape:
-                torch.where(healthy.to(good.device), average, good, out=good)
-            else:  # a cache that has grown, say
-                self.values[name] = average.clone()
-
-    def has_sound_weights(self) -> bool:
-        """Return whether the weights have not exploded since the last good state. This waits for the device."""
-        trained = {name: each for name, each in self.model.named_parameters() if name in self.values}
-        limit = EXPLODED * (_mean_magnitude(self.values[name] for name in trained) + MAX_RATE)
-        return _mean_magnitude(trained.values()) < limit
+    # --- recovery --------------------------------------------------------------------------------------
 
     @property
     def has_diverged(self) -> bool:
@@ -327,7 +343,7 @@ class AutoRate(ScheduleFreeAverage, RateControl):
     def _inform_server(self) -> None:
         """Give a dedicated server, which writes the record and the messages, a worker's rate and steps. Collective."""
         state, before = self.state_dict(), self.steps
-        plain = {key: value for key, value in state.items() if key not in {"values", "losses", "pending"}}
+        plain = {key: value for key, value in state.items() if key not in {"values", "losses", "pending", "control"}}
         of_worker = self._all_ranks.to("hear the learning rate").gather(plain)[-1]
         if self._all_ranks.is_first:
             self.load_state_dict(state | of_worker)
@@ -338,14 +354,14 @@ class AutoRate(ScheduleFreeAverage, RateControl):
     def recover(self) -> None:
         """Load the last good state, and restart the optimizer from it with a lower learning rate."""
         self.read_measurement()
-        for name, tensor in self._changing_tensors().items():
-            if name in self.values and self.values[name].shape == tensor.shape:
-                tensor.copy_(self.values[name])
+        self._restore_snapshot()
         self.optimizer.restart()
         if self._all_ranks.replicated:  # others restart from their mean
             self._all_ranks.reset_to_model()
         self.health.diverged = False
         self.health.recoveries += 1
+        if self._control is not None:  # the script may have changed the scale of its loss for good
+            self.health.usual_norm = 0.0
         self._set_rate()
         last = "; this is the last attempt, so check the data and the loss for NaN or infinite values"
         self.report(
@@ -354,26 +370,6 @@ class AutoRate(ScheduleFreeAverage, RateControl):
             f"{self.health.good_step}, with the lower learning rate {self.rate:.2g}"
             f"{last if self.health.recoveries == MAX_RECOVERIES else ''}",
         )
-
-    @torch.no_grad()
-    def replace_if_diverged(self, model: nn.Module) -> None:
-        """Load the last good state into a model in which :meth:`answer` has left NaN; training notices it later."""
-        tensors, leads = averaged_tensors(model), self.leads()
-        if not any(tensors[name].isnan().any() for name in leads):
-            return
-        for name in self.values.keys() & tensors.keys():
-            if self.values[name].shape == tensors[name].shape and (name in leads or not tensors[name].requires_grad):
-                tensors[name].data.copy_(self.values[name])
-        self.report(logging.WARNING, "auto: training has diverged; evaluation and export use the last good weights")
-
-    def absorb(self, shifts: Mapping[str, Tensor]) -> None:
-        """Add to the last good state the shifts that were added to the model's biases."""
-        for name in shifts.keys() & self.values.keys():
-            self.values[name] += shifts[name]
-
-    def follow(self, cut: Cut) -> None:
-        """Prune the last good state like the model."""
-        self.values = {name: cut.carry(name, value) for name, value in self.values.items()}
 
     def start_again(self) -> None:
         """Take the model's current weights as the last good state, and choose the learning rate again."""
@@ -393,13 +389,11 @@ class AutoRate(ScheduleFreeAverage, RateControl):
             "losses": self._losses.clone(),
             "pending": None if self._pending is None else torch.tensor(self._pending.read(), device="cpu"),
             "rates": [self.optimizer.scale, next(iter(self.optimizer.factors.values()), 1.0)],
+            "control": None if self._control is None else self._control.state_dict(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
-        tensors = averaged_tensors(self.model)
-        for name in (state["values"].keys() - self.values.keys()) & tensors.keys():  # unfrozen since the start
-            self.values[name] = tensors[name].detach().to(accumulation_dtype(tensors[name]), copy=True)
         super().load_state_dict(state)
         self.probe, self.health = RateProbe(**state["probe"]), Health(**state["health"])
         self._losses.copy_(state["losses"])
@@ -407,3 +401,6 @@ class AutoRate(ScheduleFreeAverage, RateControl):
         self._set_rate()
         self.optimizer.scale, factor = state["rates"]  # as of the last measurement
         self.optimizer.factors = dict.fromkeys(self.optimizer.factors, factor)
+        self._assign_roles()
+        if self._step_control is not None and state.get("control"):
+            self._step_control.load_state_dict(state["control"])

@@ -94,9 +94,12 @@ class ScheduleFreeAdamW(AveragingOptimizer):
             with torch.enable_grad():
                 loss = closure()
         with torch.no_grad():
-            for group in self.param_groups:
-                self._step_group(group)
+            self._step_groups()
         return loss
+
+    def _step_groups(self) -> None:
+        for group in self.param_groups:
+            self._step_group(group)
 
     def _step_group(self, group: dict[str, Any]) -> None:
         by_factor = defaultdict(list)
@@ -105,13 +108,18 @@ class ScheduleFreeAdamW(AveragingOptimizer):
                 by_factor[self.factors.get(each, 1.0) if self.factors else 1.0].append(self._operands(each, gradient))
         if not group["lr"] * self.scale:
             return
+        lr, newest = self._advance(group)
+        for factor, operands in by_factor.items():
+            self._update(operands, group, lr * self.scale * factor, newest)
+
+    def _advance(self, group: dict[str, Any]) -> tuple[float, float]:
+        """Count a step, and return its learning rate and its share of the average."""
         group["steps"] += 1
         lr = float(group["lr"]) * min(1.0, group["steps"] / max(1, group["warmup_steps"]))
         group["lr_max"] = max(lr, group["lr_max"])
         weight = group["steps"] ** group["r"] * group["lr_max"] ** 2
         group["weight_sum"] += weight
-        for factor, operands in by_factor.items():
-            self._update(operands, group, lr * self.scale * factor, weight / group["weight_sum"])
+        return lr, weight / group["weight_sum"]
 
     def _operands(self, parameter: Tensor, gradient: Tensor) -> tuple[Tensor, ...]:
         """Return a parameter, its lead, its gradient, its squared gradients and its step count, as real tensors."""

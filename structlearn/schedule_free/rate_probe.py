@@ -1,15 +1,16 @@
-"""The learning rate of `auto`, from a model's weights and its first gradients.
+"""What `auto` knows about a model's weights, and the learning rate of its first rule, which begun trainings keep.
 
 Adam moves every weight by about the learning rate. So to first order a step changes the loss by the rate times the
-1-norm of the gradient, and the rate is chosen to make that a fixed share of the initial loss. This is Polyak's step
-size for sign descent, with the initial loss as the unit. It falls with width, depth and gradient noise, and does not
-depend on the scale of the loss. The weights bound it where it misleads. `methods.auto` states the whole rule.
+1-norm of the gradient, and that rule makes this a fixed share of the initial loss: Polyak's step size for sign descent.
+The weights bound it where it misleads. The present rule is in `rate_rule.py`.
 """
 
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from dataclasses import dataclass, field
+from itertools import accumulate
 from statistics import median
 from typing import Final
 
@@ -48,6 +49,12 @@ The distance that gradient noise moves the weights then grows only with the loga
 """
 
 
+def _typical_width(matrices: list[nn.Parameter]) -> int:
+    sizes = sorted((min(len(matrix), matrix[0].numel()), matrix.numel()) for matrix in matrices)
+    totals = list(accumulate(weights for _, weights in sizes))
+    return sizes[bisect_left(totals, totals[-1] / 2)][0]
+
+
 @dataclass
 class RateProbe:
     """What is known about a model's learning rate, as plain data."""
@@ -69,6 +76,8 @@ class RateProbe:
     """The highest value of `norm`."""
     keeps_loss: bool = False
     """Whether `loss` is final, because the rate is being chosen a second time in the same training."""
+    width: int = 1
+    """The shorter side of the matrix that holds the median weight."""
 
     @classmethod
     @torch.no_grad()
@@ -96,7 +105,13 @@ class RateProbe:
         }
         names = [name for name, each in model.named_parameters() if each in new]
         is_transformer = any(type(each).__name__.endswith(("LayerNorm", "RMSNorm")) for each in model.modules())
-        return cls(pretrained, float(f"{median(scales):.2g}"), len(matrices), names, is_transformer)
+        scale = float(f"{median(scales):.2g}")
+        return cls(pretrained, scale, len(matrices), names, is_transformer, width=_typical_width(list(matrices)))
+
+    @property
+    def is_batch_normalized(self) -> bool:
+        """Whether at least half of the matrices have a BatchNorm in training mode."""
+        return 2 * self.batch_norms >= self.matrices
 
     def add_norm(self, norm: float) -> None:
         """Add the 1-norm of a gradient."""
@@ -106,7 +121,7 @@ class RateProbe:
 
     def rate(self, step: int) -> float:
         """Return the learning rate after `step` steps, without the warm-up."""
-        lowest = self.weight_scale * MIN_RELATIVE_RATE[self.pretrained, 2 * self.batch_norms >= self.matrices]
+        lowest = self.weight_scale * MIN_RELATIVE_RATE[self.pretrained, self.is_batch_normalized]
         # A task that is soon solved has small gradients, but the pretrained layers stay as sensitive as they were.
         norm = self.peak_norm if self.pretrained else self.norm
         rate = max(lowest, LOSS_SHARE * self.loss / norm) if norm else lowest

@@ -18,6 +18,8 @@ class OptimizerTraits:
     """Whether a zero weight stays zero as long as its gradients are, and the state can be reset by zeroing it."""
     decays_like_adamw = False
     """Whether weight decay is decoupled, and the state has Adam's `exp_avg_sq` and `step`."""
+    gradient_unit: Tensor | float = 1.0
+    """What the gradients are divided by before they enter that state."""
     has_unit_rates = False
     """Whether each unit has a learning rate, on which `lr` is a factor."""
     scale = 1.0

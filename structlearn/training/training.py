@@ -14,8 +14,6 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
-import torch
-
 from structlearn.arguments.checks import check_count
 from structlearn.interfaces.process_group import is_distributed
 from structlearn.methods.exchange import ExchangeMethod
@@ -267,8 +265,6 @@ class Training(TrainingCore):
         self._check_ready()
         loss, task_loss = self._loss.in_training(self.model, self.regularizers, outputs, targets)
         self.auto_strength.observe_loss(task_loss)
-        if self._loop.estimate is not None and not torch.compiler.is_compiling():
-            self._loop.estimate.stop()
         self.observe_loss(loss)
         return loss
 

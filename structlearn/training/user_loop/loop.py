@@ -10,7 +10,6 @@ import torch
 from torch import nn
 
 from structlearn.regularizers import Regularizers
-from structlearn.schedule_free import AutoRate
 from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.model_traits import model_traits
@@ -21,7 +20,6 @@ from structlearn.training.training_inputs import ScoringData
 from structlearn.training.user_loop.averaged_evaluation import AveragedEvaluation
 from structlearn.training.user_loop.late_parameters import LateParameters
 from structlearn.training.user_loop.leftover_schedule import IgnoredSchedule, check_factor_on_rates
-from structlearn.training.user_loop.loss_estimate import LossEstimate
 from structlearn.training.user_loop.pruned_weights import PrunedWeights
 from structlearn.training.user_loop.recent_inputs import InputRecorder
 from structlearn.training.user_loop.size_models import SizeModels
@@ -42,7 +40,7 @@ METHODS_KEY: Final = "structlearn"
 
 
 class UserLoop:
-    """Follows loaded weights, unfrozen and added parameters, leftover schedulers, and a loss of the user's.
+    """Follows loaded weights, unfrozen and added parameters, and leftover schedulers.
 
     It is also the core's :class:`~structlearn.training.training_inputs.TrainingInputs`. A run has none of these hooks.
 
@@ -70,7 +68,6 @@ class UserLoop:
         # These need the optimizer.
         self.late: LateParameters | None = None
         self.schedule: IgnoredSchedule | None = None
-        self.estimate: LossEstimate | None = None
         self.evaluation: AveragedEvaluation | None = None
         self.recorder: InputRecorder | None = None
         self.sizes: SizeModels | None = None
@@ -110,8 +107,7 @@ class UserLoop:
         if core.rate_control.chooses_lr:
             self.schedule = IgnoredSchedule(optimizer, core.warn)
             optimizer.register_step_post_hook(self.schedule.after_step)
-        if isinstance(core.rate_control, AutoRate):
-            self.estimate = LossEstimate(core.rate_control, core.warn)
+        core.rate_control.watch_first_step()
 
     def evaluate_with_average(self, optimizer: Optimizer) -> None:
         """Let `eval()` and `state_dict()` of the model use the average, if the optimizer holds one."""
@@ -144,7 +140,7 @@ class UserLoop:
         with ExitStack() as stack:
             if self.evaluation is not None:
                 stack.enter_context(self.evaluation.training_weights())
-            for hooks in (self.pruned, self.loads, self.estimate, self.evaluation):
+            for hooks in (self.pruned, self.loads, self.core.rate_control.model_hooks, self.evaluation):
                 if hooks is not None:
                     stack.enter_context(hooks.detached() if detaches else hooks.muted())
             yield
@@ -198,9 +194,6 @@ class UserLoop:
             self.evaluation.before_step()
         self._catch_up()
         self.loads.before_step()
-        # The estimate compares this rank's gradients before and after the backward pass has ended.
-        if self.estimate is not None:
-            self.estimate.before_step()
         if self._is_data_parallel:
             self.late.average_gradients()
         if self.schedule is not None:

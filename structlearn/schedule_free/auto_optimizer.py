@@ -1,0 +1,244 @@
+"""The optimizer of `auto`: Schedule-Free with matrix steps, on gradients in units of their usual norm."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim.adamw import adamw
+
+from structlearn.arguments import method_defaults as defaults
+from structlearn.interfaces.averaging_optimizer import LEAD
+from structlearn.interfaces.replicas import Replicas, SingleReplica
+from structlearn.schedule_free.matrix_steps import MatrixStack, choose_blocks
+from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+BETAS: Final = (0.9, 0.95)
+WARMUP_STEPS: Final = 40
+DEFAULT_DECAY: Final = 0.1
+MAX_SPIKE: Final = 3.0
+"""A gradient is clipped at this many times the usual norm."""
+NORM_SMOOTHING: Final = 0.05
+"""The weight of a new gradient in the usual norm, a running root mean square."""
+MAX_DROP: Final = 100.0
+"""The usual norm is at most this many times the latest, so that a spike in the very first step is soon forgotten."""
+MAX_BATCH_WEIGHTS: Final = 2**22
+"""Tensors are updated together up to this many weights, which bounds the temporary memory."""
+
+
+class _Batch(NamedTuple):
+    """Parameters of one group that take their step together."""
+
+    group: int
+    parameters: list[Tensor]
+    stack: MatrixStack | None
+
+
+def _split_by_size(parameters: list[Tensor]) -> Iterator[list[Tensor]]:
+    batch: list[Tensor] = []
+    weights = 0
+    for parameter in parameters:
+        if batch and weights + parameter.numel() > MAX_BATCH_WEIGHTS:
+            yield batch
+            batch, weights = [], 0
+        batch.append(parameter)
+        weights += parameter.numel()
+    yield batch
+
+
+class AutoOptimizer(ScheduleFreeAdamW):
+    """Takes the steps that `methods.auto` describes. :class:`AutoRate` sets its attributes.
+
+    A parameter's state is that of :class:`ScheduleFreeAdamW`, so cuts and exchanges need not know of the bases. A
+    matrix whose shape has changed begins with new ones.
+
+    Args:
+        params: Parameters or parameter groups.
+        weight_decay: Decoupled weight decay. None: :data:`DEFAULT_DECAY`, for the parameters in :attr:`decayed`.
+        rule: 1 takes the steps of :class:`ScheduleFreeAdamW`. A state that is loaded brings its own rule.
+
+    Attributes:
+        matrices: The parameters that may take matrix steps.
+        rows: The number of rows that these multiply in a step.
+        lead_share: 1 - beta for the next steps. A group's entry of this name is the one that its leads have.
+        replicas: The ranks that have the same gradients.
+        gradient_unit: The usual norm of the gradient; 0 before the first.
+    """
+
+    gradient_unit: Tensor
+
+    def __init__(self, params: Iterable[Any], *, weight_decay: float | None = None, rule: int = 2) -> None:
+        self.rule = rule
+        self._default_decay = DEFAULT_DECAY if weight_decay is None else 0.0
+        options = defaults.AUTO_SETTING
+        if rule != 1:
+            options = {**options, "betas": BETAS, "warmup_steps": WARMUP_STEPS}
+        super().__init__(params, weight_decay=weight_decay or 0.0, **options)
+        self.matrices: set[Tensor] = set()
+        self.decayed: set[Tensor] = set()
+        self.rows = 0.0
+        self.lead_share = 1 - BETAS[0]
+        self.replicas: Replicas = SingleReplica()
+        self.gradient_unit = torch.zeros((), dtype=torch.float64, device="cpu")
+        self._layout: list[Any] = []
+        """What the batches were made for."""
+        self._batches: dict[str, _Batch] = {}
+
+    def __getstate__(self) -> dict[str, Any]:
+        names = ("_default_decay", "matrices", "decayed", "rows", "lead_share", "gradient_unit", "_batches")
+        own = {name: getattr(self, name) for name in names}
+        return {**super().__getstate__(), **own, "replicas": SingleReplica(), "_layout": []}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Take the rule of the groups. `load_state_dict` calls this too."""
+        super().__setstate__(state)
+        self.rule = 2 if "lead_share" in self.param_groups[0] else 1
+        self.defaults["betas"] = defaults.AUTO_SETTING["betas"] if self.rule == 1 else BETAS
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add a group. If it has a `weight_decay`, that replaces the default one."""
+        if self.rule != 1:
+            param_group.setdefault("default_decay", 0.0 if "weight_decay" in param_group else self._default_decay)
+            param_group.setdefault("lead_share", 1 - BETAS[0])
+        super().add_param_group(param_group)
+
+    def restart(self) -> None:
+        """Also forget the bases, the usual norm and beta."""
+        super().restart()
+        self._layout, self._batches = [], {}
+        self.gradient_unit = torch.zeros_like(self.gradient_unit)
+        self.lead_share = 1 - BETAS[0]
+
+    # --- batches ---------------------------------------------------------------------------------------
+
+    def _update_batches(self) -> None:
+        """Sort the parameters into batches, if they have changed. A batch that stays the same keeps its bases."""
+        layout = [[(id(parameter), parameter.shape) for parameter in group["params"]] for group in self.param_groups]
+        choices = [self.rows, len(self.matrices), len(self.decayed), list(map(id, self.factors))]
+        if [layout, choices] == self._layout:
+            return
+        self._layout = [layout, choices]
+        earlier, self._batches = self._batches, {}
+        for index, group in enumerate(self.param_groups):
+            positions = {parameter: position for position, parameter in enumerate(group["params"])}
+            for parameters in self._alike(group["params"]):
+                blocks = self._blocks(parameters[0])
+                name = f"{index} {[positions[member] for member in parameters]} {list(parameters[0].shape)} {blocks}"
+                if name in earlier and set(earlier[name].parameters) == set(parameters):
+                    self._batches[name] = earlier[name]
+                else:
+                    self._batches[name] = _Batch(index, parameters, MatrixStack(parameters, blocks) if blocks else None)
+
+    def _blocks(self, parameter: Tensor) -> dict[int, int]:
+        return choose_blocks(parameter.shape, self.rows) if parameter in self.matrices and parameter.numel() else {}
+
+    def _alike(self, parameters: list[Tensor]) -> Iterator[list[Tensor]]:
+        kinds = defaultdict(list)
+        for parameter in parameters:
+            shape = parameter.shape if self._blocks(parameter) else None
+            options = parameter in self.decayed, parameter in self.factors
+            kinds[parameter.device, parameter.dtype, shape, options].append(parameter)
+        for members in kinds.values():
+            yield from _split_by_size(members)
+
+    # --- the step --------------------------------------------------------------------------------------
+
+    def gradients(self) -> list[Tensor]:
+        """Return the gradients of the groups that are not frozen."""
+        parameters = (parameter for group in self.param_groups if group["lr"] for parameter in group["params"])
+        return [parameter.grad for parameter in parameters if parameter.grad is not None]
+
+    def _step_groups(self) -> None:
+        gradients = [] if self.rule == 1 else self.gradients()
+        if not gradients:
+            super()._step_groups()
+            return
+        self._update_batches()
+        unit = self._measure(gradients)
+        for index, group in enumerate(self.param_groups):
+            if not group["lr"] * self.scale:
+                continue
+            lr, newest = self._advance(group)
+            self._rescale_leads(group)
+            for batch in self._batches.values():
+                if batch.group == index:  # the first step shares the average with the initial weights
+                    self._step_batch(batch, group, lr * self.scale, newest if newest < 1 else 0.5, unit)
+
+    def _measure(self, gradients: list[Tensor]) -> Tensor:
+        """Update the usual norm, and return what the gradients are divided by: that norm, or more for a spike."""
+        dense = [gradient.coalesce().values() if gradient.is_sparse else gradient for gradient in gradients]
+        norms = [norm.to(dense[0].device, torch.float64) for norm in torch._foreach_norm(dense)]
+        norm = torch.linalg.vector_norm(torch.stack(norms))
+        usual = torch.where(self.gradient_unit == 0, norm, self.gradient_unit).minimum(MAX_DROP * norm)
+        clipped = norm.minimum(MAX_SPIKE * usual)
+        self.gradient_unit = usual.square().lerp(clipped.square(), NORM_SMOOTHING).sqrt()
+        unit: Tensor = usual.maximum(norm / MAX_SPIKE)
+        return unit.masked_fill_(unit == 0, 1.0)
+
+    def _rescale_leads(self, group: dict[str, Any]) -> None:
+        """Move y to where a new beta puts it. x and z stay."""
+        ratio = self.lead_share / group["lead_share"]
+        if ratio != 1 and group["params"]:
+            leads = [self.state_of(parameter)[LEAD] for parameter in group["params"]]
+            torch._foreach_add_(group["params"], leads, alpha=ratio - 1)
+            torch._foreach_mul_(leads, ratio)
+        group["lead_share"] = self.lead_share
+
+    def _step_batch(self, batch: _Batch, group: dict[str, Any], lr: float, newest: float, unit: Tensor) -> None:
+        """Take the step z = (1 - lr decay) z - lr direction, and give the new z the share `newest` of the average x.
+
+        The lead is (1 - beta) (z - x). It is updated while the parameters hold x, which then gain a multiple of it.
+        """
+        operands = [self._operands(member, member.grad) for member in batch.parameters if member.grad is not None]
+        if not operands:
+            return
+        parameters, leads, gradients, squares, steps = map(list, zip(*operands, strict=True))
+        first, share, beta = batch.parameters[0], group["lead_share"], group["betas"][1]
+        lr *= self.factors.get(first, 1.0)
+        decay = group["weight_decay"] or (group["default_decay"] if first in self.decayed else 0.0)
+        shrink = min(lr * decay, 0.5)
+        kept, rate = (1 - newest) * (1 - shrink), (1 - newest) * share * lr
+        unit = unit.to(first.device)
+
+        torch._foreach_add_(parameters, leads, alpha=-1.0)
+        if shrink:
+            torch._foreach_add_(leads, parameters, alpha=-share * shrink / (1 - shrink))
+        if batch.stack is None:
+            scaled = list(torch._foreach_div(gradients, unit.to(gradients[0].dtype)))
+            adamw(
+                leads, scaled, scaled, squares, [], steps, fused=True, amsgrad=False, maximize=False, beta1=0.0,
+                beta2=beta, lr=rate, weight_decay=(1 - kept) / rate, eps=group["eps"],
+            )  # fmt: skip
+        else:
+            squares = [self.state_of(member)["exp_avg_sq"] for member in batch.parameters]
+            with torch.autocast(first.device.type, enabled=False):
+                directions = batch.stack.directions(squares, unit, beta, group["eps"], self.replicas)
+            pairs = zip(batch.parameters, directions, strict=True)
+            taken = [direction for member, direction in pairs if member.grad is not None]
+            torch._foreach_mul_(leads, kept)
+            torch._foreach_add_(leads, taken, alpha=-rate)
+            torch._foreach_add_(steps, 1.0)
+        torch._foreach_add_(parameters, leads, alpha=1 + newest / ((1 - newest) * share))
+
+    # --- the state that belongs to no single parameter -------------------------------------------------
+
+    def shared_state(self) -> dict[str, Any]:
+        """Return the bases, the usual norm and beta."""
+        self._update_batches()
+        stacks = [[name, batch.stack.state_dict()] for name, batch in self._batches.items() if batch.stack is not None]
+        return {"lead_share": self.lead_share, "gradient_unit": self.gradient_unit, "stacks": stacks}
+
+    def load_shared_state(self, state: dict[str, Any]) -> None:
+        """Load the result of :meth:`shared_state`, once the parameters have their shapes and :attr:`rows` is set."""
+        self.lead_share = state["lead_share"]
+        self.gradient_unit = state["gradient_unit"].to(self.gradient_unit, copy=True)
+        self._update_batches()
+        saved = dict(state["stacks"])
+        for name, batch in self._batches.items():
+            if batch.stack is not None and name in saved:
+                batch.stack.load_state_dict(saved[name])

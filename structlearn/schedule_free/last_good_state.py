@@ -1,0 +1,111 @@
+"""The copy of the averaged weights to which `auto` returns when training diverges."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.schedule_free.optimizer import ScheduleFreeAverage
+from structlearn.schedule_free.rate_probe import MAX_RATE
+from structlearn.torch_utils.averaging_rules import averaged_buffers, averaged_tensors, real_view
+from structlearn.torch_utils.reductions import accumulation_dtype
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+    from structlearn.structure import Cut
+
+MAX_GROWTH: Final = 1000.0
+"""Weights that have grown by this factor since the last good state have exploded."""
+
+
+def _mean_magnitude(tensors: Iterable[Tensor]) -> float:
+    views = [real_view(each.detach()) for each in tensors]
+    total = sum(float(each.abs().sum(dtype=torch.promote_types(each.dtype, torch.float32))) for each in views)
+    return total / max(1, sum(each.numel() for each in views))
+
+
+class LastGoodState(ScheduleFreeAverage):
+    """Keeps that copy through cuts and loads. A subclass decides when it is renewed, and when it is restored.
+
+    Attributes:
+        values: The last good state: averaged weights and buffers at a step with an ordinary gradient.
+        report: Called with a level of `logging` and a message for the user.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__(model)
+        self.report: Callable[[int, str], object] = logging.getLogger("structlearn").log
+        self._copy_model()
+
+    def _changing_tensors(self) -> dict[str, Tensor]:
+        buffers = averaged_buffers(self.model)
+        tensors = averaged_tensors(self.model).items()
+        return {name: each for name, each in tensors if each.requires_grad or name in buffers}
+
+    def _copy_model(self) -> None:
+        tensors = self._changing_tensors().items()
+        self.values = {name: each.detach().to(accumulation_dtype(each), copy=True) for name, each in tensors}
+
+    def _take_snapshot(self, healthy: Tensor) -> None:
+        """Overwrite the last good state with the averaged weights if `healthy`, which stays on the device."""
+        leads = self.leads()
+        for name, tensor in self._changing_tensors().items():
+            average = (tensor - leads[name] if name in leads else tensor).to(accumulation_dtype(tensor))
+            if (good := self.values.get(name)) is not None and good.shape == average.shape:
+                torch.where(healthy.to(good.device), average, good, out=good)
+            else:  # a cache that has grown, say
+                self.values[name] = average.clone()
+
+    def has_sound_weights(self) -> bool:
+        """Return whether the weights have not exploded since the last good state. This waits for the device."""
+        trained = {name: each for name, each in self.model.named_parameters() if name in self.values}
+        limit = MAX_GROWTH * (_mean_magnitude(self.values[name] for name in trained) + MAX_RATE)
+        return _mean_magnitude(trained.values()) < limit
+
+    def _restore_snapshot(self) -> None:
+        for name, tensor in self._changing_tensors().items():
+            if name in self.values and self.values[name].shape == tensor.shape:
+                tensor.copy_(self.values[name])
+
+    @torch.no_grad()
+    def replace_if_diverged(self, model: nn.Module) -> None:
+        """Load the last good state into a model in which :meth:`answer` has left NaN; training notices it later."""
+        tensors, leads = averaged_tensors(model), self.leads()
+        if not any(tensors[name].isnan().any() for name in leads):
+            return
+        for name in self.values.keys() & tensors.keys():
+            if self.values[name].shape == tensors[name].shape and (name in leads or not tensors[name].requires_grad):
+                tensors[name].data.copy_(self.values[name])
+        self.report(logging.WARNING, "auto: training has diverged; evaluation and export use the last good weights")
+
+    def absorb(self, shifts: Mapping[str, Tensor]) -> None:
+        """Add to the last good state the shifts that were added to the model's biases."""
+        for name in shifts.keys() & self.values.keys():
+            self.values[name] += shifts[name]
+
+    def follow(self, cut: Cut) -> None:
+        """Prune the last good state like the model."""
+        self.values = {name: cut.carry(name, value) for name, value in self.values.items()}
+
+    def after_load(self, names: Collection[str], *, is_whole: bool) -> None:
+        """Begin a new average at the loaded weights. If they are the whole model, they are the last good state."""
+        super().after_load(names, is_whole=is_whole)
+        if is_whole:
+            self._copy_model()
+
+    def parameters_added(self, added: Sequence[Tensor]) -> None:
+        """Add these parameters to the last good state."""
+        for name, tensor in self._changing_tensors().items():
+            if name not in self.values:
+                self.values[name] = tensor.detach().to(accumulation_dtype(tensor), copy=True)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`."""
+        tensors = averaged_tensors(self.model)
+        for name in (state["values"].keys() - self.values.keys()) & tensors.keys():  # unfrozen since the start
+            self.values[name] = tensors[name].detach().to(accumulation_dtype(tensors[name]), copy=True)
+        super().load_state_dict(state)

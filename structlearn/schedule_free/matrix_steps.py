@@ -1,0 +1,180 @@
+"""Adam's direction in the eigenbasis of a weight matrix's gradients: SOAP (Vyas et al. 2024), without momentum.
+
+A long axis is split into blocks with a basis each, so time and memory are proportional to the number of weights. A
+stale basis is harmless: at worst the step is as good as Adam's.
+
+Rejected: Muon, which gains no more in a step and takes about five times the matrix products; and Shampoo's inverse
+roots, which need an eigendecomposition that waits for the device.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor
+
+from structlearn.torch_utils.reductions import accumulation_dtype
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from structlearn.interfaces.replicas import Replicas
+
+OUTPUTS: Final = 1
+INPUTS: Final = 2
+"""The axes of a stack of matrices. A convolution's inputs are its channels times its kernel."""
+MIN_ROWS: Final = {INPUTS: 16, OUTPUTS: 512}
+"""The rows in a step from which an axis is rotated. Inputs are the more correlated, so they gain more."""
+MIN_BLOCK: Final = 64
+MAX_BLOCK: Final = 160
+"""Between these, a block is half as long as a step has rows. An axis then adds at most 0.4 of the layer's FLOPs."""
+MIN_THICKNESS: Final = 32
+MAX_THIN_LENGTH: Final = 1024
+"""The long axis of a thinner matrix is rotated only up to this length, because its bases are larger than itself."""
+COVARIANCE_EVERY: Final = 4
+COVARIANCE_DECAY: Final = 0.95
+MAX_REFRESH_INTERVAL: Final = 64
+SHIFT: Final = 1e-5
+"""Added to the eigenvalues, relative to their sum. Directions without gradients then keep their basis vectors."""
+
+
+def choose_blocks(shape: Sequence[int], rows: float) -> dict[int, int]:
+    """Return the length of the blocks on each axis that is worth rotating, for so many rows in a step."""
+    outputs, inputs = shape[0], math.prod(shape[1:])
+    longest = min(max(rows / 2, MIN_BLOCK), MAX_BLOCK)
+    blocks = {}
+    for axis, length, thickness in ((OUTPUTS, outputs, inputs), (INPUTS, inputs, outputs)):
+        is_too_thin = thickness < MIN_THICKNESS and length > MAX_THIN_LENGTH
+        if rows >= MIN_ROWS[axis] and length > 1 and not is_too_thin:
+            count = math.ceil(length / longest)
+            count = next((even for even in range(count, 2 * count) if length % even == 0), count)
+            blocks[axis] = length // count
+    return blocks
+
+
+def _is_refreshed(step: int) -> bool:
+    """Return whether a step renews the bases: two to four times whenever the steps double, then at a fixed interval."""
+    interval = 2 ** max(1, step.bit_length() - 2)
+    return step % min(interval, MAX_REFRESH_INTERVAL) == 0
+
+
+def _multiply_blocks(matrices: Tensor, factors: Tensor, axis: int) -> Tensor:
+    """Multiply the vectors along an axis by (matrices, blocks, size, size). What no block covers stays as it is."""
+    count, size = factors.shape[1:3]
+    remainder = matrices.shape[axis] - count * size
+    if remainder:
+        covered, rest = matrices.split([count * size, remainder], axis)
+        return torch.cat([_multiply_blocks(covered, factors, axis), rest], axis)
+    if axis == OUTPUTS:
+        return (factors.mT @ matrices.unflatten(1, (count, size))).flatten(1, 2)
+    return (matrices.unflatten(2, (count, size)).transpose(1, 2) @ factors).transpose(1, 2).flatten(2)
+
+
+def _power_iteration(covariances: Tensor, bases: Tensor) -> Tensor:
+    """Return orthonormal bases that are closer to the eigenvectors. On CUDA, Cholesky is batched and QR is not."""
+    traces = covariances.diagonal(dim1=1, dim2=2).sum(1).clamp(min=torch.finfo(bases.dtype).tiny)
+    vectors = bases.double()
+    vectors = torch.baddbmm(vectors, (covariances / traces[:, None, None]).double(), vectors, beta=SHIFT)
+    triangles, _ = torch.linalg.cholesky_ex(vectors.mT @ vectors)
+    orthonormal: Tensor = torch.linalg.solve_triangular(triangles, vectors.mT, upper=False)
+    return orthonormal.mT.to(bases.dtype).contiguous()
+
+
+def _divided_power_iteration(covariances: Tensor, bases: Tensor, replicas: Replicas) -> Tensor:
+    """Let each rank compute a share of the bases, if the ranks divide work. Collective in that case."""
+    if not replicas.divides_work:
+        return _power_iteration(covariances, bases)
+    own = slice(replicas.rank, None, replicas.size)
+    renewed = torch.zeros_like(bases)
+    renewed[own] = _power_iteration(covariances[own], bases[own])
+    replicas.sum_shares(renewed)
+    return renewed
+
+
+class MatrixStack:
+    """Weight matrices of one shape, whose directions are computed in batched products.
+
+    Args:
+        parameters: The matrices, of one dtype and on one device.
+        blocks: The result of :func:`choose_blocks`.
+    """
+
+    def __init__(self, parameters: list[Tensor], blocks: dict[int, int]) -> None:
+        first = parameters[0]
+        self.parameters, self.steps = parameters, 0
+        self._dtype = accumulation_dtype(first)
+        self.bases: dict[int, Tensor] = {}
+        for axis, size in blocks.items():
+            length = first.shape[0] if axis == OUTPUTS else math.prod(first.shape[1:])
+            identity = torch.eye(size, dtype=self._dtype, device=first.device)
+            self.bases[axis] = identity.repeat(len(parameters), length // size, 1, 1)
+        self.covariances = {axis: torch.zeros_like(bases) for axis, bases in self.bases.items()}
+
+    def _stacked(self, tensors: list[Tensor]) -> Tensor:
+        return torch.stack(tensors).flatten(2).to(self._dtype)
+
+    def _unstacked(self, matrices: Tensor) -> tuple[Tensor, ...]:
+        return matrices.reshape(-1, *self.parameters[0].shape).unbind()
+
+    def directions(
+        self, squares: list[Tensor], unit: Tensor, beta: float, eps: float, replicas: Replicas
+    ) -> tuple[Tensor, ...]:
+        """Return the direction of each matrix, and update the statistics. A missing gradient counts as zero.
+
+        Args:
+            squares: For each matrix, the running mean of the squared gradients in its basis.
+            unit: The gradients are divided by this.
+            beta: The decay rate of `squares`.
+            eps: Added to the denominator.
+            replicas: The ranks that have the same gradients.
+        """
+        self.steps += 1
+        given = [torch.zeros_like(weight) if weight.grad is None else weight.grad for weight in self.parameters]
+        gradients = self._stacked([gradient.to_dense() for gradient in given]).div_(unit)
+        rotated = gradients
+        for axis, bases in self.bases.items():
+            rotated = _multiply_blocks(rotated, bases, axis)
+
+        # This is Adam's bias correction. The first step overwrites squares that belong to another basis.
+        newest = (1 - beta) / (1 - beta**self.steps)
+        means = self._stacked(squares).mul_(1 - newest).addcmul_(rotated, rotated, value=newest)
+        directions = rotated.div_(means.sqrt().add_(eps))
+        for axis, bases in self.bases.items():
+            directions = _multiply_blocks(directions, bases.mT, axis)
+
+        # The bases come last: fitted to this step's gradient, they would understate its noise.
+        if self.steps % COVARIANCE_EVERY == 0 or self.steps < MAX_REFRESH_INTERVAL:
+            self._add_covariances(gradients)
+        if _is_refreshed(self.steps):
+            means = self._refresh(means, replicas)
+        torch._foreach_copy_(squares, self._unstacked(means))
+        # A weight without a gradient may be masked, and must not follow its neighbors.
+        return self._unstacked(directions.mul_(gradients.ne_(0)))
+
+    def _add_covariances(self, gradients: Tensor) -> None:
+        for axis, covariances in self.covariances.items():
+            count, size = covariances.shape[1:3]
+            blocks = gradients.narrow(axis, 0, count * size).unflatten(axis, (count, size))
+            vectors = blocks.flatten(0, 1) if axis == OUTPUTS else blocks.transpose(1, 2).flatten(0, 1).mT
+            covariances.flatten(0, 1).baddbmm_(vectors, vectors.mT, beta=COVARIANCE_DECAY)
+
+    def _refresh(self, means: Tensor, replicas: Replicas) -> Tensor:
+        """Renew the bases, and return the mean squares in them."""
+        for axis, bases in self.bases.items():
+            covariances = self.covariances[axis].flatten(0, 1)
+            renewed = _divided_power_iteration(covariances, bases.flatten(0, 1), replicas).view_as(bases)
+            means = _multiply_blocks(means, (bases.mT @ renewed).square_(), axis)
+            bases.copy_(renewed)
+        return means
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the number of steps, the bases and the covariances."""
+        return {"steps": self.steps, "tensors": [*self.bases.values(), *self.covariances.values()]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`."""
+        self.steps = int(state["steps"])
+        for own, saved in zip(self.state_dict()["tensors"], state["tensors"], strict=True):
+            own.copy_(saved)

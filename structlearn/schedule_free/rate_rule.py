@@ -1,0 +1,32 @@
+"""The learning rate of `auto`, from a model's initial weights alone. `methods.auto` states the rule.
+
+A step moves each weight by about the rate, whatever the scale of the loss. So the rate is a fraction of the typical
+weight. A whitened step changes a layer's outputs by the rate times the root of its width, which bounds it too.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from structlearn.schedule_free.rate_probe import NEW_LAYER_FACTOR, RateProbe
+
+RELATIVE_RATE: Final = 0.6
+WIDTH_RATE: Final = 0.125
+HIGHEST_RATE: Final = 0.015
+PRETRAINED_RATE: Final = 0.003
+"""Relative to the typical weight."""
+BATCH_NORM_FACTOR: Final = 10.0
+"""A pretrained model with BatchNorm bears a higher rate, because that undoes what a step does to the activations."""
+DECAY_STEPS: Final = 1000
+"""The rate falls with the root of 1 + steps / this. Noise then moves the weights by the logarithm of a run's length."""
+
+
+def choose_rates(probe: RateProbe, step: int) -> tuple[float, float]:
+    """Return the rate after `step` steps, without the warm-up, and the factor for a pretrained model's new layers."""
+    from_scratch = min(RELATIVE_RATE * probe.weight_scale, WIDTH_RATE / math.sqrt(probe.width), HIGHEST_RATE)
+    rate = from_scratch
+    if probe.pretrained:
+        factor = BATCH_NORM_FACTOR if probe.is_batch_normalized else 1.0
+        rate = min(factor * PRETRAINED_RATE * probe.weight_scale, from_scratch)
+    return rate / math.sqrt(1 + step / DECAY_STEPS), min(NEW_LAYER_FACTOR, from_scratch / rate)

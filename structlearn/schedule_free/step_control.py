@@ -1,0 +1,117 @@
+"""Tells `auto`'s optimizer what parameters alone do not show: which take matrix steps, and what beta should be.
+
+Beta rises while successive gradients point in opposite directions. They do so when curvature limits the step, and not
+noise: with large batches, or in a fit without noise. A higher beta shortens the step of the training weights while z
+keeps its speed, as in Nesterov's acceleration. Rejected: lowering the rate, which stalls; and momentum within z's step,
+which gains less and takes four more bytes a parameter.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.inspection.weight_decay import no_decay_parameters
+from structlearn.schedule_free.auto_optimizer import BETAS, AutoOptimizer
+from structlearn.schedule_free.row_count import RowCounter, own_matrices
+from structlearn.torch_utils.averaging_rules import real_view
+
+if TYPE_CHECKING:
+    from structlearn.interfaces.process_group import Collectives
+
+SAMPLE_SIZE: Final = 2**14
+TARGET_COSINE: Final = -0.3
+GAIN: Final = 0.03
+"""The change of log(1 - beta) in a step, for each unit by which the cosine misses its target."""
+FLOOR: Final = 1.0
+
+
+def _is_layer_weight(name: str) -> bool:
+    """Return whether a name is that of a layer's weight. Other matrices may be logarithms, or data that is fitted."""
+    return (
+        name.endswith("weight") or ".weight." in name or name.rpartition(".")[2].startswith(("weight_ih", "weight_hh"))
+    )
+
+
+class StepControl:
+    """The part of :class:`AutoRate` that its first rule does not have."""
+
+    def __init__(self, model: nn.Module, optimizer: AutoOptimizer) -> None:
+        self._model, self.optimizer = model, optimizer
+        self.row_counter = RowCounter(model)
+        self.cosine: float | None = None
+        """That of two successive gradients, from when it is read until beta has followed it."""
+        self._earlier: dict[str, Tensor] = {}
+        """The norm and a sample of the gradient before a measured step."""
+
+    def assign_roles(self, *, pretrained: bool) -> None:
+        """Choose the parameters that take matrix steps, and those with the default weight decay."""
+        layers = list(self._model.modules())
+        exempt = set(no_decay_parameters(self._model, "weights"))
+        tables = [layer for layer in layers if isinstance(layer, nn.Embedding | nn.EmbeddingBag)]
+        tied = {weight for table in tables for weight in table.parameters()}
+        matrices = {weight for layer in layers for weight in own_matrices(layer)} - tied - exempt
+        weights = {weight for name, weight in self._model.named_parameters() if _is_layer_weight(name)}
+        self.optimizer.matrices = set() if pretrained else set(matrices)
+        self.optimizer.decayed = set(weights - exempt)
+
+    def watch_first_step(self) -> None:
+        """Count the rows of the coming step, unless they are known."""
+        if not self.optimizer.rows:
+            self.row_counter.attach()
+
+    def before_step(self, ranks: Collectives) -> None:
+        """Give the optimizer the rows of its first step. Collective in that step."""
+        if not self.optimizer.rows:
+            self.optimizer.rows = self.row_counter.finish(ranks)
+
+    # --- beta ------------------------------------------------------------------------------------------
+
+    def remember_gradient(self, norm: Tensor) -> None:
+        """Keep what :meth:`compare_gradient` needs in the next step."""
+        self._earlier = {"norm": norm, "sample": self._sample(norm.device)}
+
+    def compare_gradient(self, norm: Tensor) -> list[Tensor]:
+        """Return the smaller norm of this gradient and the last, and their cosine, which is NaN if it is unknown."""
+        earlier, self._earlier = self._earlier, {}
+        sample = self._sample(norm.device)
+        if not earlier or not len(sample) or earlier["sample"].shape != sample.shape:  # after a cut, say
+            return [norm, torch.full_like(norm, math.nan)]
+        return [norm.minimum(earlier["norm"]), (sample * earlier["sample"]).sum()]
+
+    @torch.no_grad()
+    def _sample(self, device: torch.device) -> Tensor:
+        """Return evenly spaced entries of the dense gradients, as a unit vector."""
+        gradients = [gradient for gradient in self.optimizer.gradients() if not gradient.is_sparse]
+        stride = sum(map(torch.numel, gradients)) // SAMPLE_SIZE
+        while math.gcd(stride, 2 * 3 * 5 * 7) > 1:  # or it would hit the same columns in every row
+            stride += 1
+        parts = [real_view(gradient.flatten()[::stride].resolve_conj()).flatten().to(device) for gradient in gradients]
+        sample = torch.cat([torch.zeros(0, device=device), *parts]).double()
+        return (sample / sample.square().sum().sqrt()).float()
+
+    def adjust_beta(self, step: int, interval: int) -> None:
+        """Follow the last cosine, which stands for `interval` steps. 1 - beta stays above 1 / `step`."""
+        if self.cosine is not None:
+            share = self.optimizer.lead_share * math.exp(GAIN * interval * (self.cosine - TARGET_COSINE))
+            self.optimizer.lead_share = min(max(share, FLOOR / step), 1 - BETAS[0])
+        self.cosine = None
+
+    # --- state -----------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return this state, and that of the optimizer which belongs to no single parameter."""
+        own = {"rows": self.optimizer.rows, "cosine": self.cosine, "earlier": dict(self._earlier)}
+        return own | self.optimizer.shared_state()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the result of :meth:`state_dict`, after :meth:`assign_roles`."""
+        device = next(self._model.parameters()).device
+        self.optimizer.rows, self.cosine = state["rows"], state["cosine"]
+        self._earlier = {name: tensor.to(device, copy=True) for name, tensor in state["earlier"].items()}
+        self.optimizer.load_shared_state(state)
+        if self.optimizer.rows:
+            self.row_counter.remove()
