@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
@@ -14,12 +15,14 @@ from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.schedule_free.matrix_steps import MatrixStack, choose_blocks
 from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
+from structlearn.torch_utils.reductions import accumulation_dtype
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
 BETAS: Final = (0.9, 0.95)
-WARMUP_STEPS: Final = 40
+FULL_SHARE: Final = 1 - BETAS[0]
+"""The highest, and first, value of 1 - beta."""
 DEFAULT_DECAY: Final = 0.1
 MAX_SPIKE: Final = 3.0
 """A gradient is clipped at this many times the usual norm."""
@@ -77,12 +80,12 @@ class AutoOptimizer(ScheduleFreeAdamW):
         self._default_decay = DEFAULT_DECAY if weight_decay is None else 0.0
         options = defaults.AUTO_SETTING
         if rule != 1:
-            options = {**options, "betas": BETAS, "warmup_steps": WARMUP_STEPS}
+            options = {**options, "betas": BETAS}
         super().__init__(params, weight_decay=weight_decay or 0.0, **options)
         self.matrices: set[Tensor] = set()
         self.decayed: set[Tensor] = set()
         self.rows = 0.0
-        self.lead_share = 1 - BETAS[0]
+        self.lead_share = FULL_SHARE
         self.replicas: Replicas = SingleReplica()
         self.gradient_unit = torch.zeros((), dtype=torch.float64, device="cpu")
         self._layout: list[Any] = []
@@ -104,7 +107,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Add a group. If it has a `weight_decay`, that replaces the default one."""
         if self.rule != 1:
             param_group.setdefault("default_decay", 0.0 if "weight_decay" in param_group else self._default_decay)
-            param_group.setdefault("lead_share", 1 - BETAS[0])
+            param_group.setdefault("lead_share", FULL_SHARE)
         super().add_param_group(param_group)
 
     def restart(self) -> None:
@@ -112,7 +115,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         super().restart()
         self._layout, self._batches = [], {}
         self.gradient_unit = torch.zeros_like(self.gradient_unit)
-        self.lead_share = 1 - BETAS[0]
+        self.lead_share = FULL_SHARE
 
     # --- batches ---------------------------------------------------------------------------------------
 
@@ -172,13 +175,12 @@ class AutoOptimizer(ScheduleFreeAdamW):
     def _measure(self, gradients: list[Tensor]) -> Tensor:
         """Update the usual norm, and return what the gradients are divided by: that norm, or more for a spike."""
         dense = [gradient.coalesce().values() if gradient.is_sparse else gradient for gradient in gradients]
-        norms = [norm.to(dense[0].device, torch.float64) for norm in torch._foreach_norm(dense)]
-        norm = torch.linalg.vector_norm(torch.stack(norms))
+        norm = torch.nn.utils.get_total_norm(dense).double()
         usual = torch.where(self.gradient_unit == 0, norm, self.gradient_unit).minimum(MAX_DROP * norm)
         clipped = norm.minimum(MAX_SPIKE * usual)
         self.gradient_unit = usual.square().lerp(clipped.square(), NORM_SMOOTHING).sqrt()
         unit: Tensor = usual.maximum(norm / MAX_SPIKE)
-        return unit.masked_fill_(unit == 0, 1.0)
+        return unit.masked_fill_(unit == 0, 1.0).to(accumulation_dtype(dense[0].real))
 
     def _rescale_leads(self, group: dict[str, Any]) -> None:
         """Move y to where a new beta puts it. x and z stay."""
@@ -194,36 +196,50 @@ class AutoOptimizer(ScheduleFreeAdamW):
 
         The lead is (1 - beta) (z - x). It is updated while the parameters hold x, which then gain a multiple of it.
         """
-        operands = [self._operands(member, member.grad) for member in batch.parameters if member.grad is not None]
-        if not operands:
+        parameters = [parameter for parameter in batch.parameters if parameter.grad is not None]
+        if not parameters:
             return
-        parameters, leads, gradients, squares, steps = map(list, zip(*operands, strict=True))
-        first, share, beta = batch.parameters[0], group["lead_share"], group["betas"][1]
-        lr *= self.factors.get(first, 1.0)
-        decay = group["weight_decay"] or (group["default_decay"] if first in self.decayed else 0.0)
-        shrink = min(lr * decay, 0.5)
+        leads = [self.state_of(parameter)[LEAD] for parameter in parameters]
+        share = group["lead_share"]
+        lr *= self.factors.get(parameters[0], 1.0)
+        shrink = min(lr * self._decay(parameters[0], group), 0.5)
         kept, rate = (1 - newest) * (1 - shrink), (1 - newest) * share * lr
-        unit = unit.to(first.device)
+        unit = unit.to(parameters[0].device)
 
         torch._foreach_add_(parameters, leads, alpha=-1.0)
         if shrink:
             torch._foreach_add_(leads, parameters, alpha=-share * shrink / (1 - shrink))
         if batch.stack is None:
-            scaled = list(torch._foreach_div(gradients, unit.to(gradients[0].dtype)))
-            adamw(
-                leads, scaled, scaled, squares, [], steps, fused=True, amsgrad=False, maximize=False, beta1=0.0,
-                beta2=beta, lr=rate, weight_decay=(1 - kept) / rate, eps=group["eps"],
-            )  # fmt: skip
+            self._adam_step(parameters, group, kept, rate, unit)
         else:
-            squares = [self.state_of(member)["exp_avg_sq"] for member in batch.parameters]
-            with torch.autocast(first.device.type, enabled=False):
-                directions = batch.stack.directions(squares, unit, beta, group["eps"], self.replicas)
-            pairs = zip(batch.parameters, directions, strict=True)
-            taken = [direction for member, direction in pairs if member.grad is not None]
             torch._foreach_mul_(leads, kept)
-            torch._foreach_add_(leads, taken, alpha=-rate)
-            torch._foreach_add_(steps, 1.0)
+            torch._foreach_add_(leads, self._matrix_directions(batch.stack, group, unit), alpha=-rate)
         torch._foreach_add_(parameters, leads, alpha=1 + newest / ((1 - newest) * share))
+
+    def _decay(self, parameter: Tensor, group: dict[str, Any]) -> float:
+        """Return the weight decay. The default one balances gradient noise, so it falls with 1 - beta."""
+        if group["weight_decay"] or parameter not in self.decayed:
+            return float(group["weight_decay"])
+        return float(group["default_decay"] * group["lead_share"] / FULL_SHARE)
+
+    def _adam_step(self, parameters: list[Any], group: dict[str, Any], kept: float, rate: float, unit: Tensor) -> None:
+        """Multiply the leads by `kept`, and subtract `rate` times Adam's direction."""
+        operands = [self._operands(parameter, parameter.grad) for parameter in parameters]
+        _, leads, gradients, squares, steps = map(list, zip(*operands, strict=True))
+        scaled = list(torch._foreach_mul(gradients, unit.reciprocal().to(gradients[0].dtype)))
+        adamw(
+            leads, scaled, scaled, squares, [], steps, fused=True, amsgrad=False, maximize=False, beta1=0.0,
+            beta2=group["betas"][1], lr=rate, weight_decay=(1 - kept) / rate, eps=group["eps"],
+        )  # fmt: skip
+
+    def _matrix_directions(self, stack: MatrixStack, group: dict[str, Any], unit: Tensor) -> list[Tensor]:
+        """Return the directions of those matrices that have a gradient."""
+        squares = [self.state_of(matrix)["exp_avg_sq"] for matrix in stack.parameters]
+        kind = unit.device.type
+        with torch.autocast(kind, enabled=False) if torch.is_autocast_enabled(kind) else nullcontext():
+            directions = stack.directions(squares, unit, group["betas"][1], group["eps"], self.replicas)
+        pairs = zip(stack.parameters, directions, strict=True)
+        return [direction for matrix, direction in pairs if matrix.grad is not None]
 
     # --- the state that belongs to no single parameter -------------------------------------------------
 

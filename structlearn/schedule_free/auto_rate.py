@@ -15,10 +15,10 @@ from torch import Tensor, nn
 
 from structlearn.interfaces.rate_control import RateControl
 from structlearn.interfaces.replicas import Replicas
-from structlearn.schedule_free.auto_optimizer import WARMUP_STEPS, AutoOptimizer
+from structlearn.schedule_free.auto_optimizer import AutoOptimizer
 from structlearn.schedule_free.last_good_state import LastGoodState
 from structlearn.schedule_free.rate_probe import MAX_RATE, NEW_LAYER_FACTOR, PROBE_STEPS, RateProbe
-from structlearn.schedule_free.rate_rule import choose_rates
+from structlearn.schedule_free.rate_rule import choose_rates, choose_warmup
 from structlearn.schedule_free.step_control import StepControl
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.delayed_read import DelayedRead
@@ -174,12 +174,16 @@ class AutoRate(LastGoodState, RateControl):
     def _rates(self) -> tuple[float, float]:
         """Return the rate before any recovery, and the factor for new layers."""
         if self._control is not None:
-            return choose_rates(self.probe, self.steps)
+            rate, factor = choose_rates(self.probe, self.steps)
+            return rate * self._control.rate_factor, factor
         rate = self.probe.rate(self.steps)
         return rate, min(NEW_LAYER_FACTOR, MAX_RATE / rate)
 
     def _set_rate(self) -> None:
         self.optimizer.scale = self.rate
+        if self._control is not None:
+            for group in self.optimizer.param_groups:
+                group["warmup_steps"] = choose_warmup(self.probe)
         names = set(self.probe.new_parameters)
         new = [each for name, each in self.model.named_parameters() if name in names] if names else []
         self.optimizer.factors = dict.fromkeys(new, self._rates()[1])
@@ -286,7 +290,7 @@ class AutoRate(LastGoodState, RateControl):
     def _update_usual_norm(self, norm: float) -> None:
         """Let it rise by a limited factor, so that slow growth is usual and an explosion is not."""
         health = self.health
-        if self._control is not None and health.measured_step < WARMUP_STEPS:
+        if self._control is not None and health.measured_step < SNAPSHOT_EVERY // 2:
             return  # the first gradients of a deep model may be smaller by any factor
         factor = 1.2 if self._control is None else SUSPICIOUS
         rising = min(norm, factor * health.usual_norm) if health.usual_norm else norm

@@ -61,15 +61,26 @@ def _is_refreshed(step: int) -> bool:
 
 
 def _multiply_blocks(matrices: Tensor, factors: Tensor, axis: int) -> Tensor:
-    """Multiply the vectors along an axis by (matrices, blocks, size, size). What no block covers stays as it is."""
-    count, size = factors.shape[1:3]
-    remainder = matrices.shape[axis] - count * size
+    """Multiply the vectors along an axis by (matrices * blocks, size, size). What no block covers stays as it is."""
+    shape, size = matrices.shape, factors.shape[1]
+    if shape[axis] == size:
+        return torch.bmm(factors.mT, matrices) if axis == OUTPUTS else torch.bmm(matrices, factors)
+    count, remainder = divmod(shape[axis], size)
     if remainder:
         covered, rest = matrices.split([count * size, remainder], axis)
         return torch.cat([_multiply_blocks(covered, factors, axis), rest], axis)
+    products = _multiply_blocks(_split_into_blocks(matrices, size, axis), factors, axis)
     if axis == OUTPUTS:
-        return (factors.mT @ matrices.unflatten(1, (count, size))).flatten(1, 2)
-    return (matrices.unflatten(2, (count, size)).transpose(1, 2) @ factors).transpose(1, 2).flatten(2)
+        return products.view(shape)
+    return products.view(-1, count, shape[OUTPUTS], size).transpose(1, 2).reshape(shape)
+
+
+def _split_into_blocks(matrices: Tensor, size: int, axis: int) -> Tensor:
+    """Return a stack of all blocks of all matrices. `size` divides the length of the axis."""
+    count, outputs, inputs = matrices.shape
+    if axis == OUTPUTS:
+        return matrices.reshape(-1, size, inputs)
+    return matrices.reshape(count, outputs, -1, size).transpose(1, 2).reshape(-1, outputs, size)
 
 
 def _power_iteration(covariances: Tensor, bases: Tensor) -> Tensor:
@@ -104,43 +115,46 @@ class MatrixStack:
     def __init__(self, parameters: list[Tensor], blocks: dict[int, int]) -> None:
         first = parameters[0]
         self.parameters, self.steps = parameters, 0
+        self._shape = (len(parameters), first.shape[0], math.prod(first.shape[1:]))
         self._dtype = accumulation_dtype(first)
         self.bases: dict[int, Tensor] = {}
         for axis, size in blocks.items():
-            length = first.shape[0] if axis == OUTPUTS else math.prod(first.shape[1:])
             identity = torch.eye(size, dtype=self._dtype, device=first.device)
-            self.bases[axis] = identity.repeat(len(parameters), length // size, 1, 1)
+            self.bases[axis] = identity.repeat(len(parameters) * (self._shape[axis] // size), 1, 1)
         self.covariances = {axis: torch.zeros_like(bases) for axis, bases in self.bases.items()}
 
     def _stacked(self, tensors: list[Tensor]) -> Tensor:
-        return torch.stack(tensors).flatten(2).to(self._dtype)
+        """Return the tensors as (matrices, outputs, inputs). A single one is not copied, where a view will do."""
+        matrices = (tensors[0] if len(tensors) == 1 else torch.cat(tensors)).reshape(self._shape)
+        return matrices if matrices.dtype == self._dtype else matrices.to(self._dtype)
 
-    def _unstacked(self, matrices: Tensor) -> tuple[Tensor, ...]:
-        return matrices.reshape(-1, *self.parameters[0].shape).unbind()
+    def _unstacked(self, matrices: Tensor) -> Sequence[Tensor]:
+        shape = self.parameters[0].shape
+        return [matrices.reshape(shape)] if len(self.parameters) == 1 else matrices.reshape(-1, *shape).unbind()
 
     def directions(
         self, squares: list[Tensor], unit: Tensor, beta: float, eps: float, replicas: Replicas
-    ) -> tuple[Tensor, ...]:
+    ) -> Sequence[Tensor]:
         """Return the direction of each matrix, and update the statistics. A missing gradient counts as zero.
 
         Args:
             squares: For each matrix, the running mean of the squared gradients in its basis.
             unit: The gradients are divided by this.
             beta: The decay rate of `squares`.
-            eps: Added to the denominator.
+            eps: The smallest denominator.
             replicas: The ranks that have the same gradients.
         """
         self.steps += 1
         given = [torch.zeros_like(weight) if weight.grad is None else weight.grad for weight in self.parameters]
-        gradients = self._stacked([gradient.to_dense() for gradient in given]).div_(unit)
+        gradients = self._stacked([gradient.to_dense() for gradient in given]) / unit
         rotated = gradients
         for axis, bases in self.bases.items():
             rotated = _multiply_blocks(rotated, bases, axis)
 
         # This is Adam's bias correction. The first step overwrites squares that belong to another basis.
         newest = (1 - beta) / (1 - beta**self.steps)
-        means = self._stacked(squares).mul_(1 - newest).addcmul_(rotated, rotated, value=newest)
-        directions = rotated.div_(means.sqrt().add_(eps))
+        means = self._stacked(squares).lerp_(rotated * rotated, newest)
+        directions = rotated.mul_(means.clamp_min(eps**2).rsqrt_())
         for axis, bases in self.bases.items():
             directions = _multiply_blocks(directions, bases.mT, axis)
 
@@ -149,22 +163,22 @@ class MatrixStack:
             self._add_covariances(gradients)
         if _is_refreshed(self.steps):
             means = self._refresh(means, replicas)
-        torch._foreach_copy_(squares, self._unstacked(means))
+        if means.data_ptr() != squares[0].data_ptr():
+            torch._foreach_copy_(squares, list(self._unstacked(means)))
         # A weight without a gradient may be masked, and must not follow its neighbors.
         return self._unstacked(directions.mul_(gradients.ne_(0)))
 
     def _add_covariances(self, gradients: Tensor) -> None:
         for axis, covariances in self.covariances.items():
-            count, size = covariances.shape[1:3]
-            blocks = gradients.narrow(axis, 0, count * size).unflatten(axis, (count, size))
-            vectors = blocks.flatten(0, 1) if axis == OUTPUTS else blocks.transpose(1, 2).flatten(0, 1).mT
-            covariances.flatten(0, 1).baddbmm_(vectors, vectors.mT, beta=COVARIANCE_DECAY)
+            size = covariances.shape[1]
+            blocks = _split_into_blocks(gradients.narrow(axis, 0, gradients.shape[axis] // size * size), size, axis)
+            vectors = blocks if axis == OUTPUTS else blocks.mT
+            covariances.baddbmm_(vectors, vectors.mT, beta=COVARIANCE_DECAY)
 
     def _refresh(self, means: Tensor, replicas: Replicas) -> Tensor:
         """Renew the bases, and return the mean squares in them."""
         for axis, bases in self.bases.items():
-            covariances = self.covariances[axis].flatten(0, 1)
-            renewed = _divided_power_iteration(covariances, bases.flatten(0, 1), replicas).view_as(bases)
+            renewed = _divided_power_iteration(self.covariances[axis], bases, replicas)
             means = _multiply_blocks(means, (bases.mT @ renewed).square_(), axis)
             bases.copy_(renewed)
         return means

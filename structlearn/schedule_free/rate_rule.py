@@ -11,13 +11,16 @@ from typing import Final
 
 from structlearn.schedule_free.rate_probe import NEW_LAYER_FACTOR, RateProbe
 
-RELATIVE_RATE: Final = 0.6
+RELATIVE_RATE: Final = 1.0
 WIDTH_RATE: Final = 0.125
 HIGHEST_RATE: Final = 0.015
 PRETRAINED_RATE: Final = 0.003
 """Relative to the typical weight."""
 BATCH_NORM_FACTOR: Final = 10.0
 """A pretrained model with BatchNorm bears a higher rate, because that undoes what a step does to the activations."""
+WARMUP_SPAN: Final = 200
+"""The warm-up would take so many steps to reach the typical weight. A steeper one harms attention for good."""
+MIN_WARMUP: Final = 10
 DECAY_STEPS: Final = 1000
 """The rate falls with the root of 1 + steps / this. Noise then moves the weights by the logarithm of a run's length."""
 
@@ -30,3 +33,9 @@ def choose_rates(probe: RateProbe, step: int) -> tuple[float, float]:
         factor = BATCH_NORM_FACTOR if probe.is_batch_normalized else 1.0
         rate = min(factor * PRETRAINED_RATE * probe.weight_scale, from_scratch)
     return rate / math.sqrt(1 + step / DECAY_STEPS), min(NEW_LAYER_FACTOR, from_scratch / rate)
+
+
+def choose_warmup(probe: RateProbe) -> int:
+    """Return the number of steps over which the rate rises."""
+    rate, _ = choose_rates(probe, 0)
+    return max(MIN_WARMUP, round(WARMUP_SPAN * rate / probe.weight_scale))

@@ -1,9 +1,9 @@
 """Tells `auto`'s optimizer what parameters alone do not show: which take matrix steps, and what beta should be.
 
 Beta rises while successive gradients point in opposite directions. They do so when curvature limits the step, and not
-noise: with large batches, or in a fit without noise. A higher beta shortens the step of the training weights while z
-keeps its speed, as in Nesterov's acceleration. Rejected: lowering the rate, which stalls; and momentum within z's step,
-which gains less and takes four more bytes a parameter.
+noise: with large batches, or in a fit without noise. A higher beta shortens the step of the training weights more than
+that of z, as in Nesterov's acceleration. Rejected: only lowering the rate, which stalls; and momentum within z's step,
+which takes four more bytes a parameter.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.inspection.weight_decay import no_decay_parameters
-from structlearn.schedule_free.auto_optimizer import BETAS, AutoOptimizer
+from structlearn.schedule_free.auto_optimizer import FULL_SHARE, AutoOptimizer
 from structlearn.schedule_free.row_count import RowCounter, own_matrices
 from structlearn.torch_utils.averaging_rules import real_view
 
@@ -26,14 +26,14 @@ SAMPLE_SIZE: Final = 2**14
 TARGET_COSINE: Final = -0.3
 GAIN: Final = 0.03
 """The change of log(1 - beta) in a step, for each unit by which the cosine misses its target."""
-FLOOR: Final = 1.0
+FLOOR: Final = 0.3
+"""1 - beta stays above this over the number of steps."""
 
 
 def _is_layer_weight(name: str) -> bool:
     """Return whether a name is that of a layer's weight. Other matrices may be logarithms, or data that is fitted."""
-    return (
-        name.endswith("weight") or ".weight." in name or name.rpartition(".")[2].startswith(("weight_ih", "weight_hh"))
-    )
+    is_recurrent = name.rpartition(".")[2].startswith(("weight_ih", "weight_hh"))
+    return name.endswith("weight") or ".weight." in name or is_recurrent
 
 
 class StepControl:
@@ -56,7 +56,7 @@ class StepControl:
         matrices = {weight for layer in layers for weight in own_matrices(layer)} - tied - exempt
         weights = {weight for name, weight in self._model.named_parameters() if _is_layer_weight(name)}
         self.optimizer.matrices = set() if pretrained else set(matrices)
-        self.optimizer.decayed = set(weights - exempt)
+        self.optimizer.decayed = set() if pretrained else set(weights - exempt)
 
     def watch_first_step(self) -> None:
         """Count the rows of the coming step, unless they are known."""
@@ -69,6 +69,11 @@ class StepControl:
             self.optimizer.rows = self.row_counter.finish(ranks)
 
     # --- beta ------------------------------------------------------------------------------------------
+
+    @property
+    def rate_factor(self) -> float:
+        """The factor by which the learning rate follows a higher beta."""
+        return math.sqrt(self.optimizer.lead_share / FULL_SHARE)
 
     def remember_gradient(self, norm: Tensor) -> None:
         """Keep what :meth:`compare_gradient` needs in the next step."""
@@ -94,10 +99,10 @@ class StepControl:
         return (sample / sample.square().sum().sqrt()).float()
 
     def adjust_beta(self, step: int, interval: int) -> None:
-        """Follow the last cosine, which stands for `interval` steps. 1 - beta stays above 1 / `step`."""
+        """Follow the last cosine, which stands for `interval` steps."""
         if self.cosine is not None:
             share = self.optimizer.lead_share * math.exp(GAIN * interval * (self.cosine - TARGET_COSINE))
-            self.optimizer.lead_share = min(max(share, FLOOR / step), 1 - BETAS[0])
+            self.optimizer.lead_share = min(max(share, FLOOR / step), FULL_SHARE)
         self.cosine = None
 
     # --- state -----------------------------------------------------------------------------------------
