@@ -305,7 +305,7 @@ class Engine:
         self._timer.enter("")
         self._record_epoch(train_loss, valid, test, lr)
         # These come after the row, which has the strengths and the heads that the epoch was trained with.
-        self._adjust_strengths(train_loss, valid.loss)
+        self._adjust_strengths(train_loss, valid)
         self.reporter.pruning.record(state.record)
         if decision := components.callbacks.decision():
             training.follow(decision)
@@ -357,13 +357,13 @@ class Engine:
             **test.by_name("test_"),
         )
 
-    def _adjust_strengths(self, train_loss: float, valid_loss: float) -> None:
+    def _adjust_strengths(self, train_loss: float, valid: Score) -> None:
         training, config = self.components.training, self.components.config
         unit = 1.0
         # A regression records its losses in the targets' units, but regularizers meet the loss of standardized ones.
         if training.setting.deviation is not None and config.loss is None and config.task is None:
             unit = float(training.setting.deviation.square().mean())
-        training.adjust_strengths(valid_loss / unit, train_loss / unit)
+        training.adjust_strengths(valid.merit, valid.loss / unit, train_loss / unit)
 
     def _evaluate(self, part: Any, *, alone: bool = False) -> Score:
         components = self.components

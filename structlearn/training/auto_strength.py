@@ -2,7 +2,7 @@
 
 The rule is modeled on MacKay's (1992) evidence update, which sets a penalty by the effective number of parameters per
 sample. As in Akaike's criterion, validation loss minus training loss estimates that number. The constants were chosen
-on the development tasks of ``experiments/auto_strength``.
+on the development tasks of ``experiments/auto_strength``. :mod:`structlearn.training.strength_guard` limits the rule.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 
 from structlearn.training.loss_mean import LossMean
+from structlearn.training.strength_guard import StrengthGuard
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -80,18 +81,27 @@ class AutoStrength:
     def __init__(self, knobs: Sequence[Knob], samples: int | None) -> None:
         self._knobs = list(knobs)
         self._prior_gap = min(MAX_PRIOR_GAP, PRIOR_PARAMETERS / samples) if samples else 0.0
+        self._samples = samples
+        self._guard: StrengthGuard | None = StrengthGuard()
+        """None in a training that began under c17e1dc: its state has no guard, and it continues without one."""
         self.start_again()
 
     def start_again(self) -> None:
-        """Forget all losses, and return to the first strengths."""
+        """Forget all losses and scores, and return to the first strengths."""
         self._history = _History(self._prior_gap, self._prior_gap, {each.name: 0.0 for each in self._knobs})
         self._losses = LossMean()
+        if self._guard is not None:
+            self._guard = StrengthGuard()
         self._set(
             {each.name: 0.0 if each.needs_batch else self._strength(each, each.measure()) for each in self._knobs}
         )
 
     def _strength(self, knob: Knob, unit: float) -> float:
-        gap = min(self._history.gap, self._history.progress) if knob.is_noisy else self._history.gap
+        gap = self._history.gap
+        if knob.is_noisy:
+            gap = min(gap, self._history.progress)
+        elif self._guard is not None:
+            gap = self._guard.allowed_gap(knob, gap) * knob.safe_fraction(self._samples)
         gain = WEIGHT_GAIN * min(1.0, self._history.rise / FULL_RISE) if knob.shrinks_weights else GAIN
         return knob.strength(gain * gap / len(self._knobs), unit)
 
@@ -110,25 +120,28 @@ class AutoStrength:
         if self._knobs:
             self._losses.add(loss)
 
-    def end_epoch(self, valid_loss: float, ranks: Collectives) -> None:
+    def end_epoch(self, valid_loss: float, ranks: Collectives, score: float = math.nan) -> None:
         """Call :meth:`update` with the ranks' means of the observed losses and of `valid_loss`. Collective."""
         train_loss, self._losses = self._losses.mean(), LossMean()
         train_loss, valid_loss = _mean_of_finite([train_loss, valid_loss], ranks)
-        self.update(train_loss, valid_loss, ranks)
+        self.update(train_loss, valid_loss, ranks, score)
 
-    def update(self, train_loss: float, valid_loss: float, ranks: Collectives) -> None:
+    def update(self, train_loss: float, valid_loss: float, ranks: Collectives, score: float = math.nan) -> None:
         """Set the strengths after a validation. Losses that are not finite change nothing. Collective.
 
         Args:
             train_loss: The mean loss of the last epoch's steps, without regularizers; the same on all ranks.
             valid_loss: The same loss on the validation samples; the same on all ranks.
             ranks: The ranks, which all get the same strengths.
+            score: The validation score, higher for better; the same on all ranks.
         """
         if not (self._knobs and math.isfinite(train_loss) and math.isfinite(valid_loss)):
             return
         units = _mean_of_finite([each.measure() for each in self._knobs], ranks)
         history, strengths = self._history, dict(self.strengths)
         history.add(train_loss, valid_loss, self._prior_gap)
+        if self._guard is not None:
+            self._guard.add(train_loss, score)
         for knob, unit in zip(self._knobs, units, strict=True):
             if unit > 0:
                 history.largest_units[knob.name] = largest = max(history.largest_units[knob.name], unit)
@@ -139,12 +152,15 @@ class AutoStrength:
         """Return all state; empty without knobs."""
         if not self._knobs:
             return {}
-        return {
+        state = {
             "strengths": dict(self.strengths),
             "history": asdict(self._history),
             "losses": self._losses.state_dict(),
             "knobs": {each.name: each.state_dict() for each in self._knobs},
         }
+        if self._guard is not None:
+            state["guard"] = asdict(self._guard)
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load the result of :meth:`state_dict`. Raises ValueError if other strengths were automatic in it."""
@@ -155,6 +171,7 @@ class AutoStrength:
             )
         if self._knobs:
             self._history = _History(**{**state["history"], "largest_units": dict(state["history"]["largest_units"])})
+            self._guard = StrengthGuard(**state["guard"]) if "guard" in state else None
             self._losses.load_state_dict(state["losses"])
             for each in self._knobs:
                 each.load_state_dict(state["knobs"][each.name])

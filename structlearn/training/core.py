@@ -11,7 +11,7 @@ A run's engine, a user's loop and the ranks of `local_sgd` or `gossip` differ on
         prune_after_epoch(epoch)
         with evaluation_weights(): ...
         cuts.after_evaluation(epoch, score)
-        adjust_strengths(valid_loss)
+        adjust_strengths(score, valid_loss)
 
 All ranks make each call, with no message in flight.
 """
@@ -400,13 +400,13 @@ class TrainingCore:
         for name, lead in leads.items():
             lead.copy_(parameters[name] - merged[name])
 
-    def adjust_strengths(self, valid_loss: float, train_loss: float | None = None) -> None:
-        """Update the automatic strengths from losses that all ranks share, or else from the means of their own."""
+    def adjust_strengths(self, score: float, valid_loss: float, train_loss: float | None = None) -> None:
+        """Update the automatic strengths from what all ranks share; without `train_loss`, from their mean losses."""
         ranks = self.replicas.to("agree on the strengths")
         if train_loss is None:
-            self.auto_strength.end_epoch(valid_loss, ranks)
+            self.auto_strength.end_epoch(valid_loss, ranks, score)
         else:
-            self.auto_strength.update(train_loss, valid_loss, ranks)
+            self.auto_strength.update(train_loss, valid_loss, ranks, score)
 
     # --- cuts and copies -------------------------------------------------------------------------------
 

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from structlearn.regularizers import Regularizer
 
 MAX_DROPOUT_RATE: Final = 0.7
+SAMPLES_PER_INPUT: Final = 10
+"""SHADE gets its full pressure from this many training samples for each input of a unit in its first layer."""
 
 
 class Knob(ABC):
@@ -43,6 +45,10 @@ class Knob(ABC):
         """Return the strength that has a pressure, given the result of :meth:`measure`."""
         return pressure / unit
 
+    def safe_fraction(self, samples: int | None) -> float:
+        """Return the fraction of its pressure that it gets with this many training targets."""
+        return 1.0
+
     @abstractmethod
     def set(self, strength: float) -> None:
         """Use this strength from the next step on."""
@@ -65,6 +71,15 @@ class _ShadeKnob(Knob):
 
     def measure(self) -> float:
         return 2 * float(self._shade.last_term)
+
+    def safe_fraction(self, samples: int | None) -> float:
+        """A unit with as many inputs as there are samples can lower the term by memorizing them.
+
+        On 1,000 bags of 1,000 words that cost 2 points while the score was still rising, so no veto could see it.
+        """
+        if not samples or not self._shade.first_fan_in:
+            return 1.0
+        return min(1.0, samples / (SAMPLES_PER_INPUT * self._shade.first_fan_in)) ** 2
 
     def set(self, strength: float) -> None:
         self._shade.multiplier = strength

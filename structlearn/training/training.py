@@ -291,7 +291,8 @@ class Training(TrainingCore):
         for the device, and recovers if the last steps have diverged.
 
         Args:
-            score: Validation accuracy of the current model; for a regression, the negative loss.
+            score: Validation accuracy of the current model; for a regression, the negative loss. If it falls,
+                strengths that are `auto` are lowered.
             valid_loss: The mean of :meth:`loss` on validation samples, never on test samples. Strengths that are `auto`
                 need it, and are updated now. The ranks' values are averaged.
         """
@@ -313,7 +314,7 @@ class Training(TrainingCore):
             if not self.holds_result:  # otherwise the ranks have looked before they took their consensus
                 self.rate_control.recover_if_diverged(inspects=True)
             if self.strengths and valid_loss is not None:
-                self.adjust_strengths(float(valid_loss))
+                self.adjust_strengths(score, float(valid_loss))
             if self.pruner is None or self.unit_removal is None:
                 return Epoch(changed=False, best=is_better, phase="")
             loop.epochs += 1

@@ -17,7 +17,7 @@ from structlearn.torch_utils.custom_activations import custom_rectifier
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments, place_arguments
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_rng_state
-from structlearn.torch_utils.transposed_linear import TransposedLinear
+from structlearn.torch_utils.transposed_linear import TransposedLinear, output_axis
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -66,11 +66,13 @@ class RectifierCalls:
         functions: The (units, axis) of calls of functions outside these modules.
         layers: For each rectifying module ("" for the functions), the name of the layer that each call belongs to: the
             one that returned the rectifier's input, or else the last one that ran before it; None if none did.
+        fan_ins: The number of inputs of a unit, for each linear or convolutional layer that ran.
     """
 
     modules: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
     functions: list[tuple[int, int]] = field(default_factory=list)
     layers: dict[str, list[str | None]] = field(default_factory=dict)
+    fan_ins: dict[str, int] = field(default_factory=dict)
 
 
 def find_rectifier_calls(model: nn.Module, example: Example) -> RectifierCalls:
@@ -170,8 +172,10 @@ class _Observer:
             self._axes[tuple(first.shape)] = axis
             self._kinds.setdefault(tuple(first.shape), set()).add(axis)
 
-    def on_weight_layer(self, name: str, _layer: nn.Module, _inputs: Any, output: Any) -> None:
-        """Record which layer has returned a tensor."""
+    def on_weight_layer(self, name: str, layer: nn.Module, _inputs: Any, output: Any) -> None:
+        """Record which layer has returned a tensor, and its fan-in."""
+        if isinstance(layer, nn.Linear | TransposedLinear | nn.Conv1d | nn.Conv2d | nn.Conv3d):
+            self.found.fan_ins[name] = layer.weight.numel() // max(1, layer.weight.shape[output_axis(layer)])
         self._last_layer = name
         if isinstance(output, Tensor):
             self._outputs.append((weakref.ref(output), name))

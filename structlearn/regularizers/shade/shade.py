@@ -174,6 +174,8 @@ class Shade(Regularizer):
     """A further factor on the term. Unlike :attr:`strength`, it can change without recompiling a compiled model."""
     last_term: Tensor | float = math.nan
     """With a multiplier: the last term without it, detached."""
+    first_fan_in: int | None = None
+    """The number of inputs of a unit in the first linear or convolutional layer that a rectifier belongs to."""
 
     def __init__(
         self,
@@ -201,6 +203,8 @@ class Shade(Regularizer):
         layers = found.layers | ({} if head is None else {head: [head]})
         if factors is not None:
             _check_factors(factors, layers, head, model_traits(self.model).name_prefix)
+        rectified = {layer for calls in found.layers.values() for layer in calls}
+        self.first_fan_in = next((fan_in for layer, fan_in in found.fan_ins.items() if layer in rectified), None)
         watch = self._register_hooks(found)
         if output is not None:
             self._attach_to_logits(output, watch)
