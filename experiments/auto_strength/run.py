@@ -6,13 +6,14 @@ import argparse
 import math
 import statistics
 import time
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import torch
 from reve_knob import ReveKnob
-from tasks import TASKS, Samples, Task
+from tasks import SEARCHED, TASKS, Samples, Task
 from torch import nn
 
 import structlearn
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
     from structlearn.regularizers import Reve
 
+AUTO: Final = partial(methods.auto, weight_decay=0.0, decay="weights")
+"""The optimizer of the tasks without a learning rate. The stored searches hold only for this one."""
 SEEDS: Final = (0, 1, 2)
 EVALUATIONS: Final = 20
 STEPS_OF_THREE: Final = [float(f"{digit}e{power}") for power in range(-6, 3) for digit in (1, 3)]
@@ -32,10 +35,10 @@ RATES: Final = [0.05, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9]
 GRID_CENTERS: Final = {"weight_decay": 1.0, "dropout": 0.35, "shade": 1e-2, "reve": 3e-4, "l2": 0.1, "l1": 0.1}
 """The middle of each regularizer's first five strengths. Those of penalties are a `share`."""
 KEY: Final = ["task", "regularizer", "strength", "seed"]
-COLUMNS: Final = [*KEY, "valid_accuracy", "test_accuracy", "test_loss", "seconds", "strengths"]
+COLUMNS: Final = [*KEY, "valid_accuracy", "test_accuracy", "test_loss", "last_test_accuracy", "seconds", "strengths"]
 
 
-def prepare(task: Task, regularizer: str, strength: Any, train: Samples) -> structlearn.Training:
+def prepare(task: Task, regularizer: str, strength: Any, train: Samples, auto: Callable[..., methods.Method] = AUTO) -> structlearn.Training:
     """Return a new model with one regularizer and its optimizer."""
     share = {"strength" if strength == "auto" else "share": strength}
     makers: dict[str, Callable[[], methods.Method]] = {
@@ -46,14 +49,14 @@ def prepare(task: Task, regularizer: str, strength: Any, train: Samples) -> stru
         "l1": lambda: methods.l1_penalty(**share),
     }
     chosen = [makers[regularizer]()] if regularizer in makers else []
-    decay: dict[str, Any] = {"weight_decay": strength if regularizer == "weight_decay" else 0.0, "decay": "weights"}
+    decay: dict[str, Any] = {"weight_decay": strength} if regularizer == "weight_decay" else {}
     if task.lr is None:
-        chosen.append(methods.auto(**decay))
+        chosen.append(auto(**decay))
     run = structlearn.prepare(task.model(), *chosen, example=train[0][:2], task=task.kind, samples=train[1].numel())
     if task.lr is None:
         run.optimizer()
     else:
-        run.optimizer(torch.optim.AdamW, lr=task.lr, fused=True, **decay)
+        run.optimizer(torch.optim.AdamW, lr=task.lr, fused=True, decay="weights", **{"weight_decay": 0.0} | decay)
     if (regularizer, strength) == ("reve", "auto"):
         run.auto_strength = AutoStrength([ReveKnob(cast("Reve", run.regularizers.each[0]))], run.setting.samples)
     return run
@@ -69,14 +72,14 @@ def evaluate(model: nn.Module, samples: Samples) -> tuple[float, float]:
     )
 
 
-def train(folder: Path, name: str, regularizer: str, strength: float | str, seed: int) -> dict[str, Any]:
-    """Return the scores of the model with the best validation accuracy among 20 evaluations."""
+def train(folder: Path, name: str, regularizer: str, strength: float | str, seed: int, auto: Callable[..., methods.Method] = AUTO) -> dict[str, Any]:
+    """Return the scores of the model with the best validation accuracy among 20 evaluations, and of the last."""
     task = TASKS[name]
     splits, generator = task.splits(folder, seed), torch.Generator().manual_seed(seed)
     (inputs, targets), needed = splits.train, task.steps * task.batch_size
     order = torch.cat([torch.randperm(len(inputs), generator=generator) for _ in range(-(-needed // len(inputs)))])
     torch.manual_seed(seed)
-    run = prepare(task, regularizer, strength, splits.train)
+    run = prepare(task, regularizer, strength, splits.train, auto)
     optimizer, started = run.active_optimizer, time.process_time()
     assert optimizer is not None
     best_accuracy, best_model, strengths = -1.0, run.model, list[float]()
@@ -93,7 +96,8 @@ def train(folder: Path, name: str, regularizer: str, strength: float | str, seed
             strengths += run.strengths.values()
             run.model.train()
     seconds = time.process_time() - started
-    scores = [f"{each:.3f}" for each in (best_accuracy, *evaluate(best_model, splits.test), seconds)]
+    last_accuracy, _ = evaluate(run.export_model(), splits.test)
+    scores = [f"{each:.3f}" for each in (best_accuracy, *evaluate(best_model, splits.test), last_accuracy, seconds)]
     history = " ".join(f"{each:.2g}" for each in strengths)
     return dict(zip(COLUMNS, [name, regularizer, strength, seed, *scores, history], strict=True))
 
@@ -132,14 +136,16 @@ def main() -> None:
     torch.set_flush_denormal(True)  # decayed weights would be slow
     table = ResumableCsv(options.results / "runs.csv", COLUMNS, KEY)
 
-    def complete(*setting: Any) -> None:
+    def complete(task: str, regularizer: str, strength: float | str) -> None:
         for seed in SEEDS:
-            if not table.has(*setting, seed):
-                table.append(train(options.data, *setting, seed))
+            if not table.has(task, regularizer, strength, seed):
+                table.append(train(options.data, task, regularizer, strength, seed))
 
     for task, regularizer in product(options.tasks, options.regularizers):
-        if "fixed" in options.sides:
-            complete(task, "none", 0.0)
+        if regularizer == "reve" and task not in SEARCHED:
+            continue
+        complete(task, "none", 0.0)
+        if "fixed" in options.sides and task in SEARCHED:
             for strength in search(table, task, regularizer):
                 complete(task, regularizer, strength)
         if "auto" in options.sides:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, cast
@@ -139,6 +140,27 @@ def word_counts(folder: Path) -> data.Data:
     return data.Data(bags[:3000], targets[:3000], bags[3000:], targets[3000:])
 
 
+@cache
+def adult(folder: Path) -> data.Data:
+    """Return 66 standardized census features, and whether the income is high; 10,000 rows for testing."""
+    table = pd.read_csv(folder / "adult" / "train.csv")
+    columns = pd.get_dummies(table.drop(columns=["income", "native_country"]), dtype=float)
+    inputs = torch.tensor(((columns - columns.mean()) / columns.std()).to_numpy()).float()
+    targets = torch.tensor(pd.factorize(table.income, sort=True)[0])
+    return data.Data(inputs[10_000:], targets[10_000:], inputs[:10_000], targets[:10_000])
+
+
+@cache
+def questions(folder: Path) -> data.Data:
+    """Return which of the 300 most frequent words each of TREC's questions has, and its class; 3,000 for testing."""
+    table = pd.read_csv(folder / "trec" / "train.tsv", sep="\t", quoting=3)
+    texts = [question.lower().split() for question in table.question]
+    frequent = Counter(word for text in texts for word in text).most_common(300)
+    bags = torch.tensor([[word in text for word, _ in frequent] for text in texts]).float()
+    targets = torch.tensor(pd.factorize(table.label, sort=True)[0])
+    return data.Data(bags[3000:], targets[3000:], bags[:3000], targets[:3000])
+
+
 # --- models ------------------------------------------------------------------------------------------------
 
 
@@ -156,6 +178,14 @@ def batch_norm_cnn() -> nn.Module:
     for before, after in ((3, 24), (24, 32)):
         layers += [nn.Conv2d(before, after, 3, 2, padding=1, bias=False), nn.BatchNorm2d(after), nn.ReLU()]
     return nn.Sequential(*layers, nn.Flatten(), nn.Linear(512, 64), nn.ReLU(), nn.Linear(64, 10))
+
+
+def strided_cnn() -> nn.Module:
+    """Return two strided convolutions and a linear layer."""
+    return nn.Sequential(
+        nn.Conv2d(3, 16, 3, 2, padding=1), nn.ReLU(), nn.Conv2d(16, 32, 3, 2, padding=1), nn.ReLU(),
+        nn.Flatten(), nn.Linear(512, 10),
+    )  # fmt: skip
 
 
 class MiniLMTop(nn.Module):
@@ -183,25 +213,31 @@ table_mlp = partial(build, "mlp", (19,), 8, widths=(128, 128))
 cut_mlp = partial(build, "mlp", (22,), 5, widths=(128, 128))
 cifar_mlp = partial(build, "mlp", (3, 16, 16), 10, widths=(128, 64))
 words_mlp = partial(build, "mlp", (1000,), 26, widths=(64, 64))
+adult_mlp = partial(build, "mlp", (66,), 2, widths=(64, 64))
+questions_mlp = partial(build, "mlp", (300,), 6, widths=(128,))
+deep_mlp = partial(build, "mlp", (1, 14, 14), 10, widths=(96, 96, 96))
 
-DEVELOPMENT: Final = {
+SEARCHED: Final = {
     "clutter": Task("250 cluttered images", cnn, cluttered_fashion, (250, 1000), 32, 500, 3e-3),
     "noisy": Task("Noisy labels", mlp, fashion, (2000, 1000), 64, 800, None, wrong_labels=0.4),
     "text": Task("8,000 characters", gpt, shakespeare, (500, 250), 16, 600, 1e-2, kind="sequence"),
     "images": Task("50,000 images", mlp, fashion, (50_000, 2000), 128, 600, None),
-}
-SEEN_ONCE: Final = {
     "cifar": Task("1,000 photographs", batch_norm_cnn, cifar, (1000, 1000), 32, 600, None),
     "table": Task("Table of 500 rows", table_mlp, diamonds, (500, 1000), 32, 800, 3e-3),
     "fine_tuning": Task("Fine-tuning MiniLM", MiniLMTop, wordnet, (500, 500), 32, 200, 1e-3),
     "corpus": Task("A million characters", gpt, shakespeare, (60_000, 500), 16, 400, None, kind="sequence"),
-}
-"""Held out at first. `table` then led to one change of the rule."""
-HELD_OUT: Final = {
     "few": Task("100 images", mlp, fashion, (100, 1000), 25, 400, None),
     "noisy_cifar": Task("Noisy photographs", cifar_mlp, cifar, (2000, 1000), 64, 500, 1e-3, wrong_labels=0.2),
     "words": Task("1,000 definitions", words_mlp, word_counts, (1000, 1000), 32, 400, 3e-3),
     "cut": Task("Table of 300 rows", cut_mlp, partial(diamonds, target="cut"), (300, 1000), 32, 600, None),
     "large_table": Task("Table of 40,000 rows", table_mlp, diamonds, (40_000, 2000), 128, 600, 1e-2),
 }
-TASKS: Final = DEVELOPMENT | SEEN_ONCE | HELD_OUT
+"""The tasks that also have a search."""
+DEVELOPMENT: Final = SEARCHED | {"hundreds": Task("300 images", mlp, fashion, (300, 300), 32, 600, None)}
+HELD_OUT: Final = {
+    "census": Task("Census of 400 rows", adult_mlp, adult, (400, 500), 32, 500, None),
+    "questions": Task("800 questions", questions_mlp, questions, (800, 500), 32, 500, None),
+    "small_cifar": Task("500 photographs", strided_cnn, cifar, (500, 500), 32, 500, 3e-3),
+    "deep": Task("600 images", deep_mlp, fashion, (600, 200), 32, 600, 3e-3),
+}
+TASKS: Final = DEVELOPMENT | HELD_OUT

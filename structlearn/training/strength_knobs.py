@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 MAX_DROPOUT_RATE: Final = 0.7
 SAMPLES_PER_INPUT: Final = 10
 """SHADE gets its full pressure from this many training samples for each input of a unit in its first layer."""
+ASSUMED_SAMPLES: Final = 500
+"""For that limit, a training set of unknown size counts as this small."""
 
 
 class Knob(ABC):
@@ -77,9 +79,9 @@ class _ShadeKnob(Knob):
 
         On 1,000 bags of 1,000 words that cost 2 points while the score was still rising, so no veto could see it.
         """
-        if not samples or not self._shade.first_fan_in:
+        if not self._shade.first_fan_in:
             return 1.0
-        return min(1.0, samples / (SAMPLES_PER_INPUT * self._shade.first_fan_in)) ** 2
+        return min(1.0, (samples or ASSUMED_SAMPLES) / (SAMPLES_PER_INPUT * self._shade.first_fan_in)) ** 2
 
     def set(self, strength: float) -> None:
         self._shade.multiplier = strength
