@@ -255,3 +255,76 @@ def test_no_number_makes_weight_decay_automatic():
     run = structlearn.prepare(nn.Linear(2, 2))
     run.optimizer(weight_decay=1e-20)
     assert not run.strengths
+
+
+def without_guard(run):
+    """Load the state as c17e1dc wrote it."""
+    state = copy.deepcopy(run.state_dict())
+    del state["auto_strength"]["guard"]
+    run.load_state_dict(state)
+    return run
+
+
+def allowed_fractions(method, train_losses, scores, **options):
+    """Return each strength after the first as a fraction of the unguarded one, while the validation loss rises."""
+    guarded, unguarded = prepared(method, **options), without_guard(prepared(method, **options))
+    found = []
+    for run in (guarded, unguarded):
+        step(run)
+        strengths = []
+        for number, (train_loss, score) in enumerate(zip(train_losses, scores, strict=True)):
+            run.adjust_strengths(score, 2.0 + number, train_loss)
+            strengths += run.strengths.values()
+        found.append(strengths[1:])
+    return [strength / full for strength, full in zip(*found, strict=True)]
+
+
+@pytest.mark.parametrize("method", ALL[:2], ids=lambda method: method.name)
+@pytest.mark.parametrize("best", [0.8, 80.0, -2.0])
+def test_a_strength_fades_while_the_score_is_below_its_best_and_returns_with_it(method, best):
+    scores = [best - shortfall * abs(best) for shortfall in (0, 0, 0.01, math.nan, 0.03, -0.01)]
+    assert allowed_fractions(method, [1.0] * 6, scores) == pytest.approx([1, 0.5, 0.5, 0, 1])
+
+
+def test_a_best_score_of_zero_has_no_tolerance():
+    assert allowed_fractions(ALL[0], [1.0] * 3, [0.0, 0.0, -1e-9]) == [1, 0]
+
+
+def test_a_score_that_falls_with_the_training_loss_vetoes_shade_but_no_penalty():
+    train_losses, scores = [1.0, 0.9, 0.8, 0.85], [0.7, 0.6, 0.5, 0.495]
+    assert allowed_fractions(ALL[0], train_losses, scores) == [0, 0, 0]
+    assert allowed_fractions(ALL[1], train_losses, scores) == pytest.approx([1, 1, 0.5])
+
+
+@pytest.mark.parametrize("method", ALL[:2], ids=lambda method: method.name)
+def test_the_gap_counts_as_at_most_ten_times_the_lowest_training_loss_unless_that_is_negative(method):
+    fractions = allowed_fractions(method, [1.0, 0.001, 0.5, -0.1], [0.5] * 4)
+    assert fractions == pytest.approx([0.01 / 0.75, 0.01 / 0.875, 1])
+
+
+@pytest.mark.parametrize(("count", "fraction"), [(20, 0.01), (100, 0.25), (200, 1), (5000, 1)])
+def test_shade_is_weaker_with_fewer_than_ten_samples_for_each_input(count, fraction):
+    assert allowed_fractions(ALL[0], [1.0] * 2, [0.5] * 2, samples=count) == pytest.approx([fraction])
+
+
+def test_shade_counts_the_inputs_of_a_kernel_and_assumes_500_samples():
+    net = nn.Sequential(nn.Conv2d(4, 2, 5), nn.BatchNorm2d(2), nn.ReLU(), nn.Flatten(), nn.Linear(32, 3))
+    run = structlearn.prepare(net, ALL[0], example=torch.zeros(2, 4, 8, 8))
+    run.regularizers.each[0].last_term = 0.5
+    run.adjust_strengths(0.5, 2.0, 1.0)
+    assert run.strengths["shade_strength"] == pytest.approx((500 / (10 * 100)) ** 2)
+
+
+@pytest.mark.parametrize("is_guarded", [True, False])
+def test_a_loop_keeps_its_rule_through_a_restart_and_a_resume(is_guarded):
+    run = prepared(ALL[0]) if is_guarded else without_guard(prepared(ALL[0]))
+    for score in (0.9, 0.8):
+        run.start_again()
+        step(run)
+        run.end_epoch(score, valid_loss=2.0)
+        assert run.strengths["shade_strength"] > 0
+    resumed = prepared(ALL[0])
+    resumed.load_state_dict(copy.deepcopy(run.state_dict()))
+    step(resumed)
+    resumed.end_epoch(0.7, valid_loss=2.0)
+    assert (resumed.strengths["shade_strength"] == 0) == is_guarded
