@@ -38,7 +38,9 @@ KEY: Final = ["task", "regularizer", "strength", "seed"]
 COLUMNS: Final = [*KEY, "valid_accuracy", "test_accuracy", "test_loss", "last_test_accuracy", "seconds", "strengths"]
 
 
-def prepare(task: Task, regularizer: str, strength: Any, train: Samples, auto: Callable[..., methods.Method] = AUTO) -> structlearn.Training:
+def prepare(
+    task: Task, regularizer: str, strength: Any, train: Samples, auto: Callable[..., methods.Method] = AUTO
+) -> structlearn.Training:
     """Return a new model with one regularizer and its optimizer."""
     share = {"strength" if strength == "auto" else "share": strength}
     makers: dict[str, Callable[[], methods.Method]] = {
@@ -72,7 +74,14 @@ def evaluate(model: nn.Module, samples: Samples) -> tuple[float, float]:
     )
 
 
-def train(folder: Path, name: str, regularizer: str, strength: float | str, seed: int, auto: Callable[..., methods.Method] = AUTO) -> dict[str, Any]:
+def train(
+    folder: Path,
+    name: str,
+    regularizer: str,
+    strength: float | str,
+    seed: int,
+    auto: Callable[..., methods.Method] = AUTO,
+) -> dict[str, Any]:
     """Return the scores of the model with the best validation accuracy among 20 evaluations, and of the last."""
     task = TASKS[name]
     splits, generator = task.splits(folder, seed), torch.Generator().manual_seed(seed)

@@ -23,8 +23,9 @@ class shade(Method):
     name: Literal["shade"] = "shade"
     strength: NonNegative | Literal["auto"] = 1e-3
     """Factor of this term in the loss of a mini-batch. The term is the sum of the units' variances, given whether the
-    pattern was found. `auto` sets it from the validation loss, and can cost several points of accuracy: compare with a
-    run without SHADE."""
+    pattern was found. `auto` sets it from the validation loss, and lowers it while the validation score is below its
+    best. With N training samples (500 if unknown) and d > N / 10 inputs to a unit of the first layer, `auto` is
+    weaker by the factor (N / 10 d)^2."""
     logits: Flag = False
     """Whether the term has the outputs of the last layer, too (before the softmax; Blot 2018, section 4.3.2). Not with
     Alrao, which has several last layers."""

@@ -2,11 +2,11 @@
 
 No regularizer closes the gap of a model that memorizes its samples. Its term shrinks instead, so that the same pressure
 takes an ever larger strength. The validation loss does not show the damage: it stays below that of an unregularized,
-overconfident model. Unguarded, the last model of an MLP on a few hundred images lost up to 13 points with SHADE, and
+overconfident model. Unguarded, the last model of an MLP on a few hundred images lost 14 points with SHADE, and
 3 to 4 with weight decay or a penalty.
 
 Rejected: holding the strength while the validation loss is above its minimum, which still lost 8 points; and a veto
-alone, which lost 3, because a model that fits its samples does not recover when the strength falls.
+alone, which lost 3, because the score does not return when the strength falls.
 """
 
 from __future__ import annotations

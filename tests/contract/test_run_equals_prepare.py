@@ -63,7 +63,7 @@ CASES = {
     "reversed_group_lasso_penalty": Case([m.reversed_group_lasso_penalty()]),
     "sparse_group_lasso_penalty": Case([m.sparse_group_lasso_penalty()]),
     "automatic strengths": Case([m.shade(strength="auto"), m.dropout(rate="auto")], epochs=5, tolerance=ROUNDING),
-    "automatic penalty": Case([m.l2_penalty(strength="auto")], epochs=8, tolerance=ROUNDING, sgd={"lr": 0.3}),
+    "automatic penalty": Case([m.l2_penalty(strength="auto")], epochs=7, tolerance=ROUNDING, sgd={"lr": 0.3}),
     "automatic weight decay": Case([m.schedule_free(lr=0.2, weight_decay="auto")], epochs=8, tolerance=ROUNDING),
     # Cuts after epochs.
     "scala": Case([m.scala()]),

@@ -113,6 +113,9 @@ def body_ranks_agree_on_automatic_strengths():
         everyone = WORLD.all_gather(run.strengths, "compare")
         assert everyone == [run.strengths] * WORLD.size
         assert min(run.strengths.values()) > 0
+        train(run, optimizer, range(6, 12))
+        run.end_epoch(RANK - 1.0, valid_loss=2.0)  # only the first rank's score falls
+        assert run.strengths["shade_strength"] == 0
         run.finish()
 
 

@@ -51,6 +51,16 @@ def test_each_recorded_rate_follows_from_the_recorded_losses_before_it(whole):
     assert epochs["shade_strength"][0] == 0 < min(epochs["shade_strength"][1:])
 
 
+def test_a_falling_accuracy_vetoes_shade_also_after_a_stop(run, tmp_path):
+    sections = {"epochs": 12, "optimizer": {"name": "adam", "lr": 0.1}}
+    whole = run(tmp_path / "whole", **sections).train()
+    accuracies = np.array(whole.epochs["valid_accuracy"][:-1])
+    vetoes = (accuracies <= 0.98 * np.maximum.accumulate(accuracies)).tolist()
+    assert [strength == 0 for strength in whole.epochs["shade_strength"][1:]] == vetoes
+    run(tmp_path / "stopped", **sections).train(stop_after=8 * vetoes.index(True) + 3)
+    run(tmp_path / "stopped", **sections).train().assert_same_bits(whole)
+
+
 def test_a_run_that_stops_in_and_between_epochs_has_the_same_bits(run, whole, tmp_path):
     for step in (13, 40):
         run(tmp_path).train(stop_after=step)

@@ -136,12 +136,26 @@ def test_batches_without_labels_do_not_widen_the_gap():
 @pytest.mark.parametrize("method", [ALL[0], ALL[2]], ids=lambda each: each.name)
 def test_it_lowers_the_validation_loss_of_a_model_that_overfits(method):
     losses = []
-    for run in (prepared(), prepared(method, samples=64)):
+    regularized = prepared(method, samples=64)
+    if method.name == "shade":  # the guard all but stops it, with three samples for each input and a falling score
+        without_guard(regularized)
+    for run in (prepared(), regularized):
         for _ in range(60):
             step(run)
             loss = validate(run)
         losses.append(loss)
     assert losses[1] < 0.9 * losses[0]
+
+
+def test_shade_keeps_the_accuracy_of_a_model_that_memorizes_its_samples():
+    accuracies = []
+    for run in (prepared(), prepared(ALL[0], samples=64), without_guard(prepared(ALL[0], samples=64))):
+        for _ in range(200):
+            step(run)
+            validate(run)
+        accuracies.append(float((run.model(VALID[0]).argmax(1) == VALID[1]).float().mean()))
+    plain, guarded, unguarded = accuracies
+    assert unguarded + 0.02 < plain < guarded + 0.01
 
 
 def test_fresh_samples_get_little_dropout():
