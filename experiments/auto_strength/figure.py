@@ -21,11 +21,10 @@ GROUPS: Final = {
         "images": "50,000 images", "cifar": "1,000 photographs", "table": "table, 500 rows",
         "fine_tuning": "fine-tuning MiniLM", "corpus": "a million characters", "few": "100 images",
         "noisy_cifar": "noisy photographs", "words": "1,000 definitions", "cut": "table, 300 rows",
-        "large_table": "table, 40,000 rows", "hundreds": "300 images",
+        "large_table": "table, 40,000 rows", "hundreds": "300 images", "census": "census, 400 rows",
     },
     "held out": {
-        "census": "census, 400 rows", "questions": "800 questions", "small_cifar": "500 photographs",
-        "deep": "600 images",
+        "questions": "800 questions", "small_cifar": "500 photographs", "deep": "600 images",
     },
 }  # fmt: skip
 TASKS: Final = {task: (title, group) for group, tasks in GROUPS.items() for task, title in tasks.items()}

@@ -233,9 +233,11 @@ SEARCHED: Final = {
     "large_table": Task("Table of 40,000 rows", table_mlp, diamonds, (40_000, 2000), 128, 600, 1e-2),
 }
 """The tasks that also have a search."""
-DEVELOPMENT: Final = SEARCHED | {"hundreds": Task("300 images", mlp, fashion, (300, 300), 32, 600, None)}
-HELD_OUT: Final = {
+DEVELOPMENT: Final = SEARCHED | {
+    "hundreds": Task("300 images", mlp, fashion, (300, 300), 32, 600, None),
     "census": Task("Census of 400 rows", adult_mlp, adult, (400, 500), 32, 500, None),
+}
+HELD_OUT: Final = {
     "questions": Task("800 questions", questions_mlp, questions, (800, 500), 32, 500, None),
     "small_cifar": Task("500 photographs", strided_cnn, cifar, (500, 500), 32, 500, 3e-3),
     "deep": Task("600 images", deep_mlp, fashion, (600, 200), 32, 600, 3e-3),

@@ -28,7 +28,8 @@ GAIN: Final = 2.0
 """The pressure of all regularizers together (:mod:`structlearn.training.strength_knobs`), as a multiple of the gap."""
 WEIGHT_GAIN: Final = 3.0
 FULL_RISE: Final = 0.15
-"""For weights, the gain grows to `WEIGHT_GAIN` while the validation loss rises this fraction above its minimum."""
+"""For weights, the gain grows to `WEIGHT_GAIN` while the validation loss rises this fraction above its minimum.
+SHADE fades to 0 meanwhile: where it does not prevent that rise, it tends to cost accuracy."""
 SMOOTHING: Final = 0.5
 """The weight of the newest validation in the running average of the gap."""
 PRIOR_PARAMETERS: Final = 50
@@ -98,11 +99,14 @@ class AutoStrength:
 
     def _strength(self, knob: Knob, unit: float) -> float:
         gap = self._history.gap
+        rise = min(1.0, self._history.rise / FULL_RISE)
         if knob.is_noisy:
             gap = min(gap, self._history.progress)
         elif self._guard is not None:
             gap = self._guard.allowed_gap(knob, gap) * knob.safe_fraction(self._samples)
-        gain = WEIGHT_GAIN * min(1.0, self._history.rise / FULL_RISE) if knob.shrinks_weights else GAIN
+            if not knob.shrinks_weights:
+                gap *= 1 - rise
+        gain = WEIGHT_GAIN * rise if knob.shrinks_weights else GAIN
         return knob.strength(gain * gap / len(self._knobs), unit)
 
     def _set(self, strengths: Mapping[str, float]) -> None:

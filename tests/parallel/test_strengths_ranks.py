@@ -38,9 +38,10 @@ def check_strengths(comm, folder):
     train("server", exchange={"name": "downpour", "tau": 2}, optimizer={"name": "sgd"})
     weights = {"optimizer": {"name": "auto", "weight_decay": "auto"}, "penalties": [{"name": "l1", "strength": "auto"}]}
     run = Run(folder / "weights", comm, **SECTIONS | weights | {"exchange": {"name": "gossip", "rho": 0.5}}).train()
-    run.parts.training.auto_strength.update(1.0, 9.0, RankProcesses(comm, "agree"))
+    run.parts.training.auto_strength.update(1.0, 9.0, RankProcesses(comm, "agree"), score=1.0)
     first, second = comm.all_gather(run.parts.training.strengths, "compare the strengths")
     assert first == second
+    assert first.pop("shade_strength") == 0  # the rise that starts decay and penalty ends it
     assert min(first.values()) > 0
     two, before = train("two", regularizers=[SHADE]), train("resized", 6).parts.training.strengths
     if comm.rank == 0:

@@ -280,14 +280,15 @@ def without_guard(run):
 
 
 def allowed_fractions(method, train_losses, scores, **options):
-    """Return each strength after the first as a fraction of the unguarded one, while the validation loss rises."""
+    """Return each strength after the first as a fraction of the unguarded one."""
+    rise = 0.0 if method.name == "shade" else 1.0  # a penalty waits for one
     guarded, unguarded = prepared(method, **options), without_guard(prepared(method, **options))
     found = []
     for run in (guarded, unguarded):
         step(run)
         strengths = []
         for number, (train_loss, score) in enumerate(zip(train_losses, scores, strict=True)):
-            run.adjust_strengths(score, 2.0 + number, train_loss)
+            run.adjust_strengths(score, 2.0 + rise * number, train_loss)
             strengths += run.strengths.values()
         found.append(strengths[1:])
     return [strength / full for strength, full in zip(*found, strict=True)]
@@ -298,6 +299,15 @@ def allowed_fractions(method, train_losses, scores, **options):
 def test_a_strength_fades_while_the_score_is_below_its_best_and_returns_with_it(method, best):
     scores = [best - shortfall * abs(best) for shortfall in (0, 0, 0.01, math.nan, 0.03, -0.01)]
     assert allowed_fractions(method, [1.0] * 6, scores) == pytest.approx([1, 0.5, 0.5, 0, 1])
+
+
+def test_shade_fades_for_good_as_the_validation_loss_rises():
+    run, fractions = prepared(ALL[0]), []
+    run.regularizers.each[0].last_term = 1.0
+    for valid_loss in (2.0, 2.15, 2.0, 2.4, 1.9):
+        run.adjust_strengths(0.5, valid_loss, 1.0)
+        fractions.append(run.strengths["shade_strength"] / run.state_dict()["auto_strength"]["history"]["gap"])
+    assert fractions == pytest.approx([1, 0.5, 0.5, 0, 0])
 
 
 def test_a_best_score_of_zero_has_no_tolerance():
