@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from structlearn.regularizers import Reve
 
-AUTO: Final = partial(methods.auto, weight_decay=0.0, decay="weights")
+AUTO: Final = partial(methods.auto, rule=1, weight_decay=0.0, decay="weights")
 """The optimizer of the tasks without a learning rate. The stored searches hold only for this one."""
 SEEDS: Final = (0, 1, 2)
 EVALUATIONS: Final = 20

@@ -16,7 +16,7 @@ from torch.nn.functional import avg_pool2d, interpolate
 from structlearn.models import build
 
 sys.path.append(str(Path(__file__).parents[1]))
-from auto_optimizer import data
+import shared_data as data
 
 if TYPE_CHECKING:
     from collections.abc import Callable

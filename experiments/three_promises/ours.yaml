@@ -2,7 +2,7 @@
 steps: 1200
 data: {name: "task:samples", batch_size: 32}
 model: {name: "task:model"}
-optimizer: {name: auto}
+optimizer: {name: auto, rule: 1}
 pruning: {name: budget, flops: 0.1}
 exchange: {name: auto}
 evaluation: {every_steps: 1200}

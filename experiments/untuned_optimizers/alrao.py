@@ -21,7 +21,7 @@ PER_UNIT: Final = "auto per unit"
 VARIANTS: Final = {
     "alrao": methods.alrao(),
     **{f"alrao_adam {low:g} to {high:g}": methods.alrao_adam(lr_min=low, lr_max=high) for low, high in INTERVALS},
-    PER_UNIT: methods.auto(),
+    PER_UNIT: methods.auto(rule=1),
 }
 COLUMNS: Final = ("task", "variant", "seed", "loss", "accuracy", "chosen_lr")
 

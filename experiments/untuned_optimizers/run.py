@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from structlearn.methods.method import Method
 
 SEEDS: Final = (0, 1, 2)
-METHODS: Final = {"auto": methods.auto(), "alrao": methods.alrao_adam(lr_min=1e-3, lr_max=1e-2)}
+METHODS: Final = {"auto": methods.auto(rule=1), "alrao": methods.alrao_adam(lr_min=1e-3, lr_max=1e-2)}
 """The side `alrao` is the best form of Alrao that `alrao.py` found."""
 SIDES: Final = ("adamw", "adam", "schedule_free", "prodigy", *METHODS)
 RATES: Final = [float(f"{digit}e{power}") for power in range(-6, 1) for digit in (1, 3)]

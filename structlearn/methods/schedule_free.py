@@ -96,7 +96,10 @@ class auto(ScheduleFreeMethod):
     def _create_optimizer(self, parameters: "Iterable[Any]", weight_decay: Any) -> "ScheduleFreeAdamW":
         from structlearn.schedule_free.auto_optimizer import AutoOptimizer
 
-        return AutoOptimizer(parameters, weight_decay=weight_decay, rule=self.rule)
+        has_default = self.weight_decay in {None, "auto"}
+        return AutoOptimizer(
+            parameters, weight_decay=weight_decay or 0.0, has_default_decay=has_default, rule=self.rule
+        )
 
     def act(self, model: "nn.Module", setting: Setting) -> "AutoRate":
         """Return the hook that chooses the rate, recovers from divergence, and provides the average."""

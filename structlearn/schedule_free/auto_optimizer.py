@@ -62,7 +62,8 @@ class AutoOptimizer(ScheduleFreeAdamW):
 
     Args:
         params: Parameters or parameter groups.
-        weight_decay: Decoupled weight decay. None: :data:`DEFAULT_DECAY`, for the parameters in :attr:`decayed`.
+        weight_decay: Decoupled weight decay.
+        has_default_decay: Whether the parameters in :attr:`decayed` get at least :data:`DEFAULT_DECAY`.
         rule: 1 takes the steps of :class:`ScheduleFreeAdamW`. A state that is loaded brings its own rule.
 
     Attributes:
@@ -70,30 +71,28 @@ class AutoOptimizer(ScheduleFreeAdamW):
         rows: The number of rows that these multiply in a step.
         lead_share: 1 - beta for the next steps. A group's entry of this name is the one that its leads have.
         replicas: The ranks that have the same gradients.
-        gradient_unit: The usual norm of the gradient; 0 before the first.
+        usual_norm: The usual norm of the gradient; 0 before the first.
     """
 
-    gradient_unit: Tensor
-
-    def __init__(self, params: Iterable[Any], *, weight_decay: float | None = None, rule: int = 2) -> None:
+    def __init__(self, params: Iterable[Any], *, weight_decay: float, has_default_decay: bool, rule: int) -> None:
         self.rule = rule
-        self._default_decay = DEFAULT_DECAY if weight_decay is None else 0.0
+        self._default_decay = DEFAULT_DECAY if has_default_decay else 0.0
         options = defaults.AUTO_SETTING
         if rule != 1:
             options = {**options, "betas": BETAS}
-        super().__init__(params, weight_decay=weight_decay or 0.0, **options)
+        super().__init__(params, weight_decay=weight_decay, **options)
         self.matrices: set[Tensor] = set()
         self.decayed: set[Tensor] = set()
         self.rows = 0.0
         self.lead_share = FULL_SHARE
         self.replicas: Replicas = SingleReplica()
-        self.gradient_unit = torch.zeros((), dtype=torch.float64, device="cpu")
+        self.usual_norm = torch.zeros((), dtype=torch.float64, device="cpu")
         self._layout: list[Any] = []
         """What the batches were made for."""
         self._batches: dict[str, _Batch] = {}
 
     def __getstate__(self) -> dict[str, Any]:
-        names = ("_default_decay", "matrices", "decayed", "rows", "lead_share", "gradient_unit", "_batches")
+        names = ("_default_decay", "matrices", "decayed", "rows", "lead_share", "usual_norm", "_batches")
         own = {name: getattr(self, name) for name in names}
         return {**super().__getstate__(), **own, "replicas": SingleReplica(), "_layout": []}
 
@@ -114,8 +113,12 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Also forget the bases, the usual norm and beta."""
         super().restart()
         self._layout, self._batches = [], {}
-        self.gradient_unit = torch.zeros_like(self.gradient_unit)
+        self.usual_norm = torch.zeros_like(self.usual_norm)
         self.lead_share = FULL_SHARE
+
+    def gradient_unit(self) -> float:
+        """Return the usual norm. Rule 1 has none, and takes the gradients as they are."""
+        return float(self.usual_norm) or 1.0
 
     # --- batches ---------------------------------------------------------------------------------------
 
@@ -176,9 +179,9 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Update the usual norm, and return what the gradients are divided by: that norm, or more for a spike."""
         dense = [gradient.coalesce().values() if gradient.is_sparse else gradient for gradient in gradients]
         norm = torch.nn.utils.get_total_norm(dense).double()
-        usual = torch.where(self.gradient_unit == 0, norm, self.gradient_unit).minimum(MAX_DROP * norm)
+        usual = torch.where(self.usual_norm == 0, norm, self.usual_norm).minimum(MAX_DROP * norm)
         clipped = norm.minimum(MAX_SPIKE * usual)
-        self.gradient_unit = usual.square().lerp(clipped.square(), NORM_SMOOTHING).sqrt()
+        self.usual_norm = usual.square().lerp(clipped.square(), NORM_SMOOTHING).sqrt()
         unit: Tensor = usual.maximum(norm / MAX_SPIKE)
         return unit.masked_fill_(unit == 0, 1.0).to(accumulation_dtype(dense[0].real))
 
@@ -218,9 +221,8 @@ class AutoOptimizer(ScheduleFreeAdamW):
 
     def _decay(self, parameter: Tensor, group: dict[str, Any]) -> float:
         """Return the weight decay. The default one balances gradient noise, so it falls with 1 - beta."""
-        if group["weight_decay"] or parameter not in self.decayed:
-            return float(group["weight_decay"])
-        return float(group["default_decay"] * group["lead_share"] / FULL_SHARE)
+        default = group["default_decay"] * group["lead_share"] / FULL_SHARE if parameter in self.decayed else 0.0
+        return float(max(group["weight_decay"], default))
 
     def _adam_step(self, parameters: list[Any], group: dict[str, Any], kept: float, rate: float, unit: Tensor) -> None:
         """Multiply the leads by `kept`, and subtract `rate` times Adam's direction."""
@@ -247,12 +249,12 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Return the bases, the usual norm and beta."""
         self._update_batches()
         stacks = [[name, batch.stack.state_dict()] for name, batch in self._batches.items() if batch.stack is not None]
-        return {"lead_share": self.lead_share, "gradient_unit": self.gradient_unit, "stacks": stacks}
+        return {"lead_share": self.lead_share, "usual_norm": self.usual_norm, "stacks": stacks}
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`shared_state`, once the parameters have their shapes and :attr:`rows` is set."""
         self.lead_share = state["lead_share"]
-        self.gradient_unit = state["gradient_unit"].to(self.gradient_unit, copy=True)
+        self.usual_norm = state["usual_norm"].to(self.usual_norm, copy=True)
         self._update_batches()
         saved = dict(state["stacks"])
         for name, batch in self._batches.items():

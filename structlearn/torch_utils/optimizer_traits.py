@@ -18,8 +18,6 @@ class OptimizerTraits:
     """Whether a zero weight stays zero as long as its gradients are, and the state can be reset by zeroing it."""
     decays_like_adamw = False
     """Whether weight decay is decoupled, and the state has Adam's `exp_avg_sq` and `step`."""
-    gradient_unit: Tensor | float = 1.0
-    """What the gradients are divided by before they enter that state."""
     has_unit_rates = False
     """Whether each unit has a learning rate, on which `lr` is a factor."""
     scale = 1.0
@@ -29,6 +27,10 @@ class OptimizerTraits:
 
     def init_state(self) -> None:
         """Allocate that state now, also for the parameters that have had no gradient on this rank."""
+
+    def gradient_unit(self) -> float:
+        """Return what the gradients are divided by before they enter the state. This may wait for the device."""
+        return 1.0
 
     def inspect_weights(self) -> None:
         """Treat the current weights as the initial ones, because they were loaded or rewound."""

@@ -69,12 +69,16 @@ def _weighted_squares(optimizer: Optimizer, group: Mapping[str, Any]) -> list[Te
     """Return each parameter's sum of squares; for decoupled decay, weighted by the denominator of Adam's step."""
     if not (group.get("decoupled_weight_decay") or optimizer_traits(optimizer).decays_like_adamw):
         return [each.abs().float().square().sum() for each in group["params"]]
-    stepped = [(each, state) for each in group["params"] if (state := optimizer.state.get(each))]
-    return [
-        (state["exp_avg_sq"].abs().float().sqrt() * each.abs().float().square()).sum()
-        / (1 - group["betas"][1] ** state["step"].clamp(min=1)).sqrt()
-        for each, state in stepped
-    ]
+    unit = optimizer_traits(optimizer).gradient_unit()
+    terms = []
+    for parameter in group["params"]:
+        state = optimizer.state.get(parameter)
+        if state:
+            # `auto`'s matrix steps count no step here, because their squares need no bias correction.
+            correction = (1 - group["betas"][1] ** state["step"]).where(state["step"] > 0, 1.0)
+            weighted = state["exp_avg_sq"].abs().float().sqrt() * parameter.abs().float().square()
+            terms.append(unit * weighted.sum() / correction.sqrt())
+    return terms
 
 
 def find_weight_knobs(hooks: Sequence[StepHook], optimizer: Optimizer) -> list[Knob]:
