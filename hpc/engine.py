@@ -243,7 +243,8 @@ class Engine:
             if number == 1:
                 trial = self.state.recurrent_state.wrap(self._forward, keep=False)
                 components.callbacks.before_step(self.state.local_steps + 1, trial, batch)
-                components.training.rate_control.watch_first_step()
+                if not components.config.compute.compile:
+                    components.training.rate_control.watch_first_step()
             scaled_loss = step.add(forward, batch)
             timer.enter("backward")
             components.exchange.before_backward(last=number == count)

@@ -1,4 +1,4 @@
-"""The `auto` and `schedule_free` methods: Schedule-Free AdamW, with a learning rate that it chooses or is given."""
+"""The `auto` and `schedule_free` methods: Schedule-Free training, with a learning rate that it chooses or is given."""
 
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -53,23 +53,28 @@ class ScheduleFreeMethod(OptimizerMethod):
 
 @section
 class auto(ScheduleFreeMethod):
-    """Schedule-Free AdamW that chooses its learning rate, needs no schedule or warm-up, and recovers from divergence.
+    """Schedule-Free training with matrix steps. It needs no learning rate, schedule, length or value of the loss.
 
-    The rate is 0.6 times the initial loss over the 1-norm of the gradient: Polyak's step size for sign descent (Polyak
-    1969). The norm is a running geometric mean over every fourth of the first 200 steps. The initial loss is the mean
-    of the first four steps, or 2 if that is unknown or not positive. The rate warms up over 40 steps. With w the median
-    root mean square of the weight matrices:
+    **Direction.** A weight matrix takes Adam's step, without momentum, in the eigenbasis of its gradients (SOAP, Vyas
+    et al. 2024), in blocks of up to 160. Its inputs are rotated if the first step multiplies the average weight by at
+    least 16 rows (samples, tokens or pixels, of all accumulated batches and synchronous ranks), and its outputs from
+    512. A compiled model counts as 1,024 rows a rank. Embeddings, vectors and pretrained models keep Adam's direction.
+    The gradient is clipped at three times its usual norm.
 
-    - From scratch, it is between 0.01 w (with BatchNorms: 0.2 w) and 0.01. From step 5,000 it falls with the inverse
-      square root of the steps.
-    - For a pretrained model, it is between 0.002 w (with BatchNorms: 0.02 w) and twice that, and falls from step 500.
-      Without layer normalization, the upper bound doubles every 25 steps from step 100 to 200. Untrained linear layers
-      get 30 times the rate. No rate exceeds 0.01.
+    **Rate.** Let w be the median root mean square of the initial matrices, and d their typical shorter side.
 
-    Afterwards the gradient is checked every 16 steps, and the averaged weights are copied every 64. If the gradient is
-    not finite, or 1,000 times its usual size, training continues from that copy with a third of the rate, at most five
-    times. No batch is repeated. Huge gradients in the first four steps are not detected, because these define what is
-    usual.
+    - From scratch, the rate is the lowest of w, 0.125 / sqrt(d) and 0.015.
+    - A pretrained model gets 0.003 w (with BatchNorms: 0.03 w), and its untrained linear layers 30 times that; neither
+      more than from scratch.
+    - It warms up over 200 rate / w steps, at least 10, and is divided by sqrt(1 + step / 1000).
+    - While successive gradients oppose each other, as with very large batches, Schedule-Free's beta rises from 0.9.
+      The default weight decay falls with 1 - beta, and the rate with its root.
+
+    **Recovery.** The gradient is checked every 16 steps (at first every 4), and the averaged weights are copied every
+    64. If the gradient is not finite, or 1,000 times its usual size in two successive steps, training continues from
+    that copy with a third of the rate, at most five times. No batch is repeated.
+
+    The state takes 12 bytes a parameter, plus the bases: 13.2 for GPT-2 124M, and more for narrow layers.
 
     In your own loop, the notes of `schedule_free` apply, and:
 
@@ -77,16 +82,15 @@ class auto(ScheduleFreeMethod):
       it (INFO) and each recovery (WARNING).
     - A scheduler, or an `lr` that the script sets, is ignored with one warning. But 0 freezes a parameter group, and a
       group whose `lr` is more than a hundredth of the highest one gets that fraction of the rate.
-    - Take the loss from `run.loss`. When you accumulate gradients, divide it by the number of batches. The size of any
-      other loss is estimated from its gradient at the model's outputs, which is rougher.
-    - The rate is chosen again when unfrozen or added parameters more than double the trained weights.
-    - Clip with `clip`. `clip_grad_norm_` hides the size of the gradient, so the rate may get too high.
+    - Any loss will do, and so will your own clipping.
+    - Warm-up and average start again when unfrozen or added parameters more than double the trained weights.
+    - The ranks of DistributedDataParallel must have the same kind of device, or rounding lets their weights drift.
     """
 
     name: Literal["auto"] = "auto"
     weight_decay: NonNegative | Literal["auto"] | None = None  # type: ignore[assignment]
-    """Decoupled weight decay, for the parameters that `decay` names. `auto` sets it from the validation loss. null: 0.1
-    for the weight matrices of layers, and none for other parameters."""
+    """Decoupled weight decay, for the parameters that `decay` names. null: 0.1 for the weight matrices of layers and
+    embeddings, unless the model is pretrained. `auto` raises that by the validation loss."""
     rule: OneOrTwo = 2
     """1 is for trainings that began with it: Adam's direction, no default weight decay, and a rate from the first
     losses (those of `run.loss`) and gradients. A stored run or state brings its own rule."""

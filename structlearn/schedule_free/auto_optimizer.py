@@ -228,7 +228,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Multiply the leads by `kept`, and subtract `rate` times Adam's direction."""
         operands = [self._operands(parameter, parameter.grad) for parameter in parameters]
         _, leads, gradients, squares, steps = map(list, zip(*operands, strict=True))
-        scaled = list(torch._foreach_mul(gradients, unit.reciprocal().to(gradients[0].dtype)))
+        scaled = list(torch._foreach_mul(gradients, unit.reciprocal().to(gradients[0].dtype)))  # noqa: SLF001
         adamw(
             leads, scaled, scaled, squares, [], steps, fused=True, amsgrad=False, maximize=False, beta1=0.0,
             beta2=group["betas"][1], lr=rate, weight_decay=(1 - kept) / rate, eps=group["eps"],

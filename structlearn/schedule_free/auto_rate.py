@@ -87,7 +87,7 @@ class AutoRate(LastGoodState, RateControl):
 
     def __init__(self, model: nn.Module, *, pretrained: bool | None = None, ranks: Collectives | None = None) -> None:
         super().__init__(model)
-        self._pretrained, self._device = pretrained, next(model.parameters()).device
+        self._pretrained = pretrained
         self._all_ranks = Replicas(model)
         self.replicas, self.recovers_alone = ranks or self._all_ranks, True
         # DistributedDataParallel will give all ranks the weights of rank 0.
@@ -234,6 +234,8 @@ class AutoRate(LastGoodState, RateControl):
             return
         measured = torch.stack(self._measured)
         if self.steps % SNAPSHOT_EVERY == 0 and not self.health.diverged:
+            if self._control is not None:  # exploded weights have no gradient on a batch that they classify correctly
+                measured = measured.where(self._are_weights_sound(), math.inf)
             self._take_snapshot(measured[0] < self._limit(SUSPICIOUS))
         if self._control is None:
             losses = self.replicas.total(self._losses) if self.steps == PROBE_EVERY else torch.zeros_like(self._losses)
@@ -285,15 +287,9 @@ class AutoRate(LastGoodState, RateControl):
         if health.measured_step < PROBE_STEPS:
             self.probe.batch_norms = len(self._norms) - len(self.frozen)
             self.probe.add_norm(norm)
-        self._update_usual_norm(lasting_norm)
-
-    def _update_usual_norm(self, norm: float) -> None:
-        """Let it rise by a limited factor, so that slow growth is usual and an explosion is not."""
-        health = self.health
-        if self._control is not None and health.measured_step < SNAPSHOT_EVERY // 2:
-            return  # the first gradients of a deep model may be smaller by any factor
+        # It may rise by a limited factor in one measurement, so that slow growth is usual and an explosion is not.
         factor = 1.2 if self._control is None else SUSPICIOUS
-        rising = min(norm, factor * health.usual_norm) if health.usual_norm else norm
+        rising = min(lasting_norm, factor * health.usual_norm) if health.usual_norm else lasting_norm
         health.usual_norm = max(health.usual_norm, rising)
 
     # --- recovery --------------------------------------------------------------------------------------

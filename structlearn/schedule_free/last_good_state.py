@@ -22,10 +22,10 @@ MAX_GROWTH: Final = 1000.0
 """Weights that have grown by this factor since the last good state have exploded."""
 
 
-def _mean_magnitude(tensors: Iterable[Tensor]) -> float:
-    views = [real_view(each.detach()) for each in tensors]
-    total = sum(float(each.abs().sum(dtype=torch.promote_types(each.dtype, torch.float32))) for each in views)
-    return total / max(1, sum(each.numel() for each in views))
+def _mean_magnitude(tensors: Iterable[Tensor], device: torch.device) -> Tensor:
+    views = [real_view(tensor.detach()) for tensor in tensors]
+    sums = [view.abs().sum(dtype=accumulation_dtype(view)).to(device) for view in views]
+    return sum(sums, torch.zeros((), device=device)) / max(1, sum(map(torch.numel, views)))
 
 
 class LastGoodState(ScheduleFreeAverage):
@@ -38,6 +38,7 @@ class LastGoodState(ScheduleFreeAverage):
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__(model)
+        self._device = next(model.parameters()).device
         self.report: Callable[[int, str], object] = logging.getLogger("structlearn").log
         self._copy_model()
 
@@ -62,9 +63,12 @@ class LastGoodState(ScheduleFreeAverage):
 
     def has_sound_weights(self) -> bool:
         """Return whether the weights have not exploded since the last good state. This waits for the device."""
-        trained = {name: each for name, each in self.model.named_parameters() if name in self.values}
-        limit = MAX_GROWTH * (_mean_magnitude(self.values[name] for name in trained) + MAX_RATE)
-        return _mean_magnitude(trained.values()) < limit
+        return bool(self._are_weights_sound())
+
+    def _are_weights_sound(self) -> Tensor:
+        trained = {name: weight for name, weight in self.model.named_parameters() if name in self.values}
+        good = _mean_magnitude((self.values[name] for name in trained), self._device)
+        return _mean_magnitude(trained.values(), self._device) < MAX_GROWTH * (good + MAX_RATE)
 
     def _restore_snapshot(self) -> None:
         for name, tensor in self._changing_tensors().items():

@@ -55,8 +55,11 @@ class RowCounter(ModelHooks):
         self._rows[layer] += rows
 
     def finish(self, ranks: Collectives) -> float:
-        """Remove the hooks, and return the rows of the average weight, summed over the ranks. Collective."""
-        self.remove()
+        """Stop counting, and return the rows of the average weight, summed over the ranks. Collective."""
+        if self._rows:
+            self.remove()
+        else:  # removing the hooks now would make torch.compile compile the model again
+            self._is_attached = False
         weights = {layer: sum(map(torch.numel, own_matrices(layer))) for layer in self._rows}
         products = sum(self._rows[layer] * count for layer, count in weights.items())
         self._rows.clear()

@@ -5,10 +5,13 @@ import sys
 import traceback
 from copy import deepcopy
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
+
+from structlearn.schedule_free import matrix_steps
 
 EXCHANGES = {
     "sync": {"name": "sync"},
@@ -25,8 +28,9 @@ PARTS = ("references", "resizing", "recovery")
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
-def test_two_ranks(part, ranks, tmp_path):
-    done = ranks(2, __file__, part, str(tmp_path), path=Path(__file__).parents[1] / "support")
+@pytest.mark.parametrize("rule", ["1", "2"])
+def test_two_ranks(rule, part, ranks, tmp_path):
+    done = ranks(2, __file__, part, str(tmp_path), rule, path=Path(__file__).parents[1] / "support")
     assert (done.returncode, done.stdout.splitlines()[-1:]) == (0, ["passed"]), done.stdout + done.stderr
 
 
@@ -41,13 +45,19 @@ def references(comm, folder):
 def sync_equals_one_rank(comm, folder):
     from auto_runs import SMALL, Run
 
-    model = {"name": "mlp", "widths": [24], "activation": "tanh"}
-    two = Run(folder / "two", comm, epochs=1, model=model).train()
+    model = {"name": "mlp", "widths": [96], "activation": "tanh"}
+    with mock.patch.object(matrix_steps, "_power_iteration", wraps=matrix_steps._power_iteration) as iteration:
+        two = Run(folder / "two", comm, epochs=1, model=model).train()
+    if RULE == 2:  # each basis is computed by one rank
+        computed = comm.all_gather(sum(len(call.args[0]) for call in iteration.call_args_list[:2]), "count the bases")
+        stacks = two.parts.optimizer.shared_state()["stacks"]
+        assert sum(computed) == sum(len(stack["tensors"][0]) for _, stack in stacks)
+        assert min(computed) > 0, computed
     if comm.rank != 0:  # a run of one rank takes the first GPU
         return
     one = Run(folder / "one", epochs=1, model=model, data=SMALL["data"] | {"batch_size": 32}).train()
     assert two.epochs["lr"] == pytest.approx(one.epochs["lr"], rel=1e-4)
-    assert one.epochs["lr"][0] < 0.01  # it was measured, and is not the upper limit
+    assert RULE == 2 or one.epochs["lr"][0] < 0.01  # it was measured, and is not the upper limit
     torch.testing.assert_close(two.answer.state_dict(), one.answer.state_dict(), rtol=1e-3, atol=1e-4)
 
 
@@ -104,7 +114,8 @@ def resizing(comm, folder):
             rate, steps = workers[0 if name == "none" else 1]
             assert two.epochs["lr"][-1] == workers[name == "a dedicated server"][0], name
             assert len(two.said("chose")) == 1, (name, two.messages)
-            assert rate < 0.01 or name not in ("sync", "a dedicated server")  # measured, and not the upper limit
+            if RULE == 1 and name in ("sync", "a dedicated server"):
+                assert rate < 0.01  # measured, and not the upper limit
             expected = two.answer.state_dict()
             one = Run(folder / name, epochs=3)
             assert (one.parts.lr, one.average.steps) == (rate, steps), name
@@ -146,9 +157,12 @@ def total(run):
 
 
 if __name__ == "__main__":
+    from auto_runs import SMALL
+
     from structlearn.hpc.comm.connect import connect_ranks
     from structlearn.schedule_free import rate_probe
 
+    RULE = SMALL["optimizer"]["rule"] = int(sys.argv[3])
     world = connect_ranks(60.0)
     if sys.argv[1] != "recovery":
         rate_probe.LOSS_SHARE = 0.08  # or these small models would all get the highest rate

@@ -225,16 +225,17 @@ class AlraoAdam(PerUnit, methods.alrao_adam):
 class Auto(methods.auto, OptimizerSection):
     """Chooses its learning rate, needs no schedule or warm-up, and recovers from divergence.
 
-    It is `schedule_free` with the rate of `structlearn.methods.auto`; the notes of both apply. The run prints the rate
-    after 200 steps, and the record's `lr` holds it. A model counts as pretrained if it has `model.weights`; for a
-    custom model, this is detected from the weights.
+    `structlearn.methods.auto` has the rule, and the notes of `schedule_free` apply. The run prints the rate after 200
+    steps, and the record's `lr` holds it. A model counts as pretrained if it has `model.weights`; for a custom model,
+    this is detected from the weights.
 
     - `lr`, `record.smoothness_every` and proximal steps are refused. A `schedule` causes a warning, and multiplies the
       rate.
     - Losses and weights are also checked after each epoch. A run that diverges after five recoveries ends as
       `diverged`.
-    - Under `sync`, all ranks share one rate. Otherwise each chooses its own, and the run reports one of them. If one
-      diverges, all return to the mean of their last good states (under `none`, each to its own).
+    - Under `sync`, all ranks share one rate, and without compression each renews a part of the bases. Otherwise each
+      has its own, and the run reports one rate. If one diverges, all return to the mean of their last good states
+      (under `none`, each to its own).
     """
 
 

@@ -24,10 +24,12 @@ def spoil(factor, step):
 
 @pytest.mark.parametrize("factor", ["nan", 1e6])
 @pytest.mark.parametrize("step", [10, 210, 240], ids=["early", "late", "last"])
-def test_a_run_recovers_and_says_so(factor, step, run, tmp_path):
-    done = run(tmp_path, epochs=3, callbacks=spoil(factor, step)).train()
+@pytest.mark.parametrize("rule", [1, 2])
+def test_a_run_recovers_and_says_so(rule, factor, step, run, tmp_path):
+    done = run(tmp_path, epochs=3, optimizer={"name": "auto", "rule": rule}, callbacks=spoil(factor, step)).train()
     done.assert_recovered(1)
-    assert done.epochs["lr"][-1] == pytest.approx(done.average.probe.rate(240) / BACKOFF)
+    rate = done.average.probe.rate(240) if rule == 1 else 0.015 / math.sqrt(1.24)
+    assert done.epochs["lr"][-1] == pytest.approx(rate / BACKOFF)
 
 
 @pytest.mark.parametrize("precision", ["float32", "float16"])

@@ -54,10 +54,10 @@ def test_auto_equals_the_loop_and_states_its_rate_once(epochs, run, tmp_path):
             loop.loss(loop.model(x), y).backward()
             optimizer.step()
             optimizer.zero_grad()
-        rates.append(loop.learning_rate)
+            rates.append(loop.learning_rate)
     torch.testing.assert_close(ours.train().answer.state_dict(), loop.export_model().state_dict())
-    assert ours.epochs["lr"] == pytest.approx(rates)
-    assert ours.said("learning rate") == [f"auto: chose the learning rate {rates[-1]:.2g}"]
+    assert ours.epochs["lr"] == pytest.approx(rates[79::80])
+    assert ours.said("learning rate") == [f"auto: chose the learning rate {rates[:200][-1]:.2g}"]
 
 
 class KilledError(Exception):

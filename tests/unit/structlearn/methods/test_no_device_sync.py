@@ -89,7 +89,8 @@ def test_auto_reads_only_earlier_measurements_through_a_snapshot_and_a_recovery(
 
         def read(self):
             delays.append(hook.steps - self.step)
-            return [next(norms), 0.0, 0.0]
+            norm = next(norms)
+            return [norm, norm, 0.0]
 
     monkeypatch.setattr(auto_rate, "DelayedRead", Measurement)
     monkeypatch.setattr(auto_rate, "SNAPSHOT_EVERY", 2 * every)

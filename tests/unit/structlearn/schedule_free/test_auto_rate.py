@@ -15,6 +15,7 @@ from structlearn import methods as m
 from structlearn.schedule_free import AutoRate
 from structlearn.schedule_free import rate_probe as rule
 from structlearn.schedule_free.auto_rate import BACKOFF, CHECK_EVERY, MAX_RECOVERIES, PROBE_EVERY, SNAPSHOT_EVERY
+from structlearn.schedule_free.rate_rule import choose_rates
 
 INPUTS = 10 * torch.randn(8, 16, 24, generator=torch.Generator().manual_seed(0))
 CLASSES = INPUTS[..., :3].argmax(-1)
@@ -58,7 +59,7 @@ def assert_same(one, other):
 
 
 @pytest.mark.parametrize("kind", ["run.loss", "own loss"])
-def test_the_first_rate_comes_from_the_first_losses_and_the_gradient(kind):
+def test_under_rule_1_the_first_rate_comes_from_the_first_losses_and_the_gradient(kind):
     losses, norms = [], []
 
     def backward(run, inputs, classes):
@@ -67,21 +68,25 @@ def test_the_first_rate_comes_from_the_first_losses_and_the_gradient(kind):
         losses.append(loss.item())
         norms.append(sum(each.grad.abs().sum().item() for each in run.model.parameters()))
 
-    run = train(prepared(), 2 * PROBE_EVERY, backward=backward)
+    run = train(prepared(m.auto(rule=1)), 2 * PROBE_EVERY, backward=backward)
     loss = rule.DEFAULT_LOSS if kind == "own loss" else sum(losses[:PROBE_EVERY]) / PROBE_EVERY
     assert run.learning_rate == pytest.approx(rule.LOSS_SHARE * loss / norms[PROBE_EVERY - 1], rel=1e-5)
     assert run.learning_rate < rule.MAX_RATE
 
 
-def test_the_scale_of_the_loss_does_not_matter():
-    plain, scaled = train(prepared(), 24), train(prepared(criterion=lambda *pair: 1024 * cross_entropy(*pair)), 24)
+def test_under_rule_1_the_scale_of_the_loss_does_not_matter():
+    plain = train(prepared(m.auto(rule=1)), 24)
+    scaled = train(prepared(m.auto(rule=1), criterion=lambda *pair: 1024 * cross_entropy(*pair)), 24)
     assert scaled.learning_rate == pytest.approx(plain.learning_rate, rel=1e-4)
     torch.testing.assert_close(scaled.model.state_dict(), plain.model.state_dict(), rtol=0, atol=1e-4)
 
 
-@pytest.mark.parametrize("methods", [(m.auto(), m.clip(norm=0.01)), (m.clip(norm=0.01, shorten=False), m.auto())])
+@pytest.mark.parametrize(
+    "methods", [(m.auto(rule=1), m.clip(norm=0.01)), (m.clip(norm=0.01, shorten=False), m.auto(rule=1))]
+)
 def test_clipping_does_not_change_the_rate(methods):
-    assert train(prepared(*methods), 8).learning_rate == pytest.approx(train(prepared(), 8).learning_rate, rel=0.01)
+    expected = train(prepared(m.auto(rule=1)), 8).learning_rate
+    assert train(prepared(*methods), 8).learning_rate == pytest.approx(expected, rel=0.01)
 
 
 def test_accumulated_batches_equal_one_large_batch():
@@ -89,8 +94,8 @@ def test_accumulated_batches_equal_one_large_batch():
         for half, its_classes in zip(inputs.chunk(2), classes.chunk(2), strict=True):
             (run.loss(run.model(half), its_classes) / 2).backward()
 
-    accumulated = train(prepared(), 12, backward=in_halves)
-    assert accumulated.learning_rate == pytest.approx(train(prepared(), 12).learning_rate, rel=1e-4)
+    accumulated = train(prepared(m.auto(rule=1)), 12, backward=in_halves)
+    assert accumulated.learning_rate == pytest.approx(train(prepared(m.auto(rule=1)), 12).learning_rate, rel=1e-4)
 
 
 def test_a_grad_scaler_changes_nothing_and_its_skipped_steps_are_no_divergence():
@@ -151,7 +156,7 @@ def test_a_bad_batch_before_the_first_snapshot_returns_to_the_initial_state(bad,
     initial = network(batch_norm=True)
     initial[1].num_batches_tracked += noticed
     torch.testing.assert_close(run.state_dict()["model"], initial.state_dict(), rtol=0, atol=0)
-    assert run.learning_rate == hook(run).probe.rate(noticed) / BACKOFF
+    assert run.learning_rate == choose_rates(hook(run).probe, noticed)[0] / BACKOFF
     assert caplog.messages == [
         (
             f"auto: training had diverged by step {noticed}; it continues from the weights of step 0, with the lower "
@@ -207,10 +212,12 @@ def test_the_last_good_state_follows_a_cut():
 
 
 @pytest.mark.parametrize("make", [lambda: network(batch_norm=True), pretrained], ids=["batch_norm", "pretrained"])
-def test_a_training_that_is_resumed_again_and_again_ends_with_the_same_bits(make):
+@pytest.mark.parametrize("number", [1, 2], ids=["rule 1", "rule 2"])
+def test_a_training_that_is_resumed_again_and_again_keeps_its_rule_and_ends_with_the_same_bits(number, make):
     """It stops in the probe, with a bad measurement pending, at a recovery, at a snapshot, and after the probe."""
     bad, end = {70}, 226
-    whole, run = train(prepared(model=make()), end, bad=bad), prepared(model=make())
+    whole = train(prepared(m.auto(rule=number), model=make()), end, bad=bad)
+    run = prepared(m.auto(rule=number), model=make())
     for stop in (0, 2, 4, 9, 64, 71, 73, 76, 199, 200, 210, end):
         torch.save(train(run, stop, bad=bad).state_dict(), file := io.BytesIO())
         run = prepared(model=network(batch_norm=make is not pretrained))

@@ -191,7 +191,7 @@ def test_alrao_warns_of_a_rate_in_place_of_a_factor(name, warnings, caplog):
 
 
 def with_own_loss(criterion, *, scale=1.0, model=None):
-    run = started(m.auto(), model=model or network(width=1024))
+    run = started(m.auto(), model=model or network())
     for step in range(12):
         (scale * criterion(run.model(INPUTS[step]), step)).backward()
         for parameter in run.model.parameters():
@@ -202,6 +202,7 @@ def with_own_loss(criterion, *, scale=1.0, model=None):
 
 
 CRITERIA = {
+    "mean": lambda outputs, step: cross_entropy(outputs, CLASSES[step]),
     "summed cross-entropy": lambda outputs, step: cross_entropy(outputs, CLASSES[step], reduction="sum"),
     "summed squares": lambda outputs, step: mse_loss(outputs, INPUTS[step, :, :3], reduction="sum"),
     "tiny": lambda outputs, step: 1e-4 * cross_entropy(outputs, CLASSES[step]),
@@ -210,28 +211,18 @@ CRITERIA = {
 
 @pytest.mark.parametrize("scale", [1.0, 65536.0])
 @pytest.mark.parametrize("name", CRITERIA)
-def test_auto_finds_the_scale_of_a_loss_of_the_user(name, scale, caplog):
-    expected = structlearn.prepare(network(width=1024), m.auto(), criterion=CRITERIA[name])
+def test_auto_trains_a_loss_of_the_user_like_that_of_run_loss(name, scale, caplog):
+    expected = structlearn.prepare(network(), m.auto(), criterion=CRITERIA[name])
     optimizer = expected.optimizer()
     for step in range(12):
         expected.loss(expected.model(INPUTS[step]), step).backward()
         optimizer.step()
         optimizer.zero_grad()
-    assert expected.learning_rate < 0.005  # not at its cap
-    assert 1 / 2.5 < with_own_loss(CRITERIA[name], scale=scale).learning_rate / expected.learning_rate < 2.5
-    (message,) = caplog.messages
-    assert "run.loss" in message
-
-
-@pytest.mark.parametrize("scale", [1.0, 65536.0])
-def test_an_ordinary_mean_loss_of_the_user_gets_the_default_and_no_message(scale, caplog):
-    run = with_own_loss(lambda outputs, step: cross_entropy(outputs, CLASSES[step]), scale=scale)
-    assert run.acting[0].probe.loss == 2
+    assert_same(with_own_loss(CRITERIA[name], scale=scale).export_model(), expected.export_model())
     assert not caplog.messages
-    assert not any(parameter._post_accumulate_grad_hooks for parameter in run.model.parameters())
 
 
-def test_gradients_that_are_part_of_the_loss_do_not_count_for_its_scale():
+def test_gradients_that_are_part_of_the_loss_work_while_auto_counts_rows():
     run = started(m.auto())
     for step in range(12):
         inputs = INPUTS[step].clone().requires_grad_()
@@ -240,16 +231,17 @@ def test_gradients_that_are_part_of_the_loss_do_not_count_for_its_scale():
         (cross_entropy(run.model(INPUTS[step]), CLASSES[step]) + 0.01 * penalty).backward()
         run.active_optimizer.step()
         run.active_optimizer.zero_grad()
-    assert run.acting[0].probe.loss == 2
+    assert run.active_optimizer.rows >= len(INPUTS[0])
+    assert run.export_model()(INPUTS[0]).isfinite().all()
 
 
-def test_a_loss_that_the_model_returns_counts_with_its_value():
+def test_a_loss_that_the_model_returns_may_have_any_offset():
     class Summed(nn.Sequential):
         def forward(self, inputs):
             return 1000 + super().forward(inputs).square().sum()
 
     run = with_own_loss(lambda loss, _: loss, model=Summed(*network()))
-    assert run.acting[0].probe.loss == pytest.approx(1000, rel=0.01)
+    assert_same(run.export_model(), with_own_loss(lambda outputs, _: outputs.square().sum()).export_model())
 
 
 # --- loading weights ---------------------------------------------------------------------------------------
