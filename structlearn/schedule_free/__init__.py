@@ -1,4 +1,4 @@
-"""Schedule-Free AdamW (Defazio et al. 2024), and what `auto` adds to it: matrix steps, a learning rate, and recovery."""
+"""Schedule-Free AdamW (Defazio et al. 2024), and what `auto` adds: matrix steps, a learning rate, and recovery."""
 
 from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.schedule_free.auto_rate import AutoRate

@@ -138,7 +138,8 @@ class AutoOptimizer(ScheduleFreeAdamW):
                 if name in earlier and set(earlier[name].parameters) == set(parameters):
                     self._batches[name] = earlier[name]
                 else:
-                    self._batches[name] = _Batch(index, parameters, MatrixStack(parameters, blocks) if blocks else None)
+                    stack = MatrixStack(parameters, blocks, group["eps"]) if blocks else None
+                    self._batches[name] = _Batch(index, parameters, stack)
 
     def _blocks(self, parameter: Tensor) -> dict[int, int]:
         return choose_blocks(parameter.shape, self.rows) if parameter in self.matrices and parameter.numel() else {}
@@ -239,7 +240,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         squares = [self.state_of(matrix)["exp_avg_sq"] for matrix in stack.parameters]
         kind = unit.device.type
         with torch.autocast(kind, enabled=False) if torch.is_autocast_enabled(kind) else nullcontext():
-            directions = stack.directions(squares, unit, group["betas"][1], group["eps"], self.replicas)
+            directions = stack.directions(squares, unit, group["betas"][1], self.replicas)
         pairs = zip(stack.parameters, directions, strict=True)
         return [direction for matrix, direction in pairs if matrix.grad is not None]
 

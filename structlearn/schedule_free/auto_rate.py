@@ -360,8 +360,9 @@ class AutoRate(LastGoodState, RateControl):
             self._all_ranks.reset_to_model()
         self.health.diverged = False
         self.health.recoveries += 1
-        if self._control is not None:  # the script may have changed the scale of its loss for good
-            self.health.usual_norm = 0.0
+        if self._control is not None:
+            self._control.forget_gradients()
+            self.health.usual_norm = 0.0  # the script may have changed the scale of its loss for good
         self._set_rate()
         last = "; this is the last attempt, so check the data and the loss for NaN or infinite values"
         self.report(
@@ -377,6 +378,8 @@ class AutoRate(LastGoodState, RateControl):
         self.probe.norm = self.probe.peak_norm = 0.0
         self.health, self._pending = Health(), None
         self._losses.zero_()
+        if self._control is not None:
+            self._control.forget_gradients()
         self._copy_model()
         self._set_rate()
 

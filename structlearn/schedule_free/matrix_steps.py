@@ -36,8 +36,10 @@ MAX_THIN_LENGTH: Final = 1024
 COVARIANCE_EVERY: Final = 4
 COVARIANCE_DECAY: Final = 0.95
 MAX_REFRESH_INTERVAL: Final = 64
-SHIFT: Final = 1e-5
+SHIFT: Final = 1e-4
 """Added to the eigenvalues, relative to their sum. Directions without gradients then keep their basis vectors."""
+RELATIVE_EPS: Final = 1e-3
+"""The smallest denominator, relative to a matrix's typical one. Below it, a direction may hold only rounding errors."""
 
 
 def choose_blocks(shape: Sequence[int], rows: float) -> dict[int, int]:
@@ -110,11 +112,12 @@ class MatrixStack:
     Args:
         parameters: The matrices, of one dtype and on one device.
         blocks: The result of :func:`choose_blocks`.
+        eps: The smallest denominator of a step.
     """
 
-    def __init__(self, parameters: list[Tensor], blocks: dict[int, int]) -> None:
+    def __init__(self, parameters: list[Tensor], blocks: dict[int, int], eps: float) -> None:
         first = parameters[0]
-        self.parameters, self.steps = parameters, 0
+        self.parameters, self.steps, self._eps = parameters, 0, eps
         self._shape = (len(parameters), first.shape[0], math.prod(first.shape[1:]))
         self._dtype = accumulation_dtype(first)
         self.bases: dict[int, Tensor] = {}
@@ -122,6 +125,8 @@ class MatrixStack:
             identity = torch.eye(size, dtype=self._dtype, device=first.device)
             self.bases[axis] = identity.repeat(len(parameters) * (self._shape[axis] // size), 1, 1)
         self.covariances = {axis: torch.zeros_like(bases) for axis, bases in self.bases.items()}
+        self._floors = torch.full((len(parameters), 1, 1), eps**2, dtype=self._dtype, device=first.device)
+        """The square of each matrix's smallest denominator."""
 
     def _stacked(self, tensors: list[Tensor]) -> Tensor:
         """Return the tensors as (matrices, outputs, inputs). A single one is not copied, where a view will do."""
@@ -132,16 +137,13 @@ class MatrixStack:
         shape = self.parameters[0].shape
         return [matrices.reshape(shape)] if len(self.parameters) == 1 else matrices.reshape(-1, *shape).unbind()
 
-    def directions(
-        self, squares: list[Tensor], unit: Tensor, beta: float, eps: float, replicas: Replicas
-    ) -> Sequence[Tensor]:
+    def directions(self, squares: list[Tensor], unit: Tensor, beta: float, replicas: Replicas) -> Sequence[Tensor]:
         """Return the direction of each matrix, and update the statistics. A missing gradient counts as zero.
 
         Args:
             squares: For each matrix, the running mean of the squared gradients in its basis.
             unit: The gradients are divided by this.
             beta: The decay rate of `squares`.
-            eps: The smallest denominator.
             replicas: The ranks that have the same gradients.
         """
         self.steps += 1
@@ -154,7 +156,7 @@ class MatrixStack:
         # This is Adam's bias correction. The first step overwrites squares that belong to another basis.
         newest = (1 - beta) / (1 - beta**self.steps)
         means = self._stacked(squares).lerp_(rotated * rotated, newest)
-        directions = rotated.mul_(means.clamp_min(eps**2).rsqrt_())
+        directions = rotated.mul_(means.add(self._floors).rsqrt_())
         for axis, bases in self.bases.items():
             directions = _multiply_blocks(directions, bases.mT, axis)
 
@@ -181,11 +183,12 @@ class MatrixStack:
             renewed = _divided_power_iteration(self.covariances[axis], bases, replicas)
             means = _multiply_blocks(means, (bases.mT @ renewed).square_(), axis)
             bases.copy_(renewed)
+        self._floors = means.mean((1, 2), keepdim=True) * RELATIVE_EPS**2 + self._eps**2
         return means
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the number of steps, the bases and the covariances."""
-        return {"steps": self.steps, "tensors": [*self.bases.values(), *self.covariances.values()]}
+        """Return the number of steps, the bases, the covariances and the smallest denominators."""
+        return {"steps": self.steps, "tensors": [*self.bases.values(), *self.covariances.values(), self._floors]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""

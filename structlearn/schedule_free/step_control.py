@@ -79,6 +79,10 @@ class StepControl:
         """Keep what :meth:`compare_gradient` needs in the next step."""
         self._earlier = {"norm": norm, "sample": self._sample(norm.device)}
 
+    def forget_gradients(self) -> None:
+        """Drop what was measured at weights that have been discarded."""
+        self._earlier, self.cosine = {}, None
+
     def compare_gradient(self, norm: Tensor) -> list[Tensor]:
         """Return the smaller norm of this gradient and the last, and their cosine, which is NaN if it is unknown."""
         earlier, self._earlier = self._earlier, {}

@@ -190,6 +190,13 @@ def test_a_divergence_in_the_last_steps_does_not_reach_the_result(caplog):
     assert "evaluation and export use the last good weights" in caplog.text
 
 
+@pytest.mark.parametrize("step", range(8, 8 + PROBE_EVERY))
+def test_a_recovery_at_the_end_of_an_epoch_leaves_no_bad_measurement_behind(step):
+    run = train(prepared(), step, bad={step})
+    run.end_epoch(0.5)
+    assert hook(train(run, 24)).recoveries == 1
+
+
 def test_it_gives_up_and_says_so_once(caplog):
     train(prepared(), 80, bad=range(81))
     assert [each.levelname for each in caplog.records] == ["WARNING"] * MAX_RECOVERIES + ["ERROR"]

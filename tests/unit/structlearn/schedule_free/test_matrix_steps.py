@@ -5,18 +5,18 @@ import torch
 from torch import nn
 
 from structlearn.interfaces.replicas import SingleReplica
-from structlearn.schedule_free.matrix_steps import INPUTS, OUTPUTS, SHIFT, MatrixStack, choose_blocks
+from structlearn.schedule_free.matrix_steps import INPUTS, OUTPUTS, RELATIVE_EPS, SHIFT, MatrixStack, choose_blocks
 
 
 def directions_of(gradients, blocks):
     """Return the stack, and its directions for (steps, matrices, ...) gradients."""
     weights = [nn.Parameter(torch.zeros_like(gradient)) for gradient in gradients[0]]
-    stack, squares = MatrixStack(weights, blocks), [torch.zeros_like(weight) for weight in weights]
+    stack, squares = MatrixStack(weights, blocks, 1e-8), [torch.zeros_like(weight) for weight in weights]
     found = []
     for of_step in gradients:
         for weight, gradient in zip(weights, of_step, strict=True):
             weight.grad = gradient
-        found.append(torch.stack(stack.directions(squares, torch.tensor(1.0), 0.95, 1e-8, SingleReplica())))
+        found.append(torch.stack(stack.directions(squares, torch.tensor(1.0), 0.95, SingleReplica())))
     return stack, torch.stack(found)
 
 
@@ -31,11 +31,11 @@ def renewed(basis, covariance, size):
 
 def reference(gradients, blocks):
     left, right = (torch.eye(length, dtype=torch.float64) for length in gradients.shape[1:])
-    squares = of_outputs = of_inputs = 0
+    squares = of_outputs = of_inputs = floor = 0
     for step, gradient in enumerate(gradients, 1):
         rotated = left.T @ gradient @ right
         squares = 0.95 * squares + 0.05 * rotated**2
-        yield left @ (rotated / (squares / (1 - 0.95**step)).sqrt()) @ right.T
+        yield left @ (rotated / (squares / (1 - 0.95**step) + floor + 1e-16).sqrt()) @ right.T
         of_outputs = 0.95 * of_outputs + gradient @ gradient.T
         of_inputs = 0.95 * of_inputs + gradient.T @ gradient
         if step in {2, 4, 6, 8, 12, 16}:
@@ -43,6 +43,7 @@ def reference(gradients, blocks):
             new_right = renewed(right, of_inputs, blocks.get(INPUTS, 1))
             squares = (new_left.T @ left) ** 2 @ squares @ (right.T @ new_right) ** 2
             left, right = new_left, new_right
+            floor = RELATIVE_EPS**2 * squares.mean() / (1 - 0.95**step)
 
 
 @pytest.mark.parametrize("count", [1, 3])
