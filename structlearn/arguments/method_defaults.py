@@ -86,4 +86,4 @@ IGNORE_INDEX: Final = -100
 """The label that torch's losses ignore."""
 
 AUTO_SETTING: Final[dict[str, Any]] = {"lr": 1.0, "betas": (0.9, 0.99), "warmup_steps": 40, "r": 2.0}
-"""The options of `auto`'s rule 1. Its `lr` is a factor on the chosen rate; `r` lets the average forget the start."""
+"""The options of `auto`'s optimizer. Its `lr` is a factor on the chosen rate; `r` lets the average forget the start."""

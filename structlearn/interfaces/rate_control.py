@@ -21,6 +21,8 @@ class RateControl:
 
     chooses_lr = False
     """Whether the hook sets the learning rate. It then needs the gradients before they are clipped."""
+    pretrained: bool | None = None
+    """Whether the weights are pretrained, for when the hook inspects them again. None: it detects that."""
     model_hooks: ModelHooks | None = None
     """The hooks of :meth:`watch_first_step`. They must be detached while the model is copied."""
 

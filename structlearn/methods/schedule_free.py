@@ -59,7 +59,7 @@ class auto(ScheduleFreeMethod):
     et al. 2024), in blocks of up to 160. Its inputs are rotated if the first step multiplies the average weight by at
     least 16 rows (samples, tokens or pixels, of all accumulated batches and synchronous ranks), and its outputs from
     512. A compiled model counts as 1,024 rows a rank. Embeddings, vectors and pretrained models keep Adam's direction.
-    The gradient is clipped at three times its usual norm.
+    The gradient is clipped at twice its highest recent norm.
 
     **Rate.** Let w be the median root mean square of the initial matrices, and d their typical shorter side.
 
@@ -68,7 +68,8 @@ class auto(ScheduleFreeMethod):
       more than from scratch.
     - It warms up over 200 rate / w steps, at least 10, and is divided by sqrt(1 + step / 1000).
     - While successive gradients oppose each other, as with very large batches, Schedule-Free's beta rises from 0.9.
-      The default weight decay falls with 1 - beta, and the rate with its root.
+      The default weight decay falls with 1 - beta, and the rate with its root. That decay also fades while successive
+      gradients agree.
 
     **Recovery.** The gradient is checked every 16 steps (at first every 4), and the averaged weights are copied every
     64. If the gradient is not finite, or 1,000 times its usual size in two successive steps, training continues from
@@ -89,8 +90,8 @@ class auto(ScheduleFreeMethod):
 
     name: Literal["auto"] = "auto"
     weight_decay: NonNegative | Literal["auto"] | None = None  # type: ignore[assignment]
-    """Decoupled weight decay, for the parameters that `decay` names. null: 0.1 for the weight matrices of layers and
-    embeddings, unless the model is pretrained. `auto` raises that by the validation loss."""
+    """Decoupled weight decay, for the parameters that `decay` names. null: 0.1 for the weight matrices of layers, but
+    none for embeddings and pretrained models. `auto` raises that by the validation loss."""
     rule: OneOrTwo = 2
     """1 is for trainings that began with it: Adam's direction, no default weight decay, and a rate from the first
     losses (those of `run.loss`) and gradients. A stored run or state brings its own rule."""

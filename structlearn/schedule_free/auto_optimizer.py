@@ -1,4 +1,4 @@
-"""The optimizer of `auto`: Schedule-Free with matrix steps, on gradients in units of their usual norm."""
+"""The optimizer of `auto`: Schedule-Free with matrix steps, on gradients in units of their peak norm."""
 
 from __future__ import annotations
 
@@ -20,16 +20,17 @@ from structlearn.torch_utils.reductions import accumulation_dtype
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-BETAS: Final = (0.9, 0.95)
-FULL_SHARE: Final = 1 - BETAS[0]
+FULL_SHARE: Final = 0.1
 """The highest, and first, value of 1 - beta."""
 DEFAULT_DECAY: Final = 0.1
-MAX_SPIKE: Final = 3.0
-"""A gradient is clipped at this many times the usual norm."""
-NORM_SMOOTHING: Final = 0.05
-"""The weight of a new gradient in the usual norm, a running root mean square."""
-MAX_DROP: Final = 100.0
-"""The usual norm is at most this many times the latest, so that a spike in the very first step is soon forgotten."""
+MAX_SPIKE: Final = 2.0
+"""A gradient is clipped at this many times the peak norm: the highest recent one, after clipping."""
+PEAK_FADING: Final = 0.002
+"""The fraction that the peak loses in a step. At a much higher one, batches with a rare class are all clipped away."""
+EARLY_FADING: Final = 2.0
+"""It is at least this over the number of steps: the first gradients fall fast, and the very first may be a spike."""
+NOISELESS_FADING: Final = 0.03
+"""It grows up to this as beta rises. Without noise no class is rare, and tight clipping stops bursts of oscillation."""
 MAX_BATCH_WEIGHTS: Final = 2**22
 """Tensors are updated together up to this many weights, which bounds the temporary memory."""
 
@@ -70,37 +71,35 @@ class AutoOptimizer(ScheduleFreeAdamW):
         matrices: The parameters that may take matrix steps.
         rows: The number of rows that these multiply in a step.
         lead_share: 1 - beta for the next steps. A group's entry of this name is the one that its leads have.
+        decay_factor: A factor on the default weight decay.
         replicas: The ranks that have the same gradients.
-        usual_norm: The usual norm of the gradient; 0 before the first.
+        peak_norm: The peak norm of the gradient; 0 before the first.
     """
 
     def __init__(self, params: Iterable[Any], *, weight_decay: float, has_default_decay: bool, rule: int) -> None:
         self.rule = rule
         self._default_decay = DEFAULT_DECAY if has_default_decay else 0.0
-        options = defaults.AUTO_SETTING
-        if rule != 1:
-            options = {**options, "betas": BETAS}
-        super().__init__(params, weight_decay=weight_decay, **options)
+        super().__init__(params, weight_decay=weight_decay, **defaults.AUTO_SETTING)
         self.matrices: set[Tensor] = set()
         self.decayed: set[Tensor] = set()
         self.rows = 0.0
         self.lead_share = FULL_SHARE
+        self.decay_factor = 1.0
         self.replicas: Replicas = SingleReplica()
-        self.usual_norm = torch.zeros((), dtype=torch.float64, device="cpu")
+        self.peak_norm = torch.zeros((), device="cpu")
         self._layout: list[Any] = []
         """What the batches were made for."""
         self._batches: dict[str, _Batch] = {}
 
     def __getstate__(self) -> dict[str, Any]:
-        names = ("_default_decay", "matrices", "decayed", "rows", "lead_share", "usual_norm", "_batches")
+        names = ("_default_decay", "matrices", "decayed", "rows", "lead_share", "decay_factor", "peak_norm")
         own = {name: getattr(self, name) for name in names}
-        return {**super().__getstate__(), **own, "replicas": SingleReplica(), "_layout": []}
+        return {**super().__getstate__(), **own, "replicas": SingleReplica(), "_layout": [], "_batches": self._batches}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Take the rule of the groups. `load_state_dict` calls this too."""
         super().__setstate__(state)
         self.rule = 2 if "lead_share" in self.param_groups[0] else 1
-        self.defaults["betas"] = defaults.AUTO_SETTING["betas"] if self.rule == 1 else BETAS
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group. If it has a `weight_decay`, that replaces the default one."""
@@ -110,15 +109,15 @@ class AutoOptimizer(ScheduleFreeAdamW):
         super().add_param_group(param_group)
 
     def restart(self) -> None:
-        """Also forget the bases, the usual norm and beta."""
+        """Also forget the bases, the peak norm and beta."""
         super().restart()
         self._layout, self._batches = [], {}
-        self.usual_norm = torch.zeros_like(self.usual_norm)
-        self.lead_share = FULL_SHARE
+        self.peak_norm = torch.zeros_like(self.peak_norm)
+        self.lead_share, self.decay_factor = FULL_SHARE, 1.0
 
     def gradient_unit(self) -> float:
-        """Return the usual norm. Rule 1 has none, and takes the gradients as they are."""
-        return float(self.usual_norm) or 1.0
+        """Return the peak norm. Rule 1 has none, and takes the gradients as they are."""
+        return float(self.peak_norm) or 1.0
 
     # --- batches ---------------------------------------------------------------------------------------
 
@@ -177,14 +176,16 @@ class AutoOptimizer(ScheduleFreeAdamW):
                     self._step_batch(batch, group, lr * self.scale, newest if newest < 1 else 0.5, unit)
 
     def _measure(self, gradients: list[Tensor]) -> Tensor:
-        """Update the usual norm, and return what the gradients are divided by: that norm, or more for a spike."""
+        """Update the peak norm, and return what the gradients are divided by: that norm, or more for a spike."""
         dense = [gradient.coalesce().values() if gradient.is_sparse else gradient for gradient in gradients]
-        norm = torch.nn.utils.get_total_norm(dense).double()
-        usual = torch.where(self.usual_norm == 0, norm, self.usual_norm).minimum(MAX_DROP * norm)
-        clipped = norm.minimum(MAX_SPIKE * usual)
-        self.usual_norm = usual.square().lerp(clipped.square(), NORM_SMOOTHING).sqrt()
-        unit: Tensor = usual.maximum(norm / MAX_SPIKE)
-        return unit.masked_fill_(unit == 0, 1.0).to(accumulation_dtype(dense[0].real))
+        norm = torch.nn.utils.get_total_norm(dense)
+        norm = norm.to(accumulation_dtype(norm))
+        peak = torch.where(self.peak_norm == 0, norm, self.peak_norm)
+        step = 1 + max(group["steps"] for group in self.param_groups)
+        fading = max(EARLY_FADING / step, min(PEAK_FADING * FULL_SHARE / self.lead_share, NOISELESS_FADING))
+        self.peak_norm = norm.clamp((1 - fading) * peak, MAX_SPIKE * peak)
+        unit = self.peak_norm.maximum(norm)
+        return unit.masked_fill_(unit == 0, 1.0)
 
     def _rescale_leads(self, group: dict[str, Any]) -> None:
         """Move y to where a new beta puts it. x and z stay."""
@@ -217,45 +218,49 @@ class AutoOptimizer(ScheduleFreeAdamW):
             self._adam_step(parameters, group, kept, rate, unit)
         else:
             torch._foreach_mul_(leads, kept)
-            torch._foreach_add_(leads, self._matrix_directions(batch.stack, group, unit), alpha=-rate)
+            torch._foreach_add_(leads, self._matrix_directions(batch.stack, unit), alpha=-rate)
         torch._foreach_add_(parameters, leads, alpha=1 + newest / ((1 - newest) * share))
 
     def _decay(self, parameter: Tensor, group: dict[str, Any]) -> float:
-        """Return the weight decay. The default one balances gradient noise, so it falls with 1 - beta."""
-        default = group["default_decay"] * group["lead_share"] / FULL_SHARE if parameter in self.decayed else 0.0
+        default = group["default_decay"] * self.decay_factor if parameter in self.decayed else 0.0
         return float(max(group["weight_decay"], default))
 
     def _adam_step(self, parameters: list[Any], group: dict[str, Any], kept: float, rate: float, unit: Tensor) -> None:
         """Multiply the leads by `kept`, and subtract `rate` times Adam's direction."""
         operands = [self._operands(parameter, parameter.grad) for parameter in parameters]
         _, leads, gradients, squares, steps = map(list, zip(*operands, strict=True))
-        scaled = list(torch._foreach_mul(gradients, unit.reciprocal().to(gradients[0].dtype)))  # noqa: SLF001
+        scaled = list(torch._foreach_div(gradients, unit.to(gradients[0].dtype)))  # noqa: SLF001
         adamw(
             leads, scaled, scaled, squares, [], steps, fused=True, amsgrad=False, maximize=False, beta1=0.0,
             beta2=group["betas"][1], lr=rate, weight_decay=(1 - kept) / rate, eps=group["eps"],
         )  # fmt: skip
 
-    def _matrix_directions(self, stack: MatrixStack, group: dict[str, Any], unit: Tensor) -> list[Tensor]:
+    def _matrix_directions(self, stack: MatrixStack, unit: Tensor) -> list[Tensor]:
         """Return the directions of those matrices that have a gradient."""
         squares = [self.state_of(matrix)["exp_avg_sq"] for matrix in stack.parameters]
         kind = unit.device.type
         with torch.autocast(kind, enabled=False) if torch.is_autocast_enabled(kind) else nullcontext():
-            directions = stack.directions(squares, unit, group["betas"][1], self.replicas)
+            directions = stack.directions(squares, unit, self.replicas)
         pairs = zip(stack.parameters, directions, strict=True)
         return [direction for matrix, direction in pairs if matrix.grad is not None]
 
     # --- the state that belongs to no single parameter -------------------------------------------------
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the bases, the usual norm and beta."""
+        """Return the bases, the peak norm and beta."""
         self._update_batches()
         stacks = [[name, batch.stack.state_dict()] for name, batch in self._batches.items() if batch.stack is not None]
-        return {"lead_share": self.lead_share, "usual_norm": self.usual_norm, "stacks": stacks}
+        return {
+            "lead_share": self.lead_share,
+            "decay_factor": self.decay_factor,
+            "peak_norm": self.peak_norm,
+            "stacks": stacks,
+        }
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`shared_state`, once the parameters have their shapes and :attr:`rows` is set."""
-        self.lead_share = state["lead_share"]
-        self.usual_norm = state["usual_norm"].to(self.usual_norm, copy=True)
+        self.lead_share, self.decay_factor = state["lead_share"], state["decay_factor"]
+        self.peak_norm = state["peak_norm"].to("cpu", copy=True)
         self._update_batches()
         saved = dict(state["stacks"])
         for name, batch in self._batches.items():

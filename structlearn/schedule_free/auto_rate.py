@@ -87,7 +87,7 @@ class AutoRate(LastGoodState, RateControl):
 
     def __init__(self, model: nn.Module, *, pretrained: bool | None = None, ranks: Collectives | None = None) -> None:
         super().__init__(model)
-        self._pretrained = pretrained
+        self.pretrained = pretrained
         self._all_ranks = Replicas(model)
         self.replicas, self.recovers_alone = ranks or self._all_ranks, True
         # DistributedDataParallel will give all ranks the weights of rank 0.
@@ -134,7 +134,7 @@ class AutoRate(LastGoodState, RateControl):
 
     def inspect_weights(self) -> None:
         """Choose the first learning rate for the weights that were loaded, and take them as the last good state."""
-        self.probe = RateProbe.from_model(self.model, pretrained=self._pretrained)
+        self.probe = RateProbe.from_model(self.model, pretrained=self.pretrained)
         self._copy_model()
         self._assign_roles()
         self._set_rate()

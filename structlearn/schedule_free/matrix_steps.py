@@ -34,7 +34,8 @@ MIN_THICKNESS: Final = 32
 MAX_THIN_LENGTH: Final = 1024
 """The long axis of a thinner matrix is rotated only up to this length, because its bases are larger than itself."""
 COVARIANCE_EVERY: Final = 4
-COVARIANCE_DECAY: Final = 0.95
+SMOOTHING: Final = 0.95
+"""The decay rate of the covariances and of the squared gradients. A longer memory spoils fits without noise."""
 MAX_REFRESH_INTERVAL: Final = 64
 SHIFT: Final = 1e-4
 """Added to the eigenvalues, relative to their sum. Directions without gradients then keep their basis vectors."""
@@ -87,12 +88,14 @@ def _split_into_blocks(matrices: Tensor, size: int, axis: int) -> Tensor:
 
 def _power_iteration(covariances: Tensor, bases: Tensor) -> Tensor:
     """Return orthonormal bases that are closer to the eigenvectors. On CUDA, Cholesky is batched and QR is not."""
+    if bases.is_mps:  # it has no float64
+        return _power_iteration(covariances.cpu(), bases.cpu()).to(bases.device)
     traces = covariances.diagonal(dim1=1, dim2=2).sum(1).clamp(min=torch.finfo(bases.dtype).tiny)
     vectors = bases.double()
     vectors = torch.baddbmm(vectors, (covariances / traces[:, None, None]).double(), vectors, beta=SHIFT)
-    triangles, _ = torch.linalg.cholesky_ex(vectors.mT @ vectors)
+    triangles, errors = torch.linalg.cholesky_ex(vectors.mT @ vectors)
     orthonormal: Tensor = torch.linalg.solve_triangular(triangles, vectors.mT, upper=False)
-    return orthonormal.mT.to(bases.dtype).contiguous()
+    return torch.where(errors[:, None, None] == 0, orthonormal.mT.to(bases.dtype), bases).contiguous()
 
 
 def _divided_power_iteration(covariances: Tensor, bases: Tensor, replicas: Replicas) -> Tensor:
@@ -137,13 +140,12 @@ class MatrixStack:
         shape = self.parameters[0].shape
         return [matrices.reshape(shape)] if len(self.parameters) == 1 else matrices.reshape(-1, *shape).unbind()
 
-    def directions(self, squares: list[Tensor], unit: Tensor, beta: float, replicas: Replicas) -> Sequence[Tensor]:
+    def directions(self, squares: list[Tensor], unit: Tensor, replicas: Replicas) -> Sequence[Tensor]:
         """Return the direction of each matrix, and update the statistics. A missing gradient counts as zero.
 
         Args:
             squares: For each matrix, the running mean of the squared gradients in its basis.
             unit: The gradients are divided by this.
-            beta: The decay rate of `squares`.
             replicas: The ranks that have the same gradients.
         """
         self.steps += 1
@@ -154,7 +156,7 @@ class MatrixStack:
             rotated = _multiply_blocks(rotated, bases, axis)
 
         # This is Adam's bias correction. The first step overwrites squares that belong to another basis.
-        newest = (1 - beta) / (1 - beta**self.steps)
+        newest = (1 - SMOOTHING) / (1 - SMOOTHING**self.steps)
         means = self._stacked(squares).lerp_(rotated * rotated, newest)
         directions = rotated.mul_(means.add(self._floors).rsqrt_())
         for axis, bases in self.bases.items():
@@ -175,7 +177,7 @@ class MatrixStack:
             size = covariances.shape[1]
             blocks = _split_into_blocks(gradients.narrow(axis, 0, gradients.shape[axis] // size * size), size, axis)
             vectors = blocks if axis == OUTPUTS else blocks.mT
-            covariances.baddbmm_(vectors, vectors.mT, beta=COVARIANCE_DECAY)
+            covariances.baddbmm_(vectors, vectors.mT, beta=SMOOTHING)
 
     def _refresh(self, means: Tensor, replicas: Replicas) -> Tensor:
         """Renew the bases, and return the mean squares in them."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import parametrize
 
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
 
@@ -25,6 +26,16 @@ def own_matrices(layer: nn.Module) -> list[nn.Parameter]:
     return [weight for weight in layer.parameters(recurse=False) if weight.dim() > 1 and weight.is_floating_point()]
 
 
+def _applied_matrices(layer: nn.Module) -> list[nn.Parameter]:
+    """Return the matrices that a layer applies to its input. A parametrization holds them for its layer."""
+    if isinstance(layer, parametrize.ParametrizationList):
+        return []
+    holders = [layer]
+    if parametrize.is_parametrized(layer):
+        holders += layer.get_submodule("parametrizations").children()
+    return [weight for holder in holders for weight in own_matrices(holder)]
+
+
 class RowCounter(ModelHooks):
     """Counts in the backward pass, so accumulated batches add up, and evaluations and recomputations do not count."""
 
@@ -35,17 +46,19 @@ class RowCounter(ModelHooks):
     def _register(self) -> list[Handle]:
         hook = EagerHook(self._after_call, self._is_needed)
         layers = [layer for layer in self._model.modules() if not isinstance(layer, torch.jit.ScriptModule)]
-        return [layer.register_forward_hook(hook) for layer in layers if own_matrices(layer)]
+        return [layer.register_forward_hook(hook) for layer in layers if _applied_matrices(layer)]
 
     def _is_needed(self) -> bool:
-        return not torch.compiler.is_compiling() and self.is_active and torch.is_grad_enabled()
+        if torch.compiler.is_compiling() or torch.jit.is_tracing():
+            return False
+        return self.is_active and torch.is_grad_enabled()
 
     def _after_call(self, layer: nn.Module, _inputs: Any, output: Any) -> None:
         while isinstance(output, tuple) and output:  # attention, recurrent layers, packed sequences
             output = output[0]
         if not isinstance(output, Tensor) or not output.requires_grad or output.is_nested or not output.dim():
             return
-        if all(weight.grad is None for weight in own_matrices(layer)):  # earlier gradients were discarded
+        if all(weight.grad is None for weight in _applied_matrices(layer)):  # earlier gradients were discarded
             del self._rows[layer]
         width = getattr(layer, "out_channels", output.shape[-1])
         if isinstance(width, int) and width > 0:
@@ -60,7 +73,7 @@ class RowCounter(ModelHooks):
             self.remove()
         else:  # removing the hooks now would make torch.compile compile the model again
             self._is_attached = False
-        weights = {layer: sum(map(torch.numel, own_matrices(layer))) for layer in self._rows}
+        weights = {layer: sum(map(torch.numel, _applied_matrices(layer))) for layer in self._rows}
         products = sum(self._rows[layer] * count for layer, count in weights.items())
         self._rows.clear()
         return float(sum(ranks.gather(products / sum(weights.values()) if products else UNKNOWN_ROWS)))

@@ -4,6 +4,9 @@ Beta rises while successive gradients point in opposite directions. They do so w
 noise: with large batches, or in a fit without noise. A higher beta shortens the step of the training weights more than
 that of z, as in Nesterov's acceleration. Rejected: only lowering the rate, which stalls; and momentum within z's step,
 which takes four more bytes a parameter.
+
+The default weight decay balances gradient noise. So it falls with 1 - beta, and also while successive gradients agree:
+the weights are then on their way, and the decay would keep them from ever growing large.
 """
 
 from __future__ import annotations
@@ -28,12 +31,15 @@ GAIN: Final = 0.03
 """The change of log(1 - beta) in a step, for each unit by which the cosine misses its target."""
 FLOOR: Final = 0.3
 """1 - beta stays above this over the number of steps."""
+FULL_DRIFT: Final = 0.1
+"""The mean cosine at which the default weight decay has faded to zero."""
+DRIFT_SMOOTHING: Final = 0.1
 
 
 def _is_layer_weight(name: str) -> bool:
     """Return whether a name is that of a layer's weight. Other matrices may be logarithms, or data that is fitted."""
     is_recurrent = name.rpartition(".")[2].startswith(("weight_ih", "weight_hh"))
-    return name.endswith("weight") or ".weight." in name or is_recurrent
+    return name.endswith(("weight", "weight_orig")) or ".weight." in name or is_recurrent
 
 
 class StepControl:
@@ -44,6 +50,8 @@ class StepControl:
         self.row_counter = RowCounter(model)
         self.cosine: float | None = None
         """That of two successive gradients, from when it is read until beta has followed it."""
+        self._drift = 0.0
+        """The running mean of the cosines."""
         self._earlier: dict[str, Tensor] = {}
         """The norm and a sample of the gradient before a measured step."""
 
@@ -53,10 +61,10 @@ class StepControl:
         exempt = set(no_decay_parameters(self._model, "weights"))
         tables = [layer for layer in layers if isinstance(layer, nn.Embedding | nn.EmbeddingBag)]
         tied = {weight for table in tables for weight in table.parameters()}
-        matrices = {weight for layer in layers for weight in own_matrices(layer)} - tied - exempt
+        matrices = {weight for layer in layers for weight in own_matrices(layer)} - exempt
         weights = {weight for name, weight in self._model.named_parameters() if _is_layer_weight(name)}
-        self.optimizer.matrices = set() if pretrained else set(matrices)
-        self.optimizer.decayed = set() if pretrained else set(weights - exempt)
+        self.optimizer.matrices = set() if pretrained else set(matrices - tied)
+        self.optimizer.decayed = set() if pretrained else set(weights & matrices)
 
     def watch_first_step(self) -> None:
         """Count the rows of the coming step, unless they are known."""
@@ -81,7 +89,7 @@ class StepControl:
 
     def forget_gradients(self) -> None:
         """Drop what was measured at weights that have been discarded."""
-        self._earlier, self.cosine = {}, None
+        self._earlier, self.cosine, self._drift = {}, None, 0.0
 
     def compare_gradient(self, norm: Tensor) -> list[Tensor]:
         """Return the smaller norm of this gradient and the last, and their cosine, which is NaN if it is unknown."""
@@ -99,27 +107,31 @@ class StepControl:
         while math.gcd(stride, 2 * 3 * 5 * 7) > 1:  # or it would hit the same columns in every row
             stride += 1
         parts = [real_view(gradient.flatten()[::stride].resolve_conj()).flatten().to(device) for gradient in gradients]
-        sample = torch.cat([torch.zeros(0, device=device), *parts]).double()
-        return (sample / sample.square().sum().sqrt()).float()
+        sample = torch.cat([torch.zeros(0, device=device), *parts]).float()
+        return sample / sample.square().sum().sqrt()
 
     def adjust_beta(self, step: int, interval: int) -> None:
-        """Follow the last cosine, which stands for `interval` steps."""
-        if self.cosine is not None:
-            share = self.optimizer.lead_share * math.exp(GAIN * interval * (self.cosine - TARGET_COSINE))
-            self.optimizer.lead_share = min(max(share, FLOOR / step), FULL_SHARE)
+        """Let beta and the decay follow the last cosine, which stands for `interval` steps."""
+        if self.cosine is None:
+            return
+        share = self.optimizer.lead_share * math.exp(GAIN * interval * (self.cosine - TARGET_COSINE))
+        self.optimizer.lead_share = min(max(share, FLOOR / step), FULL_SHARE)
+        self._drift += DRIFT_SMOOTHING * (self.cosine - self._drift)
+        noise = min(max(1 - self._drift / FULL_DRIFT, 0.0), 1.0)
+        self.optimizer.decay_factor = noise * self.optimizer.lead_share / FULL_SHARE
         self.cosine = None
 
     # --- state -----------------------------------------------------------------------------------------
 
     def state_dict(self) -> dict[str, Any]:
         """Return this state, and that of the optimizer which belongs to no single parameter."""
-        own = {"rows": self.optimizer.rows, "cosine": self.cosine, "earlier": dict(self._earlier)}
+        own = {"rows": self.optimizer.rows, "cosine": self.cosine, "drift": self._drift, "earlier": dict(self._earlier)}
         return own | self.optimizer.shared_state()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`, after :meth:`assign_roles`."""
         device = next(self._model.parameters()).device
-        self.optimizer.rows, self.cosine = state["rows"], state["cosine"]
+        self.optimizer.rows, self.cosine, self._drift = state["rows"], state["cosine"], state["drift"]
         self._earlier = {name: tensor.to(device, copy=True) for name, tensor in state["earlier"].items()}
         self.optimizer.load_shared_state(state)
         if self.optimizer.rows:

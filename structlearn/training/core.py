@@ -115,6 +115,7 @@ class TrainingCore:
         self.acting: list[StepHook] = []
         self.average: WeightAverage | None = None
         self.rate_control = RateControl()
+        self.rate_control.pretrained = setting.trained
         self.replicas = Replicas(self.model)
         self.cuts = Cuts()
         self.version, self.last_decision = 0, Decision()
@@ -213,6 +214,8 @@ class TrainingCore:
     def _create_sparsifier(self) -> None:
         for method in self.methods:
             if isinstance(method, Sparsity):
+                # Masks that were chosen by gradients would make untrained weights look pretrained.
+                self.rate_control.pretrained = self.setting.keeps(self.model)
                 with attribute_errors_to(method):
                     self.structure = Structure(self.model, self.example_on_device(), ["channels"])
                     self.sparsifier = method.sparsifier(self.structure, self.setting, self._seed)
@@ -251,8 +254,9 @@ class TrainingCore:
 
     def _create_step_hooks(self, optimizer: Optimizer) -> list[StepHook]:
         """Give the methods new step hooks, and return all hooks in the order of their calls."""
+        setting = replace(self.setting, trained=self.rate_control.pretrained)
         self.acting, hooks = create_step_hooks(
-            self.model, self.methods, self.setting, self.sparsifier, self.replicas.in_step
+            self.model, self.methods, setting, self.sparsifier, self.replicas.in_step
         )
         for hook in self.acting:
             hook.bind(optimizer)
@@ -270,6 +274,7 @@ class TrainingCore:
         with self._copyable():
             # Weights from a checkpoint before the first step are masked already.
             if self.sparsifier is not None and not self.sparsifier.masks.are_applied():
+                self.rate_control.pretrained = self.setting.keeps(self.model)
                 self._choose_masks_again(self.sparsifier)
             # With an exchange, a rank cannot tell here what the others have loaded, and all must cut alike.
             if isinstance(self.pruner, BudgetPruner) and self.unit_removal is not None and self.replicas.replicated:

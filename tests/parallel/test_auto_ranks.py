@@ -58,7 +58,11 @@ def sync_equals_one_rank(comm, folder):
     one = Run(folder / "one", epochs=1, model=model, data=SMALL["data"] | {"batch_size": 32}).train()
     assert two.epochs["lr"] == pytest.approx(one.epochs["lr"], rel=1e-4)
     assert RULE == 2 or one.epochs["lr"][0] < 0.01  # it was measured, and is not the upper limit
-    torch.testing.assert_close(two.answer.state_dict(), one.answer.state_dict(), rtol=1e-3, atol=1e-4)
+    # Three pixels are constant. With matrix steps, rounding decides how their weights divide a sum.
+    images, _ = next(iter(one.parts.loader.epoch_batches(0)))
+    torch.testing.assert_close(two.answer(images.cpu()), one.answer(images.cpu()), rtol=0, atol=5e-3)
+    if RULE == 1:
+        torch.testing.assert_close(two.answer.state_dict(), one.answer.state_dict(), rtol=1e-3, atol=1e-4)
 
 
 def local_sgd_equals_the_package(comm, folder):

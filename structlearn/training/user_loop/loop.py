@@ -238,7 +238,7 @@ class UserLoop:
         if since_prepare:
             core.adopt_initial_weights()
             self.record_inputs()
-        if since_begin:
+        if since_begin or (since_prepare and core.sparsifier is not None):
             self._inspect_weights(core.active_optimizer)
 
     def _inspect_weights(self, optimizer: Optimizer) -> None:

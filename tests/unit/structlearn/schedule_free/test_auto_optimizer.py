@@ -11,6 +11,7 @@ from torch.utils.checkpoint import checkpoint
 import structlearn
 from structlearn import methods as m
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state
+from structlearn.schedule_free.rate_probe import RateProbe
 
 INPUTS = torch.randn(16, 32, 6, generator=torch.Generator().manual_seed(0))
 CLASSES = INPUTS[..., :3].argmax(-1)
@@ -51,17 +52,16 @@ def test_steps_equal_the_three_sequences_while_beta_changes(is_matrix):
     optimizer = m.auto(weight_decay=0.5).optimizer([weight])
     optimizer.scale, optimizer.rows, optimizer.matrices = 0.1, 1000, {weight} if is_matrix else set()
     x = z = weight.detach().clone()
-    squares = usual = 0
+    squares, peak, beta = 0, 0, 0.95 if is_matrix else 0.99
     for t in range(1, 61):
         optimizer.lead_share = share = 0.1 if t < 30 else 0.03
         weight.grad = torch.randn(4, dtype=torch.float64).diag() * (1000 if t == 20 else 1)
         optimizer.step()
         norm = float(weight.grad.norm())
-        usual = usual or norm
-        gradient = weight.grad * min(1, 3 * usual / norm) / usual
-        usual = (0.95 * usual**2 + 0.05 * min(norm, 3 * usual) ** 2) ** 0.5
-        squares = 0.95 * squares + 0.05 * gradient**2
-        z = z - 0.1 * min(1, t / 40) * (0.5 * z + gradient / ((squares / (1 - 0.95**t)).sqrt() + 1e-8))
+        peak = max(min(norm, 2 * (peak or norm)), (1 - 2 / t) * peak)
+        gradient = weight.grad / max(norm, peak)
+        squares = beta * squares + (1 - beta) * gradient**2
+        z = z - 0.1 * min(1, t / 40) * (0.5 * z + gradient / ((squares / (1 - beta**t)).sqrt() + 1e-8))
         weights = [(earlier * min(earlier, 40)) ** 2 for earlier in range(1, t + 1)]
         x = x.lerp(z, 0.5 if t == 1 else weights[-1] / sum(weights))
     torch.testing.assert_close(weight.detach() - optimizer.lead(weight), x)
@@ -92,6 +92,36 @@ def test_beta_rises_only_in_a_fit_without_noise_which_then_gets_precise():
     assert run.active_optimizer.lead_share < 0.02
     assert losses[1] < losses[0] / 10
     assert train(started(), range(100)).active_optimizer.lead_share == pytest.approx(0.1, rel=0.1)
+
+
+def test_a_class_that_one_batch_in_thirty_has_is_not_clipped_away():
+    run = started()
+    for number in range(900):
+        classes = torch.zeros(4, dtype=torch.int64)
+        classes[0] = number % 30 == 0
+        step(run, cross_entropy(run.model(torch.ones(4, 6)), classes))
+    assert run.export_model()(torch.ones(6)).softmax(0)[1].item() == pytest.approx(1 / 120, rel=0.5)
+
+
+def test_the_default_decay_fades_while_the_gradients_agree():
+    run = started()
+    for number in range(20):
+        step(run, (run.model(INPUTS[number % 16]) - 1000).square().mean())
+    assert run.active_optimizer.decay_factor == 0
+
+
+def test_an_embedding_that_is_not_tied_does_not_decay():
+    run = started(model=nn.Sequential(nn.Embedding(9, 8), nn.Linear(8, 3)))
+    assert run.active_optimizer.decayed == {run.model[1].weight}
+
+
+def test_masks_do_not_make_a_model_look_pretrained():
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(200, 128), nn.ReLU(), nn.Linear(128, 3))
+    inputs = torch.rand(32, 200) * torch.rand(200) ** 4
+    run = started(m.auto(), m.snip(share=0.95), model=model, example=inputs, batches=[(inputs, CLASSES[0])])
+    assert RateProbe.from_model(run.model, pretrained=None).pretrained
+    assert not run.rate_control.probe.pretrained
 
 
 class Mixed(nn.Module):
@@ -135,6 +165,7 @@ def test_embeddings_and_pretrained_models_take_no_matrix_steps(trained, names):
     ("layer", "shape", "rows"),
     [
         (lambda: nn.Linear(6, 3), (4, 5, 6), 20),
+        (lambda: nn.utils.parametrizations.weight_norm(nn.Linear(6, 30)), (4, 6), 4),
         (lambda: nn.Conv2d(3, 4, 3), (2, 3, 7, 7), 50),
         (lambda: nn.TransformerEncoderLayer(8, 2, 16), (5, 3, 8), 15),
     ],

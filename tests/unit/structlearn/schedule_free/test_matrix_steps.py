@@ -16,7 +16,7 @@ def directions_of(gradients, blocks):
     for of_step in gradients:
         for weight, gradient in zip(weights, of_step, strict=True):
             weight.grad = gradient
-        found.append(torch.stack(stack.directions(squares, torch.tensor(1.0), 0.95, SingleReplica())))
+        found.append(torch.stack(stack.directions(squares, torch.tensor(1.0), SingleReplica())))
     return stack, torch.stack(found)
 
 
