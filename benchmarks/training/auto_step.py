@@ -2,16 +2,12 @@
 
     python -m benchmarks.training.auto_step [--rounds 9] [--only MLP]
 
-One core, one thread. `auto`'s step counter is set past the steps in which it chooses its rate. From then on it measures
-the gradient every 16 steps, and copies the weights every 64, so the sides take turns after 64 steps. BERT's take turns
-after each step; its measurements and copies are timed alone, and their share is added.
-
-The probe is the more frequent measurement in the first 200 steps. It takes no training steps of its own. Its cost is
-that of all its measurements and copies, in plain steps. With ``--only`` no file is written.
+One core, one thread. `auto` first takes 192 steps. From then on it renews its bases and copies the weights every 64
+steps, so the sides take turns after that many. BERT counts as pretrained and has no bases; its turns are single steps,
+whose median leaves out the copies. With ``--only`` no file is written.
 """
 
 import copy
-import statistics
 import time
 from collections.abc import Callable
 from functools import partial
@@ -26,11 +22,8 @@ from transformers import BertConfig, BertForSequenceClassification, GPT2Config, 
 import structlearn
 from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn import methods, models
-from structlearn.schedule_free.auto_rate import CHECK_EVERY, PROBE_EVERY, SNAPSHOT_EVERY, AutoRate
-from structlearn.schedule_free.rate_probe import PROBE_STEPS
+from structlearn.schedule_free.auto_rate import SNAPSHOT_EVERY
 
-STEADY = (PROBE_STEPS // SNAPSHOT_EVERY + 1) * SNAPSHOT_EVERY
-"""The first step with a copy after the probe."""
 Batch = tuple[Tensor, Tensor] | dict[str, Tensor]
 
 
@@ -41,6 +34,7 @@ class Case(NamedTuple):
     model: Callable[[], nn.Module]
     batch: Callable[[], Batch]
     steps: int = SNAPSHOT_EVERY
+    pretrained: bool = False
 
 
 def cnn() -> nn.Module:
@@ -80,7 +74,7 @@ CASES = {
     ),
     "CNN": Case("CNN of four layers with BatchNorm, batch 32", cnn, partial(images, 32, 3, 32, 32)),
     "GPT": Case("GPT of two layers of width 64, batch 8 x 64 tokens", gpt, characters),
-    "BERT": Case("BERT of MiniLM's size, batch 16 x 64 tokens", bert, sentences, steps=1),
+    "BERT": Case("BERT of MiniLM's size, batch 16 x 64 tokens", bert, sentences, steps=1, pretrained=True),
 }  # fmt: skip
 
 
@@ -109,43 +103,19 @@ def plain_loss(outputs: Any, targets: Tensor | None = None) -> Tensor:
     return outputs.loss if targets is None else cross_entropy(outputs, targets)
 
 
-def hook_seconds(hook: AutoRate, step: int) -> float:
-    """Return the median time that `auto` spends around the optimizer's update in the step with this number."""
-    seconds = []
-    for _ in range(5):
-        hook.steps, start = step - 1, time.perf_counter()
-        hook.regularise()
-        hook.after_step(hook.optimizer)
-        seconds.append(time.perf_counter() - start)
-    return statistics.median(seconds)
-
-
 def row(case: Case, rounds: int) -> str:
     torch.manual_seed(0)
     model, batches = case.model().train(), [case.batch() for _ in range(SNAPSHOT_EVERY)]
-    run = structlearn.prepare(copy.deepcopy(model), methods.auto(), inplace=True)
+    run = structlearn.prepare(copy.deepcopy(model), methods.auto(), inplace=True, trained=case.pretrained)
     ours = Loop(run.model, run.loss, run.optimizer(), batches)
     plain = Loop(model, plain_loss, torch.optim.AdamW(model.parameters(), fused=True), batches)
-    (hook,) = (each for each in run.acting if isinstance(each, AutoRate))
-    for loop in (ours, plain):
-        loop.train(2)
-
-    def auto_turn() -> float:
-        hook.steps = STEADY
-        return ours.train(case.steps)
-
-    found = interleave({"plain": partial(plain.train, case.steps), "auto": auto_turn}, rounds)
-    measuring = hook_seconds(hook, STEADY + CHECK_EVERY)
-    copying = hook_seconds(hook, STEADY) - measuring
-    assert not hook.health.diverged
-    assert not hook.health.recoveries
-    if case.steps < CHECK_EVERY:
-        found["auto"] = [each + measuring / CHECK_EVERY + copying / SNAPSHOT_EVERY for each in found["auto"]]
-    probe = PROBE_STEPS // PROBE_EVERY * measuring + PROBE_STEPS // SNAPSHOT_EVERY * copying
-    steps = probe / statistics.median(found["plain"])
+    plain.train(2)
+    ours.train(3 * case.steps)
+    found = interleave({"plain": partial(plain.train, case.steps), "auto": partial(ours.train, case.steps)}, rounds)
+    assert not run.rate_control.recoveries
     milliseconds = [format_median([1e3 * each for each in seconds]) for seconds in found.values()]
     ratio = format_ratio(found["auto"], found["plain"])
-    return f"| {case.title} | {' | '.join(milliseconds)} | {ratio} | {steps:.1f} | {100 * steps / PROBE_STEPS:.1f} % |"
+    return f"| {case.title} | {' | '.join(milliseconds)} | {ratio} |"
 
 
 def main() -> None:
@@ -155,8 +125,8 @@ def main() -> None:
     pin_to_one_core()
     torch.set_flush_denormal(True)
     lines = [
-        f"| model | fused AdamW, ms | auto, ms | ratio | the probe, in plain steps | over {PROBE_STEPS} plain steps |",
-        "|---|---|---|---|---|---|",
+        "| model | fused AdamW, ms | auto, ms | ratio |",
+        "|---|---|---|---|",
         *(row(CASES[name], given.rounds) for name in given.only or CASES),
     ]
     if given.only:

@@ -199,7 +199,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     @contextmanager
     def _clipping_after_measurement(self) -> Iterator[None]:
-        """Apply `max_grad_norm` inside the optimizer's step, because `auto` needs the gradient before clipping."""
+        """Apply `max_grad_norm` inside the optimizer's step, because `auto` measures the unclipped gradient."""
         limit = self.args.max_grad_norm
         if not self.run.rate_control.chooses_lr or not limit or limit < 0:
             yield

@@ -58,8 +58,8 @@ def choose_blocks(shape: Sequence[int], rows: float) -> dict[int, int]:
 
 
 def _is_refreshed(step: int) -> bool:
-    """Return whether a step renews the bases: two to four times whenever the steps double, then at a fixed interval."""
-    interval = 2 ** max(1, step.bit_length() - 2)
+    """Return whether a step renews the bases: twice whenever the steps double, then at a fixed interval."""
+    interval: int = 2 ** max(1, step.bit_length() - 2)
     return step % min(interval, MAX_REFRESH_INTERVAL) == 0
 
 

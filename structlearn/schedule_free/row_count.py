@@ -49,7 +49,7 @@ class RowCounter(ModelHooks):
         return [layer.register_forward_hook(hook) for layer in layers if _applied_matrices(layer)]
 
     def _is_needed(self) -> bool:
-        if torch.compiler.is_compiling() or torch.jit.is_tracing():
+        if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined, no-untyped-call]
             return False
         return self.is_active and torch.is_grad_enabled()
 
