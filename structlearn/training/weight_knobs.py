@@ -73,11 +73,13 @@ def _weighted_squares(optimizer: Optimizer, group: Mapping[str, Any]) -> list[Te
     terms = []
     for parameter in group["params"]:
         state = optimizer.state.get(parameter)
-        if state:
-            # `auto`'s matrix steps count no step here, because their squares need no bias correction.
-            correction = (1 - group["betas"][1] ** state["step"]).where(state["step"] > 0, 1.0)
-            weighted = state["exp_avg_sq"].abs().float().sqrt() * parameter.abs().float().square()
-            terms.append(unit * weighted.sum() / correction.sqrt())
+        if not state:
+            continue
+        squares, weights = state["exp_avg_sq"].abs().float(), parameter.abs().float().square()
+        of_adam = (squares.sqrt() * weights).sum() / (1 - group["betas"][1] ** state["step"].clamp(min=1)).sqrt()
+        # `auto`'s matrix steps count no step here. Their squares are in another basis, which keeps only their mean.
+        of_matrix = (squares.mean().sqrt() * weights).sum()
+        terms.append(unit * torch.where(state["step"].to(squares.device) > 0, of_adam, of_matrix))
     return terms
 
 

@@ -26,7 +26,6 @@ DIGITS = {
 NAMED_WAITS = {
     "DelayedFlags.seen (event)": lambda steps: steps,  # Alrao
     "DelayedRead.read (event)": lambda steps: steps / 4 + 4,  # auto; the steps after pauses are not among `steps`
-    "RankProcesses.total": lambda _: 2,  # auto's first losses, to the host and back
     "_sign_tables": lambda _: 2,
     "InMemoryLoader.epoch_batches": lambda _: 4,  # a new pass over the data
 }

@@ -14,7 +14,7 @@ from devices import DEVICE
 from structlearn.hpc.exchange import push_sum
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec
 from structlearn.schedule_free.auto_rate import BACKOFF
-from structlearn.schedule_free.rate_probe import MAX_RATE
+from structlearn.schedule_free.rate_rule import HIGHEST_RATE
 
 ROOT = Path(__file__).parents[2]
 MORTAL = ROOT / "tests" / "support" / "mortal.py"
@@ -144,7 +144,7 @@ def test_auto_recovers_before_and_after_the_loss_of_a_rank(ranks, tmp_path):
     _, tables = told(done, run_dir)
     assert tables["lost"]["rank"] == [2]
     assert all(0 < each < 10 for each in tables["epochs"]["train_loss"])
-    assert tables["epochs"]["lr"][-1] < 1.01 * MAX_RATE / BACKOFF**2
+    assert tables["epochs"]["lr"][-1] < 1.01 * HIGHEST_RATE / BACKOFF**2
     assert tables["epochs"]["test_loss"][-1] < tables["epochs"]["test_loss"][2]
 
 

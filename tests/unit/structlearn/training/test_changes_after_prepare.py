@@ -98,7 +98,7 @@ def test_a_script_that_adds_its_group_again_before_the_load_resumes_exactly():
 
 
 def test_auto_chooses_its_rate_again_for_an_unfrozen_trunk_and_keeps_the_initial_loss():
-    run = train(started(m.auto(), model=network(frozen=True, width=1024)), range(20))
+    run = train(started(m.auto(rule=1), model=network(frozen=True, width=1024)), range(20))
     probe = copy.copy(run.acting[0].probe)
     unfreeze(run)
     train(run, range(20, 40))
