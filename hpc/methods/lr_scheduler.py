@@ -101,7 +101,9 @@ class CustomScheduler:
 
     def set_momentum(self, optimizer: Optimizer) -> None:
         """Give all groups the scheduler's current momentum, or first beta, if it cycles that as OneCycleLR does."""
-        for group in optimizer.param_groups if self._sets_momentum else ():
+        if not self._sets_momentum:
+            return
+        for group in optimizer.param_groups:
             if "betas" in group:
                 group["betas"] = (_momentum(self._group), *group["betas"][1:])
             elif "momentum" in group:

@@ -249,14 +249,16 @@ class Replica(UserLoop):
 
 def broadcast_tensors(tensors: Iterable[Tensor], comm: Communicator, label: str, root: int = 0) -> None:
     """Overwrite dense tensors with those of one rank. They pass through the host one at a time. Collective."""
-    for each in tensors if comm.size > 1 else ():
-        if each.layout != torch.strided or not each.numel():
+    if comm.size == 1:
+        return
+    for tensor in tensors:
+        if tensor.layout != torch.strided or not tensor.numel():
             continue
-        own = each.detach().to("cpu").resolve_conj().contiguous()
+        own = tensor.detach().to("cpu").resolve_conj().contiguous()
         message = own.clone()
         comm.broadcast_(as_bytes(message), label, root)
         if not torch.equal(as_bytes(message), as_bytes(own)):  # a constant may be expanded, and cannot be written
-            each.detach().copy_(message)
+            tensor.detach().copy_(message)
 
 
 def broadcast_model(model: nn.Module, comm: Communicator) -> None:
