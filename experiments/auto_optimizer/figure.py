@@ -41,7 +41,7 @@ class Result(NamedTuple):
 
 
 Results = dict[str, dict[str, Result]]
-"""By task and side. Sides without runs are missing."""
+"""The results by task and side. Sides without runs are missing."""
 
 
 def summarize(task: Task, runs: pd.DataFrame) -> Result:

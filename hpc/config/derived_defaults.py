@@ -73,7 +73,7 @@ MAX_HEADER_BYTES: Final = 100_000_000
 """Limit of the format safetensors."""
 _VGG_POSITIONS: Final = 49
 _MOBILENET_V2_CONVOLUTIONS: Final = 53
-"""Those of the form for ImageNet, with a head of `pooling: weldon`. The other form also projects its shortcuts."""
+"""The convolutions of ImageNet's form, with a head of `pooling: weldon`. The other also projects its shortcuts."""
 _FIRST_KERNELS: Final = {"alexnet": 11, "densenet121": 7, "googlenet": 7, "resnet18": 7, "resnet50": 7}
 """Side of the first convolution's filters in the form for ImageNet."""
 

@@ -15,7 +15,7 @@ RELATIVE_RATE: Final = 1.0
 WIDTH_RATE: Final = 0.125
 HIGHEST_RATE: Final = 0.015
 PRETRAINED_RATE: Final = 0.003
-"""Relative to the typical weight."""
+"""The rate of a pretrained model, relative to the typical weight."""
 BATCH_NORM_FACTOR: Final = 10.0
 """A pretrained model with BatchNorm bears a higher rate, because that undoes what a step does to the activations."""
 WARMUP_SPAN: Final = 200

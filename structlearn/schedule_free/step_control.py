@@ -49,7 +49,7 @@ class StepControl:
         self._model, self.optimizer = model, optimizer
         self.row_counter = RowCounter(model)
         self.cosine: float | None = None
-        """That of two successive gradients, from when it is read until beta has followed it."""
+        """The cosine of two successive gradients, from when it is read until beta has followed it."""
         self._drift = 0.0
         """The running mean of the cosines."""
         self._earlier: dict[str, Tensor] = {}
