@@ -1,6 +1,6 @@
 """The learning rate of `auto`, from a model's initial weights alone. `methods.auto` states the rule.
 
-A step moves each weight by about the rate, whatever the scale of the loss. So the rate is a fraction of the typical
+A step moves each weight by about the rate, whatever the scale of the loss. So the rate is at most the typical
 weight. A whitened step changes a layer's outputs by the rate times the root of its width, which bounds it too.
 """
 
@@ -11,7 +11,6 @@ from typing import Final
 
 from structlearn.schedule_free.rate_probe import NEW_LAYER_FACTOR, RateProbe
 
-RELATIVE_RATE: Final = 1.0
 WIDTH_RATE: Final = 0.125
 HIGHEST_RATE: Final = 0.015
 PRETRAINED_RATE: Final = 0.003
@@ -27,7 +26,7 @@ DECAY_STEPS: Final = 1000
 
 def choose_rates(probe: RateProbe, step: int) -> tuple[float, float]:
     """Return the rate after `step` steps, without the warm-up, and the factor for a pretrained model's new layers."""
-    from_scratch = min(RELATIVE_RATE * probe.weight_scale, WIDTH_RATE / math.sqrt(probe.width), HIGHEST_RATE)
+    from_scratch = min(probe.weight_scale, WIDTH_RATE / math.sqrt(probe.width), HIGHEST_RATE)
     rate = from_scratch
     if probe.pretrained:
         factor = BATCH_NORM_FACTOR if probe.is_batch_normalized else 1.0
