@@ -3,7 +3,7 @@
 A long axis is split into blocks with a basis each, so time and memory are proportional to the number of weights. A
 stale basis is harmless: at worst the step is as good as Adam's.
 
-Rejected: Muon, which gains no more in a step and takes about five times the matrix products; and Shampoo's inverse
+Rejected: Muon, which takes several times the matrix products; and Shampoo's inverse
 roots, which need an eigendecomposition that waits for the device.
 """
 
