@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from structlearn.jobs.ranks.python_api import train as train
     from structlearn.training import Training as Training
     from structlearn.training import prepare as prepare
+    from structlearn.training.one_line import optimizer as optimizer
 
 __version__ = "0.1.0"
 """Version of the package."""
@@ -43,6 +44,7 @@ __all__ = [
     "job",
     "load_pruned",
     "methods",
+    "optimizer",
     "predict",
     "prepare",
     "save_pruned",
@@ -60,6 +62,7 @@ _LAZY_IMPORTS: Final = {
     "evaluate": "hpc.trained.score_samples",
     "job": "hpc.script.job",
     "load_pruned": "hpc.trained.pruned_folder",
+    "optimizer": "training.one_line",
     "predict": "hpc.trained.predictions",
     "prepare": "training",
     "save_pruned": "hpc.trained.pruned_folder",
