@@ -29,7 +29,7 @@ PACKAGES: Final = {
 """The title of each package that has a page."""
 TOP_LEVEL: Final = {
     "runs": ("train", "evaluate", "predict", "ConfigError", "RunError"),
-    "prepare": ("prepare", "Training", "DistributedTraining", "save_pruned", "load_pruned"),
+    "prepare": ("optimizer", "prepare", "Training", "DistributedTraining", "save_pruned", "load_pruned"),
     "scripts": ("job", "Job"),
     "extending": ("Callback", "CallbackContext"),
 }
