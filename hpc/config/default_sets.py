@@ -116,6 +116,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
     9: (
         Changed("optimizer.rule", before=1, names=("auto",)),
         Changed("optimizer.weight_decay", before=0.0, names=("auto",)),
+        Changed("exchange.tau", before=None, names=("persyn",)),
     ),
 }
 """What each set changed from the one before."""

@@ -1,8 +1,9 @@
 """The `local_sgd` and `gossip` methods: ranks train their own copies of a model, and exchange weights now and then."""
 
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, Strict
+from pydantic import Field, Strict, model_validator
+from pydantic_core import ArgsKwargs
 
 from structlearn.methods.facts import Context, MethodFacts, OptionProblems
 from structlearn.methods.method import Method
@@ -44,6 +45,26 @@ class ExchangeMethod(ExchangeOptions, Method):
     compress: Compression = "none"
     with_compression: ClassVar[dict[str, tuple[object, ...]]] = {"momentum": ("keep",)}
     """The options that `compress` restricts, with the values that it allows."""
+    frequency_options: ClassVar[tuple[str, ...]]
+    """The options that say how often weights are sent. If the first is 1, that is after every step."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _complete_without_frequency(cls, values: Any) -> Any:
+        """Send signs after every step, unless a frequency is given.
+
+        In experiments/compressed_exchange, on 4 ranks with AdamW, local SGD then keeps 91 % of what sync gains over one
+        rank, and gossip 79 %, for a thirtieth of its bytes. Rare exact messages of as many bytes keep 34 and 20 %.
+        """
+        given = (values.kwargs or {}) if isinstance(values, ArgsKwargs) else values
+        if not isinstance(given, dict) or given.keys() & cls.frequency_options:
+            return values
+        if given.get("outer_lr", 1) != 1 or given.get("outer_momentum"):  # no experiment supports a default there
+            return values
+        completed = given | {cls.frequency_options[0]: 1}
+        if all(given[option] in allowed for option, allowed in cls.with_compression.items() if option in given):
+            completed.setdefault("compress", "sign")
+        return ArgsKwargs(values.args, completed) if isinstance(values, ArgsKwargs) else completed
 
     @property
     def has_anchor(self) -> bool:
@@ -89,7 +110,9 @@ class local_sgd(ExchangeMethod):
 
     name: Literal["persyn"] = "persyn"
     tau: Count | None = None
-    """Steps between two averagings; give this or `rate`."""
+    """Steps between two averagings; give this or `rate`. If both are left out, it is 1, and `compress` defaults to
+    `sign` where the other options allow that. An outer step has no default.
+    """
     rate: Annotated[float, Strict(), Field(gt=0, le=1)] | None = None
     """Fraction of the steps after which weights are averaged, evenly spread: 0.4 is after steps 3, 5, 8, 10, ..."""
     momentum: Literal["keep", "mix", "reset"] = "keep"
@@ -112,6 +135,8 @@ class local_sgd(ExchangeMethod):
     """Learning rate of the outer step, which applies the ranks' mean change. DiLoCo (Douillard et al. 2023) has 0.7."""
     outer_momentum: Annotated[float, Strict(), Field(ge=0, lt=1)] = 0.0
     """Nesterov momentum of the outer step. DiLoCo has 0.9, with a `tau` in the hundreds."""
+
+    frequency_options = ("tau", "rate")
 
     @property
     def has_outer_step(self) -> bool:
@@ -168,8 +193,10 @@ class gossip(ExchangeMethod, AsynchronousOptions):
     """
 
     name: Literal["gossip"] = "gossip"
-    rho: Annotated[float, Strict(), Field(gt=0, le=1)]
-    """Probability that a rank sends its weights after a step."""
+    rho: Annotated[float, Strict(), Field(gt=0, le=1)] = 1.0
+    """Probability that a rank sends its weights after a step. If it is left out, `compress` defaults to `sign` where
+    the other options allow that.
+    """
     peers: Literal["uniform", "ring", "exponential", "matrix"] = "uniform"
     """Receiver of a rank's weights. uniform: any other rank; ring: the next rank; exponential: the ranks at distance 1,
     2, 4, ... in turn; matrix: as `matrix` says.
@@ -200,6 +227,7 @@ class gossip(ExchangeMethod, AsynchronousOptions):
     has up to four neighbors, or two with `peers: ring`.
     """
 
+    frequency_options = ("rho",)
     with_compression = ExchangeMethod.with_compression | {
         "payload": ("float32",),
         "slices": (1,),

@@ -41,7 +41,7 @@ CONFIGURATION: Final = [
     command("a share above 1", "train --data.validation 1.5", "data.validation: got 1.5", "less than 1"),
     config("a word where a section belongs", "model: mlp", "model: got 'mlp'", "write model: {name: mlp}"),
     config("a list where a section belongs", "compute: [cpu]", "compute: got ['cpu']", "device"),
-    config("a section without a key that it needs", "exchange: {name: persyn}", "exchange.tau: missing", "persyn"),
+    config("a section without a key that it needs", "exchange: {name: easgd}", "exchange.tau: missing", "easgd"),
     config(
         "a regulariser that the network has no place for",
         "model: {name: mlp, activation: tanh}\nregularizers: [{name: shade}]",

@@ -59,7 +59,7 @@ def test_the_state_of_a_finished_training_continues_from_its_result():
 @pytest.mark.parametrize(
     ("methods", "options", "message"),
     [
-        ([m.local_sgd()], {}, "local_sgd: tau: missing; local_sgd needs it, or rate"),
+        ([m.local_sgd(outer_lr=0.7)], {}, "local_sgd: tau: missing; local_sgd needs it, or rate"),
         ([m.gossip(rho=0.5, peers="matrix")], {}, "gossip: matrix: got None, with peers='matrix'"),
         ([m.gossip(rho=0.5), m.local_sgd(tau=2)], {}, "says how ranks share their weights; take one"),
         ([m.local_sgd(tau=2)], {"deadline_s": 0}, "deadline_s: got 0"),
