@@ -24,7 +24,7 @@ import json
 import logging
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from importlib import import_module
@@ -51,6 +51,7 @@ from structlearn.hpc.trained.transformers_folder import (
     presents_as_transformer,
 )
 from structlearn.rebuild.pruned_shape import PrunedShape, all_tensors, describe_shape, restore_pruned, tied_names
+from structlearn.rebuild.pruned_state import load_pruned_state
 from structlearn.rebuild.stock_model import reference_outputs, stock_model
 from structlearn.rebuild.transformers_models import building_quietly, dtype_key, is_transformers_model, uncut_config
 from structlearn.scala import Scaled
@@ -60,6 +61,8 @@ from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.training import Training
+from structlearn.training.user_loop.given_model import as_one_model
+from structlearn.training.user_loop.handover import resizing
 
 PRUNED_FILE: Final = "pruned.safetensors"
 """Not the name that ``from_pretrained`` looks for, so that it fails at once."""
@@ -227,23 +230,34 @@ def describe_pruned(model: Any) -> str:
     return json.dumps(about)
 
 
-def load_pruned(folder: str | os.PathLike[str], model: ModelSource | None = None) -> nn.Module:
+def load_pruned(
+    folder: str | os.PathLike[str] | Mapping[str, Any],
+    model: ModelSource | None = None,
+    *,
+    example: Example | None = None,
+) -> nn.Module:
     """Load a model that :func:`save_pruned` or ``structlearn export`` has saved, in evaluation mode.
+
+    It also takes the `state_dict` of a model that was pruned in your own loop, and then leaves the mode as it is.
 
     No code is run that the folder names: it can only choose among the classes of transformers, and lower the sizes
     that a model has. A configuration is refused if it has more than 2000 layers, or would take far more memory than
     its weights. The model gets the saved dtypes and tied weights.
 
     Args:
-        folder: The folder, or a safetensors file.
+        folder: The folder, a safetensors file, or a state dict.
         model: The model as it was built before pruning, or a class or function that builds it without arguments. It is
             pruned in place; for a folder that ``from_pretrained`` loads, a new model of its class is returned.
             A class of transformers needs none.
+        example: A batch. A state dict that went through safetensors or was built anew needs one if the model has sizes
+            that its weights do not show, such as a number of heads. A model of transformers needs none.
 
     Raises:
         FileNotFoundError: there is no saved model.
         ValueError: the files are damaged, or do not fit the model. That is then not changed.
     """
+    if isinstance(folder, Mapping):
+        return _load_state(folder, model, example)
     folder = Path(folder)
     paths = [each for each in (folder, folder / PRUNED_FILE, folder / STOCK_FILE) if each.is_file()]
     if not paths:
@@ -252,9 +266,7 @@ def load_pruned(folder: str | os.PathLike[str], model: ModelSource | None = None
         raise ValueError(f"{folder} holds two models, {PRUNED_FILE} and {STOCK_FILE}; give the path of one")
     about, state = _read(path := paths[0])
     if not about:
-        if path.name != STOCK_FILE or not path.with_name(CONFIG_FILE).is_file():
-            raise ValueError(f"{path} does not describe a pruned model; write it with structlearn.save_pruned")
-        return _load_stock(path.parent, model)
+        return _load_undescribed(path, model, example)
     try:
         shape = TypeAdapter(PrunedShape).validate_python(about.get("shape"))
     except ValidationError as error:
@@ -273,6 +285,34 @@ def load_pruned(folder: str | os.PathLike[str], model: ModelSource | None = None
         generation.pop("_from_model_config", None)  # transformers 4 would look for a hash that from_dict does not set
         built.generation_config = import_module("transformers").GenerationConfig.from_dict(generation)
     return built.eval()
+
+
+def _load_undescribed(path: Path, model: ModelSource | None, example: Example | None) -> nn.Module:
+    """Load a file of ``save_pretrained``, or one to which a script has written a pruned state dict."""
+    try:
+        if path.name == STOCK_FILE and path.with_name(CONFIG_FILE).is_file():
+            return _load_stock(path.parent, model)
+        problem = f"{path} does not describe a pruned model; write it with structlearn.save_pruned"
+    except ValueError as error:
+        problem = str(error)
+    if model is None or (isinstance(model, type) and hasattr(model, "config_class")):
+        raise ValueError(f"{problem}. For a pruned state dict, give the unpruned model: load_pruned(path, model)")
+    try:
+        return _load_state(read_safetensors(path)[0], model, example).eval()
+    except ValueError as error:
+        raise ValueError(f"{problem}. As a state dict: {error}") from None
+
+
+def _load_state(state: Mapping[str, Any], model: ModelSource | None, example: Example | None) -> nn.Module:
+    if model is None:
+        raise ValueError("a state dict needs the model as it was built before pruning: load_pruned(state_dict, model)")
+    built = _as_module(model)
+    inner = as_one_model(built)
+    try:
+        load_pruned_state(inner, state, example, resizing)
+    except ValueError as error:
+        raise ValueError(f"this {type(inner).__name__} cannot take the pruned weights: {error}") from None
+    return built
 
 
 def _as_module(model: ModelSource) -> nn.Module:

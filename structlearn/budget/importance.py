@@ -105,6 +105,8 @@ class BudgetPruner(StepPruner):
             trained from scratch ends no better for it.
     """
 
+    can_move = True
+
     def __init__(self, limit: SizeLimit, schedule: CutSchedule, *, merges: bool = False) -> None:
         super().__init__(limit, schedule)
         self.merges = merges
@@ -127,6 +129,11 @@ class BudgetPruner(StepPruner):
         """Advance the schedule, and discount what was gathered; a new size starts afresh."""
         self._taylor.gathered *= MEMORY if proposal["reached"] == self.progress.reached else 0.0
         return super().accept(proposal)
+
+    def follow_move(self) -> None:
+        """Gather on the model's new device."""
+        gathered, self._taylor = self._taylor.gathered, TaylorImportance(self.structure)
+        self._taylor.load(gathered)
 
     def _after_cut(self, cut: Cut) -> None:
         self._taylor.follow(cut.plan)

@@ -109,13 +109,15 @@ class Flops(Count):
     """
 
     def __init__(self, structure: Structure, pruned_copy: PrunedCopy, example: Example) -> None:
-        self._example = example
+        self._example, self._dtype = example, next(structure.model.parameters()).dtype
         super().__init__(structure, pruned_copy, CostModel(structure, *flop_terms(structure.model, example)))
         if not self.full:
             raise ValueError("it has no matrix product or convolution, so no FLOPs are counted; limit its parameters")
 
     def size(self, model: nn.Module) -> float:
         """Count the FLOPs."""
+        if next(self._structure.model.parameters()).dtype != self._dtype:  # it was cast, and the example was not
+            model = model.to(self._dtype)
         return count_flops(model, place_example(model, self._example))
 
 

@@ -15,8 +15,10 @@ from structlearn.budget.latency import Latency
 from structlearn.budget.measures import Flops, Measure, Parameters
 from structlearn.budget.shapes import Shapes, ShapeSearch
 from structlearn.interfaces.replicas import Replicas
+from structlearn.rebuild.pruned_shape import restore_uncut
 from structlearn.structure import Plan
 from structlearn.structure.channel_tracing import OUTPUT_REASON
+from structlearn.structure.uncut_sizes import was_cut
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed
 from structlearn.torch_utils.example_inputs import place_arguments
 from structlearn.torch_utils.model_copy import copy_model
@@ -59,6 +61,7 @@ class SizeLimit:
         pruned_copy: Makes the models that are measured, if the exported model differs from the one that is trained.
         uniform: Whether all layers keep one shape (:class:`~structlearn.budget.shapes.Shapes`).
         ranks: The ranks that create it together; by default those of torch.distributed.
+        of_uncut: Whether fractions refer to the model as it was built, even if it has been pruned before.
 
     Attributes:
         limits: The sizes in the measure's unit.
@@ -78,6 +81,7 @@ class SizeLimit:
         pruned_copy: PrunedCopy | None = None,
         uniform: bool = False,
         ranks: Collectives | None = None,
+        of_uncut: bool = False,
     ) -> None:
         ranks = ranks or Replicas(structure.model)
         self.structure, self.sizes, self._multiple = structure, list(sizes), multiple
@@ -92,7 +96,12 @@ class SizeLimit:
             self.measure = Parameters(structure, pruned_copy)
         self.shapes = Shapes(structure, uniform=uniform)
         self.measure.full = self._agreed(self.measure.full, ranks)
-        self.limits = [each.value * (self.measure.full if each.relative else 1) for each in sizes]
+        whole = self.measure.full
+        if of_uncut and was_cut(structure.model):
+            uncut = pruned_copy(Plan())
+            restore_uncut(uncut)
+            whole = self._agreed(self.measure.size(uncut), ranks)
+        self.limits = [each.value * (whole if each.relative else 1) for each in sizes]
         if any(later >= earlier for earlier, later in pairwise(self.limits)):
             raise ValueError(f"the sizes are {'; '.join(map(self.describe, self.limits))}; give them in falling order")
         smallest = self._protect_what_fits(ranks)

@@ -14,16 +14,17 @@ POWER_ITERATIONS: Final = 20
 """Steps of the power iteration. A direction 1.2 times stronger than all others is found to within a thousandth."""
 
 
-def looks_pretrained(model: "nn.Module") -> bool:
+def looks_pretrained(model: "nn.Module", own_batches: int = 0) -> bool:
     """Return whether a model appears to have been trained.
 
     Training leaves directions in which a layer's weights are stronger than independent draws can be. After five epochs
     on the digits every model has at least one such layer; with torch's default initialization it has none.
+    A BatchNorm shows it by having seen more than `own_batches`.
     """
     from torch.nn import Parameter
 
     for module in model.modules():
-        if int(getattr(module, "num_batches_tracked", None) or 0) > 0:
+        if int(getattr(module, "num_batches_tracked", None) or 0) > own_batches:
             return True
         weight = getattr(module, "weight", None)
         if isinstance(weight, Parameter) and weight.dim() > 1 and has_learned_structure(weight):

@@ -68,6 +68,7 @@ class OptimizerAverage(WeightAverage):
 
     in_optimizer = True
     optimizer: AveragingOptimizer
+    can_move = True
 
     def __init__(self, model: nn.Module) -> None:
         self.model, self.steps = model, 0

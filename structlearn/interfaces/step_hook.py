@@ -23,6 +23,8 @@ class StepHook:
     """The factor by which gradient clipping shortened the current step. Proximal steps are shortened by it, too."""
     loads_average = False
     """Whether :meth:`answer` loads averaged weights or their statistics, which must not be done twice."""
+    can_move = False
+    """Whether the model may go to another device. If the hook holds tensors, it implements :meth:`follow_move`."""
 
     def bind(self, optimizer: Optimizer) -> None:
         """Receive the optimizer, before its first step."""
@@ -45,6 +47,9 @@ class StepHook:
 
     def follow(self, cut: Cut) -> None:
         """Update the state after the model was pruned."""
+
+    def follow_move(self) -> None:
+        """Put the state on the device, and into the dtype, that the model has now."""
 
     def start_again(self) -> None:
         """Reset the state: the model has new weights, and its training restarts."""

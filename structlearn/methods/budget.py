@@ -39,9 +39,9 @@ class budget(UnitRemoval, SizeTarget):
       forward.
     - If a callback or halving ends the run before its last cut, the run and its export say that it is above its budget.
 
-    In your own loop:
+    With `prepare`:
 
-    - `prepare` needs an `example`, and the number of `steps`; without it, 400 are assumed.
+    - It needs an `example`, and the number of `steps`; without it, 400 are assumed.
     - Before the last cut, `export_model()` prunes its copy to the budget at once and warns, and `state_dict()` holds
       the latest training inputs if units are merged.
     - Give `multiple_of=8` if you are warned about narrow convolutions. On a CPU, torch 2.13 can crash in the backward
@@ -81,6 +81,13 @@ class budget(UnitRemoval, SizeTarget):
     def size_target(self) -> SizeTarget:
         """The size to prune to."""
         return self
+
+    @property
+    def why_prepare(self) -> str:
+        """The option that `structlearn.optimizer` cannot follow, if any."""
+        if self.distill:
+            return "changes the loss with distill=True"
+        return "keeps a model for each of its sizes" if len(self.target_sizes()) > 1 else ""
 
     def _earlier_sizes(self) -> tuple[float | str, ...]:
         return self.sizes

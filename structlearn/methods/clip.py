@@ -37,6 +37,8 @@ class clip(Method):
 class Clipping(StepHook):
     """A step hook that clips the gradients of all parameters except Alrao's heads."""
 
+    can_move = True
+
     def __init__(self, model: "nn.Module", norm: float, *, shorten: bool) -> None:
         from structlearn.torch_utils.model_traits import model_traits
 

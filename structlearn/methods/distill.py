@@ -60,6 +60,7 @@ class distill(Method):
     """The logits of both models are divided by it. A higher one gives more weight to the unlikely classes."""
 
     has_teacher = True
+    changes_loss = True
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model, and try the teacher on the example, if there is one."""

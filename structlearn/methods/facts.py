@@ -22,6 +22,8 @@ class MethodFacts:
     """Whether it is an :class:`~structlearn.methods.optimizer_method.OptimizerMethod`."""
     has_own_loss: ClassVar[bool] = False
     """Whether it computes the task's loss itself, so that a custom one cannot be used."""
+    changes_loss: ClassVar[bool] = False
+    """Whether it adds a term to the loss, or changes the targets."""
     supports_groups: ClassVar[bool] = True
     """Whether the optimizer takes parameter groups."""
     can_reset: bool = True

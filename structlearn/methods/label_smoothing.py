@@ -24,6 +24,8 @@ class label_smoothing(Method):
     rate: Fraction = defaults.LABEL_SMOOTHING_RATE
     """Fraction of each target that is spread over all classes, the correct one included."""
 
+    changes_loss = True
+
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
         from structlearn import regularizers

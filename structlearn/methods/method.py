@@ -81,6 +81,8 @@ class Setting:
     """Whether only a custom criterion knows what the outputs mean, so that `task` is no more than the default."""
     ranks: "Collectives | None" = None
     """For a pruner or a step hook: the ranks that create it together; None: those of torch.distributed."""
+    has_run: bool = True
+    """False under `structlearn.optimizer`, whose user holds only the model and the optimizer."""
 
     @property
     def example(self) -> "Example":
@@ -138,6 +140,20 @@ class Method(MethodFacts):
         is_option = any("name" in vars(base).get("__annotations__", {}) for base in bases)
         if not (is_base or is_option or hasattr(cls, "name")):
             cls.name = cls.__name__
+
+    @property
+    def why_prepare(self) -> str:
+        """What the method does that `structlearn.optimizer` cannot, as a predicate; empty if it works there."""
+        reasons = {
+            "changes the model's layers": type(self).convert is not Method.convert,
+            "changes the loss": self.changes_loss or self.has_own_loss,
+            "is steered by validation scores": self.needs_validation,
+            "chooses its masks before the first batch": self.masks_weights,
+            "has its average only in an export (auto keeps one in the model)": (
+                self.averages_weights and not self.has_own_optimizer
+            ),
+        }
+        return next((reason for reason, holds in reasons.items() if holds), "")
 
     def check_task(self, setting: Setting) -> None:
         """Raise ValueError if the method does not suit the task. Its hook calls this, as data may decide the task."""

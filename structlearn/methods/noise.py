@@ -93,6 +93,8 @@ class label_noise(Method):
     """In a regression, the standard deviation of Gaussian noise on the targets, in their own units; null: a tenth of
     their own deviation where the run standardizes them, else 0.1."""
 
+    changes_loss = True
+
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
         from structlearn import regularizers

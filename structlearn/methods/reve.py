@@ -38,6 +38,8 @@ class reve(Method):
     modes: OneOrTwo = 2
     """Number of Gaussians in the density of each coordinate: a mixture of two, or one."""
 
+    changes_loss = True
+
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `refresh` if no weights are decomposed."""
         if self.on == "y" and self.refresh != defaults.REVE_REFRESH:

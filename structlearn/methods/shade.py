@@ -35,6 +35,8 @@ class shade(Method):
     the output layer. Across a normalization or a residual sum, a rectifier belongs to the last layer before it.
     Names are those of the converted model: where `scala` adds a BatchNorm, `features.1` becomes `features.1.0`."""
 
+    changes_loss = True
+
     @property
     def has_auto_strength(self) -> bool:
         """Whether `strength` is `auto`."""

@@ -47,6 +47,8 @@ class NetworkPenalty(StepHook):
     is_automatic = False
     """Whether the training sets :attr:`strength`, for `strength: auto`."""
 
+    can_move = True
+
     def __init__(
         self, model: nn.Module, name: Name, *, factors: Factors, strength: float, mix: float, proximal: bool
     ) -> None:

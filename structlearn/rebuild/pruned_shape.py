@@ -18,6 +18,7 @@ from structlearn.rebuild.block_deletion import CONTAINERS, delete_other_entries,
 from structlearn.structure.layer_sizes import set_sizes
 from structlearn.structure.residual_blocks import Skip, is_removed
 from structlearn.structure.size_attributes import AttributePlace, integer_attributes, unshare_holders
+from structlearn.structure.surgery import replace_data
 from structlearn.structure.uncut_sizes import read_attribute, record_uncut_sizes, uncut_sizes
 from structlearn.torch_utils.attention import resize_attention
 
@@ -128,6 +129,35 @@ def restore_pruned(model: nn.Module, shape: PrunedShape, state: Mapping[str, Any
         model.load_state_dict(extra, strict=False)
 
 
+def restore_uncut(model: nn.Module) -> None:
+    """Give a pruned model the sizes that it was built with, in place. The tensors that grow get arbitrary values."""
+    shape = describe_shape(model)
+    grown = placeholder_tensors(model, shape.uncut_shapes)
+    _assign_tensors(model, grown)
+    for name in shape.skipped:
+        del model.get_submodule(name).requires_grad_().forward
+    for name in {name.rpartition(".")[0] for name in grown}:
+        module = model.get_submodule(name)
+        set_sizes(module, depthwise=isinstance(module, _ConvNd) and 1 < module.groups == module.in_channels)
+    for name, path, first, _ in reversed(shape.attributes):
+        AttributePlace(name, tuple(path)).write(model, first)
+    resize_attention(model)
+
+
+def placeholder_tensors(model: nn.Module, sizes: Mapping[str, list[int]]) -> dict[str, Tensor]:
+    """Return values with which the model can be traced, for those of its tensors that do not have these sizes."""
+    generator, placeholders = torch.Generator("cpu").manual_seed(0), {}
+    tensors = all_tensors(model)
+    tied = tied_names(tensors)
+    for name, own in tensors.items():
+        if name in sizes and list(own.shape) != sizes[name] and name not in tied:
+            values = torch.rand(sizes[name], generator=generator, device="cpu")
+            if values.dim() > 1:  # a vector may be a variance, and stays positive
+                values = (values - 0.5) / max(1, values[:1].numel()) ** 0.5
+            placeholders[name] = values.to(own.dtype)
+    return placeholders | {name: placeholders[first] for name, first in tied.items() if first in placeholders}
+
+
 def _check_tensors(model: nn.Module, shape: PrunedShape, state: Mapping[str, Any]) -> None:
     tensors, required = all_tensors(model), model.state_dict().keys()
     if missing := [name for name in required if name not in state]:
@@ -177,7 +207,9 @@ def _assign_tensors(model: nn.Module, saved: Mapping[str, Tensor]) -> None:
             if isinstance(own, nn.Parameter) and (own.is_meta or earlier is not None):
                 new = nn.Parameter(new, own.requires_grad)
             elif isinstance(own, nn.Parameter):
-                own.grad, own.data, new = None, new, own
+                own.grad = None
+                replace_data(own, new)
+                new = own
             assigned.setdefault(id(own), (value, new))
         owner, _, key = name.rpartition(".")
         setattr(model.get_submodule(owner), key, new)

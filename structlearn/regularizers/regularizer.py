@@ -160,6 +160,10 @@ class ForwardCheck(Regularizer):
 
     def loss(self, targets: Tensor) -> None:
         """Add nothing; raise ValueError if the model has not been called since the last loss."""
+        self.missed()
+
+    def missed(self) -> None:
+        """Make that check in an optimizer step."""
         called, self._flag.called = self._flag.called, False
         if not called:
             raise ValueError(

@@ -111,7 +111,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
     def restart(self) -> None:
         """Also forget the bases, the peak norm and beta."""
         super().restart()
-        self._layout, self._batches = [], {}
+        self.forget_batches()
         self.peak_norm = torch.zeros_like(self.peak_norm)
         self.lead_share, self.decay_factor = FULL_SHARE, 1.0
 
@@ -120,6 +120,10 @@ class AutoOptimizer(ScheduleFreeAdamW):
         return float(self.peak_norm) or 1.0
 
     # --- batches ---------------------------------------------------------------------------------------
+
+    def forget_batches(self) -> None:
+        """Drop the batches with their bases. The next step makes new ones."""
+        self._layout, self._batches = [], {}
 
     def _update_batches(self) -> None:
         """Sort the parameters into batches, if they have changed. A batch that stays the same keeps its bases."""

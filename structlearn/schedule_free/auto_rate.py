@@ -139,6 +139,16 @@ class AutoRate(LastGoodState, RateControl):
         self._assign_roles()
         self._set_rate()
 
+    def follow_move(self) -> None:
+        """Allocate the state anew, beside the model's weights."""
+        state = self.state_dict()
+        self._device = next(self.model.parameters()).device
+        self._losses = self._losses.to(self._device)
+        self._copy_model()
+        if self._step_control is not None:
+            self._step_control.optimizer.forget_batches()
+        self.load_state_dict(state)
+
     def parameters_added(self, added: Sequence[Tensor]) -> None:
         """Start again if most of the trained weights are new: they need a warm-up, and an average of their own."""
         trained = sum(parameter.numel() for group in self.optimizer.param_groups for parameter in group["params"])

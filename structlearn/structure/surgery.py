@@ -67,7 +67,7 @@ def cut_tensors(model: nn.Module, cut: Cut, state: OptimizerStates) -> None:
                 if isinstance(value, Tensor) and (shaped := _like_parameter(value, parameter)) is not None:
                     selected = cut.select(name, shaped)
                     state[name][key] = selected if shaped is value else selected.flatten()
-            _replace_data(parameter, cut.select(name, parameter.data))
+            replace_data(parameter, cut.select(name, parameter.data))
             if gradient is not None:
                 parameter.grad = cut.select(name, gradient)
         else:
@@ -85,7 +85,7 @@ def _buffer_owners(model: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:
     return found
 
 
-def _replace_data(parameter: nn.Parameter, value: Tensor) -> None:
+def replace_data(parameter: nn.Parameter, value: Tensor) -> None:
     """Replace a parameter's data by a tensor of another shape.
 
     Autograd caches the expected gradient shape while any graph is alive, such as that of the last loss. Changing the

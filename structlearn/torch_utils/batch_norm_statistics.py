@@ -20,8 +20,9 @@ if TYPE_CHECKING:
 
 def tracking_batch_norms(model: nn.Module) -> dict[str, Any]:
     """Return the BatchNorm layers that track running statistics, by name."""
+    kinds = _BatchNorm, nn.LazyBatchNorm1d, nn.LazyBatchNorm2d, nn.LazyBatchNorm3d  # lazy until called, even if loaded
     layers = model.named_modules()
-    return {name: each for name, each in layers if isinstance(each, _BatchNorm) and each.track_running_stats}
+    return {name: each for name, each in layers if isinstance(each, kinds) and each.track_running_stats}
 
 
 @torch.no_grad()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
@@ -36,8 +37,8 @@ class ModelHooks(ABC):
         self._suspensions = 0
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave out the overrides of `train`, which a copy of the model does not have."""
-        handles = [handle for handle in self._handles if not isinstance(handle, TrainOverride)]
+        """Leave out the overrides of methods, which a copy of the model does not have."""
+        handles = [handle for handle in self._handles if not isinstance(handle, MethodOverride)]
         return {**vars(self), "_handles": handles}
 
     @property
@@ -100,8 +101,55 @@ class EagerHook:
             self._call(*arguments)
 
 
-class TrainOverride:
-    """Stands in for the `train` method of one module, for which torch has no hook. A copy or pickle does not get it.
+def hookable_modules(model: nn.Module) -> list[nn.Module]:
+    """Return the modules that have parameters or buffers, in themselves or below. Scripted ones take no hooks."""
+    return [
+        module
+        for module in model.modules()
+        if not isinstance(module, torch.jit.ScriptModule)
+        and any(True for _ in chain(module.parameters(), module.buffers()))
+    ]
+
+
+class MethodOverride:
+    """Stands in for a method of one module, for which torch has no hook. A copy or pickle does not get it.
+
+    Attributes:
+        replaced: What the module itself had under that name, if anything.
+    """
+
+    def __init__(self, module: nn.Module, name: str) -> None:
+        self._module, self._name = module, name
+        self.replaced: Any = vars(module).get(name)
+        vars(module)[name] = self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if self.replaced is None:
+            return partial, (getattr(type(self._module), self._name), self._module)
+        return partial, (self.replaced,)
+
+    def original(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the method that this one stands in for."""
+        if self.replaced is None:
+            return getattr(type(self._module), self._name)(self._module, *args, **kwargs)
+        return self.replaced(*args, **kwargs)
+
+    def remove(self) -> None:
+        """Give the module its own method back, unless the user has replaced it again."""
+        attributes = vars(self._module)
+        outer = attributes.get(self._name)
+        if outer is self and self.replaced is None:
+            del attributes[self._name]
+        elif outer is self:
+            attributes[self._name] = self.replaced
+        while isinstance(outer, MethodOverride):  # those of other trainings
+            if outer.replaced is self:
+                outer.replaced = self.replaced
+            outer = outer.replaced
+
+
+class TrainOverride(MethodOverride):
+    """Stands in for a module's `train`.
 
     Args:
         module: The module.
@@ -109,28 +157,11 @@ class TrainOverride:
     """
 
     def __init__(self, module: nn.Module, switch: Callable[[nn.Module, bool, Callable[[], Any]], Any]) -> None:
-        self._module, self._switch = module, switch
-        self._replaced = vars(module).get("train")
-        vars(module)["train"] = self
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        if self._replaced is None:
-            return partial, (type(self._module).train, self._module)
-        return partial, (self._replaced,)
+        super().__init__(module, "train")
+        self._switch = switch
 
     def __call__(self, mode: bool = True) -> Any:
         """Set the module's mode, as `nn.Module.train` does."""
-        train = self._replaced or partial(type(self._module).train, self._module)
         if torch.compiler.is_compiling():
-            return train(mode)
-        return self._switch(self._module, mode, partial(train, mode))
-
-    def remove(self) -> None:
-        """Give the module its own method back, unless the user has replaced it again."""
-        attributes = vars(self._module)
-        if attributes.get("train") is not self:
-            return
-        if self._replaced is None:
-            del attributes["train"]
-        else:
-            attributes["train"] = self._replaced
+            return self.original(mode)
+        return self._switch(self._module, mode, partial(self.original, mode))

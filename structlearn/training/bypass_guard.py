@@ -78,7 +78,14 @@ def refuse_others(mine: Optimizer) -> None:
 
 def other_optimizers(mine: Optimizer) -> list[Optimizer]:
     """Return the optimizers that have taken a step, except this one and its parts."""
+    _register_hook()
     return [optimizer for optimizer in _STEPPED if optimizer is not mine]
+
+
+def forget_steps(optimizer: Optimizer) -> None:
+    """Leave an optimizer out of :func:`other_optimizers` until its next step."""
+    _STEPPED.discard(optimizer)
+    _CHECKED.pop(optimizer, None)
 
 
 def _reserve_parameters(model: nn.Module, parameters: Iterable[Tensor], reservation: _Reservation) -> None:

@@ -115,7 +115,7 @@ def _overrides_any(instance: object, base: type, *names: str) -> bool:
     return any(getattr(type(instance), name) is not getattr(base, name) for name in names)
 
 
-def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Method]) -> None:
+def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Method], *, has_run: bool = True) -> None:
     """Raise ValueError if an optimizer lacks parameters of the model, or is incompatible with its methods."""
     if isinstance(optimizer, LBFGS):
         raise ValueError(  # noqa: TRY004
@@ -126,9 +126,10 @@ def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Me
         name for name, parameter in model.named_parameters() if parameter.requires_grad and id(parameter) not in held
     ]
     if missing:
+        advice = "make it by run.optimizer(...)" if has_run else "give it all of them"
         raise ValueError(
-            f"the optimizer does not train {len(missing)} of the model's parameters ({missing[0]}, ...); make it by "
-            f"run.optimizer(...), or freeze them before"
+            f"the optimizer does not train {len(missing)} of the model's parameters ({missing[0]}, ...); {advice}, "
+            f"or freeze them before"
         )
     if model_traits(model).needs_unit_rates and not optimizer_traits(optimizer).has_unit_rates:
         raise ValueError("alrao needs its own optimizer, with a rate for every unit; call run.optimizer()")

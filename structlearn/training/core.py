@@ -22,12 +22,13 @@ import copy
 import logging
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.budget import BudgetPruner, StepPruner
+from structlearn.inspection.is_pretrained import looks_pretrained
 from structlearn.interfaces.rate_control import RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.interfaces.weight_average import WeightAverage
@@ -52,7 +53,7 @@ from structlearn.training.compatibility import attribute_errors_to, check_method
 from structlearn.training.cuts.base import Cuts
 from structlearn.training.cuts.by_epoch import EpochCuts
 from structlearn.training.cuts.by_level import LevelCuts
-from structlearn.training.cuts.by_step import StepCuts
+from structlearn.training.cuts.by_step import AwaitedCuts, StepCuts
 from structlearn.training.earlier_layers import convert_again, method_of_state, replace_parameters
 from structlearn.training.method_setup import attach_regularizers, convert_model, create_step_hooks
 from structlearn.training.model_copies import ModelCopies
@@ -74,6 +75,9 @@ if TYPE_CHECKING:
     from structlearn.sparse import Sparsifier
     from structlearn.structure import Cut
     from structlearn.training.training_inputs import TrainingInputs
+
+MAX_FIRST_BATCHES: Final = 100
+"""A BatchNorm may have seen this many batches in the first step, with accumulated gradients."""
 
 
 class TrainingCore:
@@ -199,17 +203,37 @@ class TrainingCore:
         """Create the pruner and the step hooks; :meth:`structlearn.Training.begin` describes the arguments."""
         if self._optimizer is not None:
             raise ValueError("this training has an optimizer already; prepare the model again for another one")
-        check_optimizer(optimizer, self.model, self.methods)
+        check_optimizer(optimizer, self.model, self.methods, has_run=self.setting.has_run)
         self._samples = samples or self.example_on_device
-        if self.unit_removal is not None:
+        if self.unit_removal is not None and not self.setting.has_run:
+            assert self.unit_removal.size_target is not None
+            self.cuts = AwaitedCuts(self.unit_removal.size_target, self.setting.steps)
+        elif self.unit_removal is not None:
             self._create_pruner(self.unit_removal, optimizer, warn or self.warn)
             self._begin_distillation(self.unit_removal)
         hooks = self._create_step_hooks(optimizer)
         self._optimizer = optimizer
         self._initial_lrs = [copy.copy(group.get("lr")) for group in optimizer.param_groups]
         self._optimizer_hooks = OptimizerHooks(optimizer, self.regularizers, self.pruner, hooks)
-        reserve_for_optimizer(self.model, optimizer)
+        if self.setting.has_run:
+            reserve_for_optimizer(self.model, optimizer)
         return optimizer
+
+    @property
+    def awaits_example(self) -> bool:
+        """Whether :meth:`begin_pruning` is still to come."""
+        return isinstance(self.cuts, AwaitedCuts)
+
+    def begin_pruning(self, example: Example) -> None:
+        """Create the pruner of a training that has begun without an example."""
+        assert self.unit_removal is not None
+        assert self._optimizer is not None
+        trained = looks_pretrained(self.model, MAX_FIRST_BATCHES)
+        self.setting = replace(self.setting, inputs=example, trained=trained)
+        with self._copyable(), preserve_rng_state(self.model):
+            self._exporter = ModelExporter(self.model, self.regularizers, self._copyable)  # for the present `forward`
+            self._create_pruner(self.unit_removal, self._optimizer, self.warn)
+        self._optimizer_hooks.pruner = self.pruner
 
     def _create_sparsifier(self) -> None:
         for method in self.methods:

@@ -96,6 +96,9 @@ def attach_regularizers(model: nn.Module, methods: Sequence[Method], setting: Se
                     in_forward.append(method.name)
     if in_forward and setting.task == "custom":
         attached.append(ForwardCheck(model, ", ".join(in_forward)))
+    elif in_forward and not setting.has_run:
+        attached.append(ForwardCheck(model, ", ".join(in_forward)))
+        attached[-1].optional = True  # there is no loss to hear, so each step checks
     return Regularizers(attached)
 
 

@@ -2,27 +2,149 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial, wraps
+from typing import TYPE_CHECKING, Any, Final, ParamSpec
 
+from torch.optim import Optimizer
+
+import structlearn
+from structlearn.arguments.checks import check_count
 from structlearn.methods import auto
+from structlearn.methods.exchange import ExchangeMethod
+from structlearn.methods.method import Method, Setting
 from structlearn.methods.optimizer_method import find_optimizer_method
-from structlearn.training.prepare_model import prepare
+from structlearn.training.compatibility import check_methods, check_options, regularizers_needing_loss
+from structlearn.training.optimizer_factory import create_optimizer
+from structlearn.training.training import Training
+from structlearn.training.user_loop.given_model import as_one_model, call_when_initialized
+from structlearn.training.user_loop.handover import end_earlier_trainings, has_methods
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
     from torch import nn
-    from torch.optim import Optimizer
 
-    from structlearn.methods.method import Method
+_P = ParamSpec("_P")
+_RATE_ADVICE: Final = (
+    "auto chooses the learning rate and the weight decay. For values of your own, give "
+    "methods.auto(weight_decay=...), or a torch optimizer: torch.optim.AdamW(model.parameters(), lr=...)"
+)
 
 
-def optimizer(model: nn.Module, *methods: Method, steps: int | None = None) -> Optimizer:
-    """Return an optimizer for a model, with the methods in its steps.
+def _refuse_torch_options(function: Callable[_P, Optimizer]) -> Callable[_P, Optimizer]:
+    """Explain the error for options such as `lr`, which the replaced line had."""
+
+    @wraps(function)
+    def checked(*args: _P.args, **kwargs: _P.kwargs) -> Optimizer:
+        unknown = ", ".join(name for name in kwargs if name not in {"model", "steps"})
+        if unknown:
+            raise TypeError(
+                f"structlearn.optimizer takes no {unknown}; write structlearn.optimizer(model), with the model itself. "
+                f"{_RATE_ADVICE}"
+            )
+        return function(*args, **kwargs)
+
+    return checked
+
+
+@_refuse_torch_options
+def optimizer(
+    model: nn.Module | Iterable[nn.Module], *methods: Method | Optimizer, steps: int | None = None
+) -> Optimizer:
+    """Return an optimizer that trains a model in place: `auto`, unless another one is among the methods.
+
+    The rest of the script stays as it is. After ``model.eval()``, and in ``model.state_dict()``, the model has its
+    final weights. That and the optimizer's `state_dict` resume the training.
+
+    - The model may be wrapped, compiled, moved or cast, before or after this call.
+    - When another optimizer takes over, from this function or from torch, it begins at the final weights.
+    - In a torch.distributed group, all ranks call this, and train one model.
+    - Methods that replace layers, change the loss, or need data or validation scores are refused. So are `ema` and
+      `swa`: `auto` averages the weights itself. They work with :func:`prepare`.
+    - `budget` takes its example from the first training batch, and keeps it in the optimizer's state. It does not
+      distill. If the script calls only parts of the model, their inputs and outputs keep their sizes. A fraction refers
+      to the model as it was built, also when this call is repeated. Copies of the model are not pruned with it.
+      :func:`load_pruned` loads the pruned `state_dict` into a new model.
 
     Args:
-        model: The model. It is trained in place.
-        *methods: The methods; `auto` is added unless one of them is an optimizer.
-        steps: Number of optimizer steps that the training will take, for methods that prune to a size.
+        model: The model, a part of one, or a list of modules, which may also hold single parameters.
+        *methods: Methods of :mod:`structlearn.methods`. A torch optimizer for the model may be among them; it gets the
+            methods' hooks, and is returned.
+        steps: Number of optimizer steps that the training will take. Methods that prune to a size need it.
+
+    Raises:
+        ValueError: a method needs :func:`prepare`, or is incompatible with the model or with another method.
+
+    Example:
+        >>> import structlearn, torch
+        >>> from torch import nn
+        >>> model = nn.Sequential(nn.Linear(8, 32), nn.ReLU(), nn.Linear(32, 2))
+        >>> x = torch.randn(256, 8)
+        >>> y = (x[:, 0] > 0).long()
+        >>> optimizer = structlearn.optimizer(model)
+        >>> for step in range(100):
+        ...     nn.functional.cross_entropy(model(x), y).backward()
+        ...     _ = optimizer.step()
+        ...     optimizer.zero_grad()
+        >>> bool((model.eval()(x).argmax(1) == y).float().mean() > 0.9)
+        True
     """
-    if find_optimizer_method(methods) is None:
-        methods = (auto(), *methods)
-    return prepare(model, *methods, steps=steps, inplace=True).optimizer()
+    model = as_one_model(model)
+    chosen, given = _split_arguments(methods)
+    setting = Setting(steps=None if steps is None else check_count("steps", steps), is_task_assumed=True, has_run=False)
+    _check_needs(chosen, setting)
+    check_methods(chosen, criterion=False)
+    check_options(chosen, model, setting)
+    end_earlier_trainings(model)
+    result = given or create_optimizer(model, chosen, None, {}, decay="all", seed=None)
+    call_when_initialized(model, result, partial(_begin, model, chosen, setting, result))
+    return result
+
+
+def _split_arguments(arguments: Sequence[Any]) -> tuple[list[Method], Optimizer | None]:
+    """Return the methods, with `auto` if no optimizer is named, and the torch optimizer if there is one."""
+    for argument in arguments:
+        if not isinstance(argument, Method | Optimizer):
+            kind = f"the class {argument.__name__}" if isinstance(argument, type) else f"a {type(argument).__name__}"
+            raise TypeError(
+                f"structlearn.optimizer takes a model or a list of modules, then methods such as "
+                f"methods.budget(flops=0.5), got {kind}. {_RATE_ADVICE}"
+            )
+    methods = [argument for argument in arguments if isinstance(argument, Method)]
+    optimizers = [argument for argument in arguments if isinstance(argument, Optimizer)]
+    has_own = find_optimizer_method(methods) is not None
+    if not optimizers:
+        return methods if has_own else [auto(), *methods], None
+    if has_own or len(optimizers) > 1:
+        raise ValueError("structlearn.optimizer got two optimizers; give one, or none for auto")
+    if has_methods(optimizers[0]):
+        raise ValueError("this optimizer has been through structlearn.optimizer already; give a new one")
+    return methods, optimizers[0]
+
+
+def _check_needs(methods: Sequence[Method], setting: Setting) -> None:
+    for method in methods:
+        if method.why_prepare:
+            raise _needs_prepare(method.name, method.why_prepare)
+        if method.removes_units and setting.steps is None:
+            raise ValueError(
+                f"{method.name} spreads its cuts over the training, so it needs the number of optimizer steps; give "
+                f"structlearn.optimizer(..., steps=epochs * len(loader))"
+            )
+
+
+def _needs_prepare(name: str, reason: str) -> ValueError:
+    return ValueError(f"{name} {reason}, so it needs structlearn.prepare(model, ...) in place of structlearn.optimizer")
+
+
+def _begin(model: nn.Module, methods: Sequence[Method], setting: Setting, optimizer: Optimizer) -> None:
+    """Create the training. The hooks on the model and the optimizer keep it alive."""
+    create = Training
+    if any(isinstance(method, ExchangeMethod) for method in methods):
+        create = structlearn.DistributedTraining  # imported on first use
+    training = create(model, methods, setting)
+    undeclared = regularizers_needing_loss(training.regularizers)
+    if undeclared:
+        training.regularizers.remove()
+        raise _needs_prepare(undeclared[0], "changes the loss")
+    training._begin_without_run(optimizer)  # noqa: SLF001  not a call for users

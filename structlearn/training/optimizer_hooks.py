@@ -36,6 +36,7 @@ class OptimizerHooks:
 
     Attributes:
         before_methods: Called in each step once the gradients are ready, before any method sees them.
+        is_step_empty: Returns whether to skip a step. Otherwise one without gradients is an error.
     """
 
     def __init__(
@@ -44,7 +45,10 @@ class OptimizerHooks:
         self._regularizers, self.pruner, self.acting = regularizers, pruner, list(acting)
         self.before_methods: Callable[[], None] = lambda: None
         self._saved_lrs: list[Any] = []
-        self._device = _parameters(optimizer)[0].device
+        self.is_step_empty: Callable[[], bool] = lambda: False
+        self._is_empty_step = False
+        first = _parameters(optimizer)[0]
+        self._device, self._dtype = first.device, first.dtype
         optimizer.register_step_pre_hook(self._pre_step)
         optimizer.register_step_post_hook(self._post_step)
 
@@ -67,6 +71,13 @@ class OptimizerHooks:
         return ((args[0], computed, *args[2:]), named) if len(args) > 1 else (args, {**named, "closure": computed})
 
     def _prepare_step(self, optimizer: Optimizer) -> None:
+        parameters = _parameters(optimizer)
+        self._is_empty_step = self.is_step_empty()
+        if self._is_empty_step:
+            self._scale_rates(optimizer, 0.0)  # so that the optimizer does not count the step
+            return
+        if (self._device, self._dtype) != (parameters[0].device, parameters[0].dtype):
+            self._follow_move(optimizer)
         self.before_methods()
         self._check_step(optimizer)
         _unscale_gradients(optimizer)
@@ -77,12 +88,36 @@ class OptimizerHooks:
         for each in self._hooks:
             each.share = share
         if self.pruner is not None and self.pruner.factor != 1:
-            self._saved_lrs = [group["lr"] for group in optimizer.param_groups]
-            for group in optimizer.param_groups:
-                group["lr"] = group["lr"] * self.pruner.factor
+            self._scale_rates(optimizer, self.pruner.factor)
+
+    def _scale_rates(self, optimizer: Optimizer, factor: float) -> None:
+        """Multiply the learning rates until the end of this step."""
+        self._saved_lrs = [group["lr"] for group in optimizer.param_groups]
+        for group in optimizer.param_groups:
+            group["lr"] = group["lr"] * factor
+
+    def _follow_move(self, optimizer: Optimizer) -> None:
+        """Let all state follow a model that was moved or cast."""
+        first = _parameters(optimizer)[0]
+        if first.device != self._device and not all(hook.can_move for hook in self._hooks):
+            raise RuntimeError(
+                f"the model went from {self._device} to {first.device} after its optimizer was created, which these "
+                f"methods cannot follow; move it before"
+            )
+        self._device, self._dtype = first.device, first.dtype
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                state = optimizer.state.get(parameter, {})
+                for key, value in state.items():
+                    if key == "step" and (group.get("fused") or group.get("capturable")):
+                        state[key] = value.to(parameter.device)
+                    elif key != "step" and torch.is_tensor(value) and value.shape == parameter.shape:
+                        state[key] = value.to(parameter if value.is_floating_point() else parameter.device)
+        for hook in self._hooks:
+            hook.follow_move()
 
     def _check_step(self, optimizer: Optimizer) -> None:
-        """Raise RuntimeError if gradients or regularizer terms are missing, or the model has changed its device."""
+        """Raise RuntimeError if gradients or regularizer terms are missing."""
         parameters = _parameters(optimizer)
         if all(each.grad is None for each in parameters):
             raise RuntimeError("no parameter has a gradient; call run.loss(outputs, targets).backward() first")
@@ -95,12 +130,11 @@ class OptimizerHooks:
         for each in unheard:
             each.missed()
         self._regularizers.heard = False
-        if self._device != (now := parameters[0].device):
-            raise RuntimeError(f"the model went from {self._device} to {now} after run.optimizer(); move it before")
 
     def _post_step(self, optimizer: Optimizer, _args: tuple[Any, ...], _named: dict[str, Any]) -> None:
-        for each in self._hooks:
-            each.after_step(optimizer)
+        if not self._is_empty_step:
+            for hook in self._hooks:
+                hook.after_step(optimizer)
         if self._saved_lrs:
             for group, rate in zip(optimizer.param_groups, self._saved_lrs, strict=False):
                 group["lr"] = rate

@@ -22,7 +22,7 @@ def check_state_fits(state: Mapping[str, Any], methods: list[str], head: int | N
     if state["methods"] != methods:
         raise ValueError(
             f"this state is of a training with the methods {', '.join(state['methods']) or 'none'}, this one has "
-            f"{', '.join(methods) or 'none'}; prepare the model with the same ones, in the same order"
+            f"{', '.join(methods) or 'none'}; give the same ones, in the same order"
         )
     if optimizer is not None and (state["optimizer"] is not None) != optimizer:
         raise ValueError("this state needs an optimizer: call run.optimizer(...) as before, then load it")

@@ -28,6 +28,7 @@ from structlearn.training.core import TrainingCore
 from structlearn.training.model_export import finish_export
 from structlearn.training.optimizer_factory import create_optimizer, optimizer_decay
 from structlearn.training.training_loss import TrainingLoss
+from structlearn.training.user_loop.handover import Handover
 from structlearn.training.user_loop.loop import UserLoop
 from structlearn.training.user_loop.saved_state import SavedState
 
@@ -50,10 +51,7 @@ class Epoch(NamedTuple):
     """Result of :meth:`structlearn.Training.end_epoch`."""
 
     changed: bool
-    """Whether this call has removed units; on the way to a size, optimizer steps do that instead.
-
-    Recreate any wrapper (DistributedDataParallel) then that is not from `run.wrap`.
-    """
+    """Whether this call has removed units; on the way to a size, optimizer steps do that instead."""
     best: bool
     """Whether this was the best epoch so far: keep a copy of the model, by ``run.export_model()``.
 
@@ -132,11 +130,24 @@ class Training(TrainingCore):
         """
         create = partial(create_optimizer, self.model, self.methods, make, options, decay=decay, seed=self._seed)
         optimizer = self.begin(create())
-        assert self._loop.late is not None
         self._loop.create_optimizer = create
+        self._manage_own_optimizer(optimizer, decay)
+        return optimizer
+
+    def _manage_own_optimizer(self, optimizer: Optimizer, decay: Decay) -> None:
+        assert self._loop.late is not None
         self._loop.late.decay = optimizer_decay(self.methods, decay)
         self._loop.evaluate_with_average(optimizer)
-        return optimizer
+
+    def _begin_without_run(self, optimizer: Optimizer) -> None:
+        """Begin for `structlearn.optimizer`, whose user may do whatever torch allows with an optimizer."""
+        self.begin(optimizer)
+        if any(method.has_own_optimizer for method in self.methods):
+            self._manage_own_optimizer(optimizer, "all")
+        self._optimizer_hooks.is_step_empty = self._loop.lacks_gradients
+        self._loop.handover = Handover(self._loop, optimizer, self.finish)
+        if self.awaits_example:
+            self.wrappers.run_eagerly_while(lambda: self.cuts.is_above_size and self._loop.pruned.is_active)
 
     def begin(
         self,
@@ -184,9 +195,9 @@ class Training(TrainingCore):
 
         On the way to a size, cuts are only a few steps apart, so a compiled model runs eagerly until it has that size.
 
-        Training through any other DistributedDataParallel wrapper from before a cut is an error. A plain
-        ``torch.compile(run.model)`` compiles again after each cut, because a cut clears torch's compiler caches. A
-        compiled function of your own is compiled again up to torch's limit of eight times.
+        A plain DistributedDataParallel wrapper follows cuts too, unless it has its own process group or a communication
+        hook. A plain ``torch.compile(run.model)`` compiles again after each cut, because a cut clears torch's compiler
+        caches. A compiled function of your own is compiled again up to torch's limit of eight times.
 
         Args:
             wrapper: A class or function that takes the model and returns a module.

@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
+import gc
 import warnings
 import weakref
+from contextlib import ExitStack
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
-from torch import nn
+from torch import distributed, nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
+from structlearn.torch_utils.model_hooks import EagerHook
 from structlearn.torch_utils.narrow_convolutions import is_narrow_convolution
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from torch.utils.hooks import RemovableHandle
 
     from structlearn.structure import Cut
 
 _DATA_PARALLEL: Final[weakref.WeakSet[nn.Module]] = weakref.WeakSet()
 _COMPILED: Final[weakref.WeakSet[nn.Module]] = weakref.WeakSet()
 """All wrappers that were created since the first model was prepared. A module does not know what wraps it."""
-_STALE: Final[weakref.WeakSet[nn.Module]] = weakref.WeakSet()
+_STALE: Final[weakref.WeakKeyDictionary[nn.Module, RemovableHandle]] = weakref.WeakKeyDictionary()
+"""The wrappers whose model was cut, each with the hook that renews it."""
+_EAGER: Final[weakref.WeakSet[ModelWrappers]] = weakref.WeakSet()
+"""Those that suspend the compilation of their model for a while."""
 
 
 class WrappedModel(nn.Module):
@@ -73,7 +81,29 @@ class ModelWrappers:
         self._model = model
         self._wrapped: list[WrappedModel] = []
         """Strong references: ranks must rebuild the same wrappers, whenever their garbage collectors run."""
+        self._is_cut_soon: Callable[[], bool] = bool
         _watch_new_wrappers()
+
+    def run_eagerly_while(self, is_cut_soon: Callable[[], bool]) -> None:
+        """Let the user's own torch.compile wrappers, present and future, do as :class:`WrappedModel` does."""
+        _find_earlier_wrappers()
+        self._is_cut_soon = is_cut_soon
+        _EAGER.add(self)
+        for wrapper in _COMPILED:
+            self.suspend_compiling(wrapper, wrapper)
+
+    def suspend_compiling(self, wrapper: nn.Module, compiled: nn.Module) -> None:
+        """Register the hooks for that on a wrapper, if what it compiles belongs to the model."""
+        if not self._is_cut_soon() or not _holds_any(compiled, set(map(id, self._model.parameters()))):
+            return
+        stance = ExitStack()
+
+        def before_call(*_: Any) -> None:
+            if not torch.compiler.is_compiling() and self._is_cut_soon():
+                stance.enter_context(torch.compiler.set_stance("force_eager"))
+
+        wrapper.register_forward_pre_hook(EagerHook(before_call))
+        wrapper.register_forward_hook(EagerHook(lambda *_: stance.close()), always_call=True)
 
     def add(self, build: Callable[[], nn.Module], is_cut_soon: Callable[[], bool]) -> WrappedModel:
         """Return a new :class:`WrappedModel`."""
@@ -84,11 +114,14 @@ class ModelWrappers:
         """Invalidate all wrappers around parameters that were cut, and rebuild those of :meth:`add`."""
         names = set(cut.names)
         changed = {id(parameter) for parameter, name in cut.name_of.items() if name in names}
-        if not changed:
-            return
-        for wrapper in [each for each in _DATA_PARALLEL if each not in _STALE and _holds_any(each, changed)]:
-            _STALE.add(wrapper)
-            wrapper.register_forward_pre_hook(_refuse_training)
+        if changed:
+            self.invalidate(changed)
+
+    def invalidate(self, changed: set[int]) -> None:
+        """Do so for the parameters with these ids, which have other shapes now."""
+        for wrapper in _data_parallel_wrappers():
+            if wrapper not in _STALE and _holds_any(wrapper, changed):
+                _STALE[wrapper] = wrapper.register_forward_pre_hook(EagerHook(_renew_reducer, torch.is_grad_enabled))
         # torch compiles again for new shapes, but only eight times: then it runs eagerly, or fails with `fullgraph`.
         if self._is_compiled():
             torch.compiler.reset()
@@ -115,7 +148,7 @@ class ModelWrappers:
         """Return whether DistributedDataParallel wraps the model or a part of it."""
         parameters = {id(each) for each in self._model.parameters()}
         inside = any(isinstance(each, DistributedDataParallel) for each in self._model.modules())
-        return inside or any(_holds_any(each, parameters) for each in _DATA_PARALLEL)
+        return inside or any(_holds_any(each, parameters) for each in _data_parallel_wrappers())
 
     def _is_compiled(self) -> bool:
         in_place = any(getattr(each, "_compiled_call_impl", None) for each in self._model.modules())
@@ -128,21 +161,44 @@ def _watch_new_wrappers() -> None:
     register_module_module_registration_hook(_note_wrapper)
 
 
-def _note_wrapper(module: nn.Module, name: str, _submodule: nn.Module | None) -> None:
+@cache
+def _find_earlier_wrappers() -> None:
+    """Note the wrappers from before the first training, such as Lightning's. This visits all objects, once."""
+    for found in gc.get_objects():
+        if nn.Module in type(found).__mro__:
+            for name in vars(found).get("_modules", ()):
+                _note_wrapper(found, name, None)
+
+
+def _data_parallel_wrappers() -> list[nn.Module]:
+    if distributed.is_available() and distributed.is_initialized():
+        _find_earlier_wrappers()
+    return list(_DATA_PARALLEL)
+
+
+def _note_wrapper(module: nn.Module, name: str, submodule: nn.Module | None) -> None:
     if isinstance(module, DistributedDataParallel):
         _DATA_PARALLEL.add(module)
     elif name == "_orig_mod":  # the class of a compiled module is private
         _COMPILED.add(module)
+        if submodule is not None:
+            for wrappers in _EAGER:
+                wrappers.suspend_compiling(module, submodule)
 
 
 def _holds_any(wrapper: nn.Module, parameters: set[int]) -> bool:
     return any(id(each) in parameters for each in wrapper.parameters())
 
 
-def _refuse_training(*_: Any) -> None:
-    if torch.is_grad_enabled():
+def _renew_reducer(wrapper: Any, *_: Any) -> None:
+    """Give a DistributedDataParallel wrapper buckets for the present shapes, as unpickling it would."""
+    if wrapper.process_group is not distributed.group.WORLD or getattr(wrapper, "_comm_hooks", None):
         raise RuntimeError(
-            "the model was pruned after this DistributedDataParallel wrapper was created, so the wrapper would not "
-            "average its gradients; create it with model = run.wrap(DistributedDataParallel, ...), which rebuilds it "
-            "after each cut"
+            "the model was pruned, and a DistributedDataParallel wrapper with its own process group or a communication "
+            "hook cannot follow; leave these out, or use structlearn.prepare(...).wrap(...), which creates the wrapper "
+            "again after each cut"
         )
+    _STALE.pop(wrapper).remove()
+    # A new reducer of a static graph needs a first iteration that the wrapper believes it has done.
+    unused = wrapper.find_unused_parameters or wrapper.static_graph
+    wrapper.__setstate__(wrapper.__getstate__() | {"static_graph": False, "find_unused_parameters": unused})

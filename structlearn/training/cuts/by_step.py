@@ -25,6 +25,28 @@ if TYPE_CHECKING:
 MAX_SHOWN_WIDTHS: Final = 12
 
 
+class AwaitedCuts(Cuts):
+    """Stands in for :class:`StepCuts` until the first batch is there, without which there is no pruner."""
+
+    def __init__(self, target: SizeTarget, steps: int | None) -> None:
+        self._first_cut = target.cut_schedule(steps).cuts[0]
+
+    @property
+    def next_pause(self) -> int:
+        """The step of the first cut."""
+        return self._first_cut
+
+    @property
+    def is_above_size(self) -> bool:
+        """True, as far as is known."""
+        return True
+
+    @property
+    def needs_inputs(self) -> bool:
+        """True: the example is one of them."""
+        return True
+
+
 class StepCuts(Cuts):
     """Follows the schedule of a :class:`~structlearn.budget.StepPruner`. Each of several sizes is a level.
 

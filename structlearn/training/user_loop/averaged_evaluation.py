@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import nn
@@ -16,7 +16,7 @@ from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, TrainOverride
 from structlearn.torch_utils.restore_state import override_attribute
-from structlearn.training.user_loop.recent_inputs import RecentInputs
+from structlearn.training.user_loop.recent_inputs import BatchNormInputs
 from structlearn.training.user_loop.weight_swap import WeightSwap
 
 if TYPE_CHECKING:
@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 
     from structlearn.interfaces.weight_average import WeightAverage
     from structlearn.structure import Cut
+
+_SAVING: Final[list[AveragedEvaluation]] = []
+"""Those that have loaded their averages for a `state_dict`. If two share parameters, the later one must end first."""
 
 
 class AveragedEvaluation(ModelHooks, StepHook):
@@ -40,12 +43,13 @@ class AveragedEvaluation(ModelHooks, StepHook):
     """
 
     loads_average = True
+    can_move = True
 
     def __init__(self, average: WeightAverage) -> None:
         super().__init__(average.model)
         self._average, self._swap = average, WeightSwap(average, self._refit)
         self._norms = tracking_batch_norms(self._model)
-        self._inputs = RecentInputs(self._model, BATCH_NORM_SAMPLES)
+        self._inputs = BatchNormInputs(self._model, BATCH_NORM_SAMPLES)
         self._evaluated: nn.Module | None = None
         """The model, or the part of it, whose evaluation mode the average is loaded for."""
         self._outermost: nn.Module | None = None
@@ -69,6 +73,9 @@ class AveragedEvaluation(ModelHooks, StepHook):
             handles.append(module.register_state_dict_pre_hook(before_saving))
             handles.append(module.register_state_dict_post_hook(after_saving))
         self._watch_parts(enabled=self._watches_parts)
+        if self._norms:
+            self._inputs.attach()
+            handles.append(self._inputs)
         return handles
 
     def _unregister(self) -> None:
@@ -83,6 +90,8 @@ class AveragedEvaluation(ModelHooks, StepHook):
         before, after = EagerHook(self._before_call, condition), EagerHook(self._after_call, self._is_inside)
         handles: list[Handle] = []
         for module in modules:
+            if isinstance(module, torch.jit.ScriptModule):  # it takes no such hooks
+                continue
             handles.append(module.register_forward_pre_hook(before, with_kwargs=True, prepend=True))
             handles.append(module.register_forward_hook(after, always_call=True))
         return handles
@@ -128,6 +137,12 @@ class AveragedEvaluation(ModelHooks, StepHook):
             if not self._swap.holds_average:
                 self._swap.load_average()
             self._evaluated = evaluated
+
+    def keep_average(self) -> None:
+        """Make the average, with its statistics, the training weights."""
+        self._load_average(self._model)
+        self._swap.keep_average()
+        self._evaluated = None
 
     def _refit(self) -> None:
         with self.muted():
@@ -182,8 +197,6 @@ class AveragedEvaluation(ModelHooks, StepHook):
             self.restore()
         if self._model.training:
             self._has_evaluation_gradients = False
-        if module is self._model and module.training and self._norms:
-            self._inputs.keep(args, kwargs)
 
     def _after_call(self, module: nn.Module, _args: Any, outputs: Any) -> None:
         if module is not self._outermost or not self.is_active:
@@ -205,9 +218,15 @@ class AveragedEvaluation(ModelHooks, StepHook):
         if is_outermost and self._average.steps and not self._swap.holds_average and not keep_vars:
             self._swap.load_average()
             self._outermost, self._is_saving = module, True
+            _SAVING.append(self)
 
     def _after_saving(self, module: nn.Module, state: dict[str, Any], *_: Any) -> None:
-        if self._is_saving and module is self._outermost:
+        while self._is_saving and module is self._outermost:
+            _SAVING.pop().end_saving(state)
+
+    def end_saving(self, state: dict[str, Any]) -> None:
+        """Leave the average to the state dict that was just filled."""
+        if self._is_saving:
             self._swap.hand_over(state)
             self._outermost, self._is_saving = None, False
 
@@ -216,6 +235,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
     def before_step(self) -> None:
         """Give the model its training weights, and note in which modes the gradients were computed."""
         self.restore()
+        self._inputs.before_step()
         self._outermost, self._is_saving = None, False
         self._trains_in_evaluation = self._has_evaluation_gradients or not self._model.training
         self._has_evaluation_gradients = False
@@ -241,8 +261,8 @@ class AveragedEvaluation(ModelHooks, StepHook):
             return
         if not (inputs := self._inputs.calls()):
             warnings.warn(
-                "the BatchNorm statistics are those of the training weights, not of their average, because run.model "
-                "was never called as a whole in training; train with run.model(inputs)",
+                "the BatchNorm statistics are those of the training weights, not of their average, because no module "
+                "around them was called as a whole in training; train with model(inputs)",
                 stacklevel=2,
             )
         with ExitStack() as stack:

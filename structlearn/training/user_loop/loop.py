@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from structlearn.regularizers import Regularizers
+from structlearn.structure.uncut_sizes import was_cut
 from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.model_traits import model_traits
@@ -18,8 +19,10 @@ from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_unti
 from structlearn.training.compatibility import methods_needing_optimizer
 from structlearn.training.training_inputs import ScoringData
 from structlearn.training.user_loop.averaged_evaluation import AveragedEvaluation
+from structlearn.training.user_loop.first_batch import FirstBatch
 from structlearn.training.user_loop.late_parameters import LateParameters
 from structlearn.training.user_loop.leftover_schedule import IgnoredSchedule, check_factor_on_rates
+from structlearn.training.user_loop.plain_copies import PlainCopies
 from structlearn.training.user_loop.pruned_weights import PrunedWeights
 from structlearn.training.user_loop.recent_inputs import InputRecorder
 from structlearn.training.user_loop.size_models import SizeModels
@@ -33,7 +36,9 @@ if TYPE_CHECKING:
     from structlearn.interfaces.replicas import Replicas
     from structlearn.interfaces.weight_average import WeightAverage
     from structlearn.sparse.weight_scores import Criterion
+    from structlearn.torch_utils.model_hooks import ModelHooks
     from structlearn.training.core import TrainingCore
+    from structlearn.training.user_loop.handover import Handover
 
 METHODS_KEY: Final = "structlearn"
 """The entry of an optimizer's state dict that holds the methods' state."""
@@ -63,7 +68,7 @@ class UserLoop:
         self.create_optimizer: Callable[[], Optimizer] | None = None
         self.lacks_state = False
         self.manual_updates = ManualUpdateDetector(self.model, "")
-        self.pruned = PrunedWeights(self.model, self._describe_cuts, core.cut_to)
+        self.pruned = PrunedWeights(self.model, self._describe_cuts, self._cut_to_weights)
         self.loads = WeightLoads(self.model, core.step_hooks, self.restore_training_weights, self._after_load)
         # These need the optimizer.
         self.late: LateParameters | None = None
@@ -71,6 +76,9 @@ class UserLoop:
         self.evaluation: AveragedEvaluation | None = None
         self.recorder: InputRecorder | None = None
         self.sizes: SizeModels | None = None
+        self.handover: Handover | None = None
+        self.first_batch = FirstBatch(self)
+        self._plain_copies = PlainCopies(self.model)
         self._prepared_weights: Fingerprint = {}
         """The fingerprint of the weights for which masks and teacher were chosen."""
         self._begun_weights: Fingerprint = {}
@@ -93,16 +101,19 @@ class UserLoop:
         """Register the other hooks. The core has the optimizer already, and calls :meth:`before_methods`."""
         core = self.core
         self.late = LateParameters(self.model, optimizer)
-        if core.pruner is not None:
+        if core.unit_removal is not None:
             self.recorder = InputRecorder(self.model, MERGING_SAMPLES)
+            self.recorder.in_evaluation = core.awaits_example
             self.record_inputs()
         if core.cuts.final_fraction is not None:
             self.sizes = SizeModels(core)
+        if self.sizes is not None or core.awaits_example:
             optimizer.register_step_post_hook(self._after_step)
         if core.methods:
             self._begun_weights = take_fingerprint(self.model)
             self.loads.attach()
-        if self._can_be_cut:
+            self._plain_copies.attach()
+        if self._can_be_cut or was_cut(self.model):
             self.pruned.attach()
         if core.rate_control.chooses_lr:
             self.schedule = IgnoredSchedule(optimizer, core.warn)
@@ -140,17 +151,23 @@ class UserLoop:
         with ExitStack() as stack:
             if self.evaluation is not None:
                 stack.enter_context(self.evaluation.training_weights())
-            for hooks in (self.pruned, self.loads, self.core.rate_control.model_hooks, self.evaluation):
-                if hooks is not None:
-                    stack.enter_context(hooks.detached() if detaches else hooks.muted())
+            for hooks in self.all_hooks():
+                stack.enter_context(hooks.detached() if detaches else hooks.muted())
+            if detaches:
+                stack.enter_context(self.first_batch.taking_example())
             yield
 
     @contextmanager
     def copyable(self) -> Iterator[None]:
-        """Do as :meth:`training_weights`, and also take off the hooks that only observe."""
-        without_recorder = nullcontext() if self.recorder is None else self.recorder.detached()
-        with self.manual_updates.detached(), self.training_weights(), without_recorder:
+        """Do as :meth:`training_weights`, and also take off the hooks that look for manual updates."""
+        with self.manual_updates.detached(), self.training_weights():
             yield
+
+    def all_hooks(self) -> list[ModelHooks]:
+        """Return the hooks that watch the loop."""
+        rows = self.core.rate_control.model_hooks
+        possible = [self.pruned, self.loads, rows, self.evaluation, self.recorder, self._plain_copies]
+        return [hooks for hooks in possible if hooks is not None]
 
     def restore_training_weights(self) -> None:
         """Give the model its training weights, until it is evaluated again."""
@@ -186,6 +203,15 @@ class UserLoop:
 
     # --- around each step ------------------------------------------------------------------------------
 
+    def lacks_gradients(self) -> bool:
+        """Return whether a step would have nothing to do, even for parameters that were just unfrozen."""
+        assert self.core.active_optimizer is not None
+        assert self.late is not None
+        groups = self.core.active_optimizer.param_groups
+        if any(parameter.grad is not None for group in groups for parameter in group["params"]):
+            return False
+        return all(self.model.get_parameter(name).grad is None for name in self.late.unfrozen())
+
     def before_methods(self) -> None:
         """Follow the script, once the gradients of a step are ready and before any method sees them."""
         assert self.late is not None
@@ -193,6 +219,10 @@ class UserLoop:
         if self.evaluation is not None:
             self.evaluation.before_step()
         self._catch_up()
+        if self.core.awaits_example:
+            self.first_batch.before_step()
+        if self.recorder is not None:
+            self.recorder.before_step()
         self.loads.before_step()
         if self._is_data_parallel:
             self.late.average_gradients()
@@ -207,7 +237,7 @@ class UserLoop:
             core.warn(
                 f"the optimizer's state_dict that was loaded has no entry {METHODS_KEY!r}, so "
                 f"{', '.join(method.name for method in core.methods)} cannot continue where they were, and auto may "
-                f"choose too low a rate; save the whole of optimizer.state_dict(), or run.state_dict()"
+                f"choose too low a rate; save the whole of optimizer.state_dict()"
             )
         self.lacks_state = False
         if not self.loads.has_stepped:
@@ -247,7 +277,8 @@ class UserLoop:
         optimizer_traits(optimizer).inspect_weights()
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
-        assert self.sizes is not None
+        if self.sizes is None:
+            return
         step = self.sizes.pruner.steps
         if step == 1:
             self.sizes.check_first_step(optimizer)
@@ -269,6 +300,12 @@ class UserLoop:
         if self.evaluation is not None:
             self.evaluation.start_again()
             self.evaluation.load_if_evaluating()
+
+    def _cut_to_weights(self, cuts: dict[str, Any], weights: dict[str, Any]) -> None:
+        if not self.core.setting.has_run and not self.loads.has_stepped:
+            self.first_batch.resize_for(cuts, weights)
+        elif "plan" in cuts:
+            self.core.cut_to(cuts)
 
     def _describe_cuts(self) -> dict[str, Any]:
         plan, head = self.core.plan, self.core.head

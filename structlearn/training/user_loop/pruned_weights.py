@@ -8,16 +8,22 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
+from structlearn.rebuild.pruned_shape import resized_buffers
+from structlearn.rebuild.pruned_state import METADATA_KEY, describe_state
+from structlearn.structure.uncut_sizes import was_cut
+from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, hookable_modules
+from structlearn.training.user_loop.given_model import ModuleGroup
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-METADATA_KEY: Final = "structlearn_cuts"
-"""Names the cuts in the metadata of a state dict. An entry of its own would not load into copies of the model."""
 _NOT_YET_CUT: Final = (
     "cannot {} this model yet: it takes the pruned weights that were loaded when its optimizer's state is loaded, or "
-    "when it is first called. Do one of these first, or use run.export_model()"
+    "when it is first called. Do one of these first, or load them with structlearn.load_pruned"
+)
+_LARGER_WEIGHTS: Final = (
+    "the model has been pruned since these weights were saved. Choose among the checkpoints after the last cut, or "
+    "load them into a new model with structlearn.load_pruned(state_dict, model)."
 )
 
 
@@ -38,11 +44,11 @@ class PrunedWeights(ModelHooks):
     Args:
         model: The model.
         describe_cuts: Returns the model's cuts as plain data; nothing if it is whole.
-        make_cuts: Cuts the model as that data says.
+        make_cuts: Cuts the model, given that data and the weights.
     """
 
     def __init__(
-        self, model: nn.Module, describe_cuts: Callable[[], dict[str, Any]], make_cuts: Callable[[dict[str, Any]], None]
+        self, model: nn.Module, describe_cuts: Callable[[], dict[str, Any]], make_cuts: Callable[..., None]
     ) -> None:
         super().__init__(model)
         self._describe_cuts, self._make_cuts = describe_cuts, make_cuts
@@ -53,10 +59,19 @@ class PrunedWeights(ModelHooks):
 
     def _register(self) -> list[Handle]:
         self._guard_calls()
-        return [
-            self._model.register_state_dict_post_hook(_weak_hook(self._after_saving)),
-            self._model.register_load_state_dict_pre_hook(_weak_hook(self._before_loading)),
-        ]
+        handles: list[Handle] = [self._model.register_state_dict_post_hook(_weak_hook(self._after_saving))]
+        # A script may save only the network inside its LightningModule, and saves the members of a group one by one.
+        parts = set(self._model.children()).intersection(hookable_modules(self._model))
+        handles += [part.register_state_dict_post_hook(_weak_hook(self._after_saving_part)) for part in parts]
+        before_loading = _weak_hook(self._before_loading)
+        handles += [module.register_load_state_dict_pre_hook(before_loading) for module in self._loaded_modules()]
+        return handles
+
+    def _loaded_modules(self) -> dict[nn.Module, str]:
+        """Return the modules whose `load_state_dict` a script calls, each with the prefix of its names in the model."""
+        if isinstance(self._model, ModuleGroup):
+            return {member: f"{name}." for name, member in self._model.named_children()}
+        return {self._model: ""}
 
     def _unregister(self) -> None:
         super()._unregister()
@@ -78,6 +93,10 @@ class PrunedWeights(ModelHooks):
         while self._guards:
             self._guards.pop().remove()
 
+    def hold(self, weights: dict[str, Any]) -> None:
+        """Let these weights wait, unless loaded ones do. Call it with the hooks detached."""
+        self._waiting = weights | self._waiting
+
     def discard(self) -> None:
         """Drop the waiting weights."""
         self._waiting, self._cuts = {}, {}
@@ -89,27 +108,37 @@ class PrunedWeights(ModelHooks):
         for name, value in self._waiting.items():
             if not isinstance(state.get(prefix + name), nn.Parameter):  # with keep_vars, the caller needs the objects
                 state[prefix + name] = value
-        cuts = self._cuts if self._waiting else self._describe_cuts()
+        cuts = self._cuts if self._waiting else self._describe_cuts() | describe_state(self._model)
         if cuts:
             metadata[METADATA_KEY] = cuts
 
+    def _after_saving_part(self, part: nn.Module, _state: Any, _prefix: str, metadata: dict[str, Any]) -> None:
+        if self.is_active and any(True for _ in part.children()) and was_cut(part):
+            metadata[METADATA_KEY] = describe_state(part)
+
     def _before_loading(
-        self, _model: nn.Module, state: dict[str, Any], prefix: str, metadata: dict[str, Any], *_: Any
+        self, module: nn.Module, state: dict[str, Any], prefix: str, metadata: dict[str, Any], *others: Any
     ) -> None:
         if not self.is_active:
             return
-        given = {key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
+        own_prefix, errors = self._loaded_modules()[module], others[-1]
+        given = {own_prefix + key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
         different = self._different_shapes(given)
         if not different or not all(_is_smaller(given[name], own) for name, own in different.items()):
+            if different and was_cut(module):
+                errors.append(_LARGER_WEIGHTS)
             self._waiting.update({name: given[name] for name in given.keys() & self._waiting.keys()})
             if self._waiting and not self._different_shapes(self._waiting):
                 self.discard()
             return
-        self.discard()
-        self._waiting, self._cuts = given, metadata.get(METADATA_KEY, {})
+        self._remove_guards()
+        if own_prefix:
+            self._waiting |= given
+        else:
+            self._waiting, self._cuts = given, metadata.get(METADATA_KEY, {})
         self._guard_calls()
         for name, own in different.items():
-            state[prefix + name] = own
+            state[prefix + name.removeprefix(own_prefix)] = own
 
     def _different_shapes(self, given: dict[str, Any]) -> dict[str, Tensor]:
         """Return the model's tensors for which one of another shape is given, by name."""
@@ -128,6 +157,9 @@ class PrunedWeights(ModelHooks):
         if self._different_shapes(self._waiting):
             return {}
         weights = self._waiting
+        for name, buffer in resized_buffers(self._model).items():  # a load skips those that are not persistent
+            if name in weights:
+                buffer.copy_(weights[name])
         self.discard()
         return weights
 
@@ -141,13 +173,13 @@ class PrunedWeights(ModelHooks):
             return
         with torch.inference_mode(mode=False):
             if self._cuts:
-                self._make_cuts(self._cuts)
+                self._make_cuts(self._cuts, self._waiting)
             if different := self._different_shapes(self._waiting):
                 name, own = next(iter(different.items()))
                 raise RuntimeError(
                     f"the loaded {name} has the shape {tuple(self._waiting[name].shape)}, and the model's "
                     f"{tuple(own.shape)}. If these weights are those of a pruned model, also load the state_dict of "
-                    f"its optimizer, which has the cuts; for inference, save with structlearn.save_pruned"
+                    f"its optimizer, which has the cuts; for inference, use structlearn.load_pruned(state_dict, model)"
                 )
             self._model.load_state_dict(self.take_if_fitting(), strict=False)
 

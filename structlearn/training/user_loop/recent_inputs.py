@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from collections import deque
-from contextlib import contextmanager
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
-from structlearn.torch_utils.model_hooks import EagerHook
+from structlearn.structure.residual_blocks import is_inside
+from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+from structlearn.training.user_loop.training_calls import TrainingCalls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from torch.utils.hooks import RemovableHandle
 
 MAX_KEPT_BYTES: Final = 2**27
 """Limit on the memory of the inputs that are kept; the latest batch is always kept."""
@@ -33,10 +33,12 @@ class RecordedCall(NamedTuple):
     on_host: list[int]
     """The numbers of the tensors that were on the CPU while others were not, such as the lengths of sequences. Their
     present devices do not tell: loading a checkpoint may put all tensors on one."""
+    part: str = ""
+    """The name of the module that was called; empty for the model itself."""
 
 
-class RecentInputs:
-    """The arguments of the latest calls of a model.
+class InputRecorder(TrainingCalls):
+    """The arguments of the latest calls of a model in training, or of its parts.
 
     Args:
         model: The model.
@@ -44,33 +46,50 @@ class RecentInputs:
     """
 
     def __init__(self, model: nn.Module, samples: int) -> None:
+        super().__init__(model)
         self._samples, self._dtype = samples, next(model.parameters()).dtype
-        self._calls: deque[RecordedCall] = deque()
+        self._calls: dict[str, deque[RecordedCall]] = {}
 
-    def keep(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def keep(self, args: tuple[Any, ...], kwargs: dict[str, Any], part: str = "") -> None:
         """Add a copy of a call's arguments."""
         copies = _map_tensors([list(args), kwargs], lambda each: each.detach().clone())
         tensors = [each for each in _leaves(copies) if isinstance(each, Tensor)]
         samples = next((len(each) for each in tensors if each.dim()), ASSUMED_BATCH_SIZE)
         nbytes = sum(each.numel() * each.element_size() for each in tensors)
         on_host = [number for number, tensor in enumerate(tensors) if tensor.is_cpu]
-        self._calls.append(RecordedCall(copies, samples, nbytes, on_host if len(on_host) < len(tensors) else []))
-        while len(self._calls) > 1 and (
-            sum(call.samples for call in self._calls) - self._calls[0].samples >= self._samples
-            or sum(call.nbytes for call in self._calls) > MAX_KEPT_BYTES
+        on_host = on_host if len(on_host) < len(tensors) else []
+        if part not in self._calls:  # it replaces the modules around it and inside it
+            self._calls = {name: calls for name, calls in self._calls.items() if not _are_nested(name, part)}
+        calls = self._calls.setdefault(part, deque())
+        calls.append(RecordedCall(copies, samples, nbytes, on_host, part))
+        while len(calls) > 1 and (
+            sum(call.samples for call in calls) - calls[0].samples >= self._samples
+            or sum(call.nbytes for call in calls) > MAX_KEPT_BYTES / len(self._calls)
         ):
-            self._calls.popleft()
+            calls.popleft()
+
+    def _all_calls(self) -> list[RecordedCall]:
+        return [call for calls in self._calls.values() for call in calls]
+
+    def latest_calls(self) -> list[RecordedCall]:
+        """Return the last call of each part."""
+        return [calls[-1] for calls in self._calls.values()]
 
     def calls(self) -> list[Any]:
         """Return the calls for :meth:`replay`, without those that have infinite or NaN inputs.
 
         A bad batch would spoil statistics long after training has recovered from it, or has skipped it.
         """
-        calls = list(self._calls)
+        calls = self._all_calls()
         return [call for call in calls if _is_finite(call.arguments)] or calls  # all of them may have masks of -inf
 
     def replay(self, model: nn.Module, call: Any) -> None:
         """Make one of the calls again, on the model or a copy."""
+        args, kwargs = self.arguments_for(model, call)
+        model.get_submodule(call.part)(*args, **kwargs)
+
+    def arguments_for(self, model: nn.Module, call: RecordedCall) -> Any:
+        """Return a copy of a call's positional and keyword arguments, as the model takes them now."""
         weight, follow_the_model = next(model.parameters()), {self._dtype, torch.float16, torch.bfloat16}
         numbers = count()
 
@@ -80,20 +99,19 @@ class RecentInputs:
             device = "cpu" if next(numbers) in call.on_host else weight.device
             return tensor.to(device, weight.dtype if is_cast else tensor.dtype, copy=True)
 
-        args, kwargs = _map_tensors(call.arguments, convert)
-        model(*args, **kwargs)
-
-    def clear(self) -> None:
-        """Drop all calls."""
-        self._calls.clear()
+        return _map_tensors(call.arguments, convert)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the calls, except those with objects that only a pickle could hold."""
         plain = Tensor | int | float | str | None
-        calls = [call for call in self._calls if all(isinstance(leaf, plain) for leaf in _leaves(call.arguments))]
+        calls = [call for call in self._all_calls() if all(isinstance(leaf, plain) for leaf in _leaves(call.arguments))]
         state: dict[str, Any] = {"inputs": [[call.arguments, call.samples, call.nbytes] for call in calls]}
         if any(call.on_host for call in calls):
             state["on_host"] = [call.on_host for call in calls]
+        if any(call.part for call in calls):
+            state["parts"] = [call.part for call in calls]
+        if self.direct or self.in_evaluation:
+            state.update(direct=list(self.direct), in_evaluation=self.in_evaluation)
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -101,44 +119,19 @@ class RecentInputs:
         self._calls.clear()
         for number, (arguments, samples, nbytes) in enumerate(state["inputs"]):
             on_host = state["on_host"][number] if "on_host" in state else []
-            self._calls.append(RecordedCall(arguments, samples, nbytes, on_host))
-
-
-class InputRecorder(RecentInputs):
-    """Keeps the arguments of a model's latest calls in training, by a hook, while :meth:`record` says so."""
-
-    def __init__(self, model: nn.Module, samples: int) -> None:
-        super().__init__(model, samples)
-        self._model = model
-        self._hook: RemovableHandle | None = None
+            part = state["parts"][number] if "parts" in state else ""
+            self._calls.setdefault(part, deque()).append(RecordedCall(arguments, samples, nbytes, on_host, part))
+        self.direct, self.in_evaluation = list(state.get("direct", ())), bool(state.get("in_evaluation"))
+        if self.direct and self._is_attached:
+            self.attach()
 
     def record(self, *, enabled: bool) -> None:
         """Begin to keep inputs, or stop and drop them."""
-        self._remove_hook()
         if enabled:
-            hook = EagerHook(self._before_call, lambda: self._model.training and torch.is_grad_enabled())
-            self._hook = self._model.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
+            self.attach()
         else:
-            self.clear()
-
-    def _before_call(self, _model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self.keep(args, kwargs)
-
-    def _remove_hook(self) -> None:
-        if self._hook is not None:
-            self._hook.remove()
-        self._hook = None
-
-    @contextmanager
-    def detached(self) -> Iterator[None]:
-        """Remove the hook within the block, so that copies of the model do not get it."""
-        has_hook = self._hook is not None
-        self._remove_hook()
-        try:
-            yield
-        finally:
-            if has_hook:
-                self.record(enabled=True)
+            self.remove()
+            self._calls.clear()
 
     def run(self, model: nn.Module) -> int:
         """Make the calls again, on the model or a copy, and return their number."""
@@ -146,6 +139,22 @@ class InputRecorder(RecentInputs):
         for call in calls:
             self.replay(model, call)
         return len(calls)
+
+
+class BatchNormInputs(InputRecorder):
+    """Keeps only the calls that lead to a BatchNorm."""
+
+    def _watches(self, module: nn.Module) -> bool:
+        return bool(tracking_batch_norms(module))
+
+    def keep(self, args: tuple[Any, ...], kwargs: dict[str, Any], part: str = "") -> None:
+        """Add a call, except that of a bare BatchNorm, whose inputs have come through the training weights."""
+        if not part or any(True for _ in self._model.get_submodule(part).children()):
+            super().keep(args, kwargs, part)
+
+
+def _are_nested(one: str, other: str) -> bool:
+    return not one or not other or is_inside(one, other) or is_inside(other, one)
 
 
 def _map_tensors(value: Any, function: Callable[[Tensor], Tensor]) -> Any:

@@ -105,6 +105,14 @@ class WeightSwap:
         self.restore(keeps_edits=False)
         self._handed_over = averages
 
+    def keep_average(self) -> None:
+        """Overwrite the training weights with the average that the model holds."""
+        for lead in self._average.leads().values():
+            lead.zero_()
+        self._buffers = {}
+        self.restore()
+        self.forget()
+
     def _take_edits(self) -> None:
         """Apply edits of the last state dict's tensors, which in plain PyTorch are those of the model."""
         while self._handed_over:

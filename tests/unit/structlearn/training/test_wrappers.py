@@ -46,6 +46,21 @@ def train(run, optimizer, model, rank=0, ranks=1):
     assert run.structure.plan
     return run.export_model().state_dict()
 
+def one_line(wrap, rank=0, ranks=1):
+    torch.manual_seed(rank)
+    net = nn.Sequential(nn.Linear(4, 64), nn.ReLU(), nn.Linear(64, 3)).double().to(device)
+    model = wrap(net)
+    optimizer = structlearn.optimizer(model, m.schedule_free(), m.budget(flops=0.3, until_step=10), steps=12)
+    for step in range(12):
+        batch = torch.randn(16, 4, generator=torch.Generator().manual_seed(step)).double().to(device)
+        inputs = batch.chunk(ranks)[rank]
+        optimizer.zero_grad(set_to_none=False)
+        nn.functional.cross_entropy(model(inputs), inputs[:, :3].argmax(1)).backward()
+        optimizer.step()
+    assert net[0].out_features < 20
+    return net.state_dict()
+
+line_alone = one_line(lambda net: net)
 METHODS = [m.budget(flops=0.3, until_step=10), m.norm(strength=1e-3, threshold=0.5)]
 alone = [train(run, optimizer, run.model) for run, optimizer in map(start, METHODS)]
 distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/store", rank=rank, world_size=2)
@@ -55,12 +70,17 @@ for method, expected in zip(METHODS, alone):
         model = run.wrap(DistributedDataParallel, **options)
         torch.testing.assert_close(train(run, optimizer, model, rank, 2), expected)
     run, optimizer = start(method)
+    torch.testing.assert_close(train(run, optimizer, DistributedDataParallel(run.model), rank, 2), expected)
+    run, optimizer = start(method)
     try:
-        train(run, optimizer, DistributedDataParallel(run.model), rank, 2)
+        train(run, optimizer, DistributedDataParallel(run.model, process_group=distributed.new_group()), rank, 2)
     except RuntimeError as error:
-        assert "run.wrap(DistributedDataParallel" in str(error), error
+        assert "structlearn.prepare(...).wrap(" in str(error), error
     else:
         raise AssertionError("a stale wrapper was used")
+
+for options in ({}, {"gradient_as_bucket_view": True}, {"static_graph": True}):
+    torch.testing.assert_close(one_line(lambda net: DistributedDataParallel(net, **options), rank, 2), line_alone)
 
 class Block(nn.Sequential):
     def forward(self, x):

@@ -1,0 +1,139 @@
+"""What becomes of a training without a `run` when another optimizer takes over its parameters.
+
+The model gets its final weights for good, and loses the training's hooks. If the first optimizer is used again, the
+two take turns, as in InfoGAN. It then gets its hooks back, and never hands over again: that would cost it its average
+in every step.
+"""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from structlearn.training.bypass_guard import forget_steps
+from structlearn.training.user_loop.late_parameters import held_parameters
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from torch import Tensor, nn
+    from torch.optim import Optimizer
+
+    from structlearn.torch_utils.model_hooks import ModelHooks
+    from structlearn.training.user_loop.loop import UserLoop
+
+_HANDOVERS: Final[weakref.WeakKeyDictionary[Handover, None]] = weakref.WeakKeyDictionary()
+"""All that exist, in the order of their creation, which is the same on all ranks."""
+
+
+class Handover:
+    """Takes a training off its model, and puts it back.
+
+    Args:
+        loop: The training's hooks.
+        optimizer: Its optimizer.
+        finish: Ends its exchange with other ranks.
+
+    Attributes:
+        takes_turns: Whether the optimizer has been used again after another one.
+    """
+
+    def __init__(self, loop: UserLoop, optimizer: Optimizer, finish: Callable[[], None]) -> None:
+        self._loop, self.optimizer, self._finish = loop, optimizer, finish
+        self.takes_turns = self._has_stepped = self._is_outdated = False
+        self._removed: list[ModelHooks] = []
+        self._unrelated: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        optimizer.register_load_state_dict_pre_hook(self._take_back, prepend=True)
+        _HANDOVERS[self] = None
+        _watch_steps()
+
+    def before_step_of(self, optimizer: Optimizer) -> None:
+        """Follow a step of any optimizer."""
+        if optimizer.param_groups is self.optimizer.param_groups:  # also a wrapper, such as Lookahead
+            self._take_back()
+            self._has_stepped = True
+        elif self._has_stepped and not (self._removed or self.takes_turns or optimizer in self._unrelated):
+            if self._holds_any(held_parameters(optimizer)):
+                self._hand_over()
+            else:
+                self._unrelated.add(optimizer)
+
+    def before_training_of(self, model: nn.Module) -> None:
+        """Make way for a new training. Optimizers for different modules may be created together, to take turns."""
+        is_same = set(model.parameters()) == set(self._loop.model.parameters())
+        if is_same or (self._loop.loads.has_stepped and self._holds_any(model.parameters())):
+            self._hand_over()
+        if is_same:
+            self._loop.core.regularizers.remove()
+            self._loop.core.regularizers.each.clear()
+
+    @contextmanager
+    def resizing(self, model: nn.Module) -> Iterator[None]:
+        """Follow a model that gets other sizes and weights within the block. A training that has begun cannot."""
+        if not self._holds_any(model.parameters()):
+            yield
+        elif self._loop.loads.has_stepped:
+            self._hand_over()
+            yield
+            self._is_outdated = True
+        else:
+            with self._loop.first_batch.resizing():
+                yield
+
+    def _holds_any(self, parameters: Iterable[Tensor]) -> bool:
+        return not set(held_parameters(self.optimizer)).isdisjoint(parameters)
+
+    def _hand_over(self) -> None:
+        if self._removed:
+            return
+        self._loop.pruned.load_now()
+        self._finish()
+        forget_steps(self.optimizer)
+        self._removed = [hooks for hooks in self._loop.all_hooks() if hooks.is_active]
+        try:
+            if self._loop.evaluation is not None and self._loop.evaluation.is_active:
+                self._loop.evaluation.keep_average()
+        finally:
+            for hooks in self._removed:
+                hooks.remove()
+
+    def _take_back(self, *_: Any) -> None:
+        if self._is_outdated:
+            raise RuntimeError("load_pruned has given the model other sizes; call structlearn.optimizer again")
+        while self._removed:
+            self._removed.pop(0).attach()
+            self.takes_turns = self._has_stepped
+
+
+def end_earlier_trainings(model: nn.Module) -> None:
+    """Give a model the final weights of the optimizers that have trained it, and remove their hooks."""
+    for handover in reversed(list(_HANDOVERS)):
+        handover.before_training_of(model)
+
+
+@contextmanager
+def resizing(model: nn.Module) -> Iterator[None]:
+    """Do :meth:`Handover.resizing` for all trainings."""
+    with ExitStack() as stack:
+        for handover in list(_HANDOVERS):
+            stack.enter_context(handover.resizing(model))
+        yield
+
+
+def has_methods(optimizer: Optimizer) -> bool:
+    """Return whether `structlearn.optimizer` has returned this optimizer."""
+    return any(handover.optimizer is optimizer for handover in _HANDOVERS)
+
+
+@cache
+def _watch_steps() -> None:
+    register_optimizer_step_pre_hook(_before_step)
+
+
+def _before_step(optimizer: Optimizer, *_: Any) -> None:
+    for handover in list(_HANDOVERS):
+        handover.before_step_of(optimizer)

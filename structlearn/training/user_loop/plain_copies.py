@@ -1,0 +1,67 @@
+"""Copies, pickles and TorchScript modules of a model in training, without any trace of the training's hooks.
+
+So a pickle names only the model's own classes, which is what ``torch.load(weights_only=True)`` is told to allow.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from copy import copy
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from structlearn.torch_utils.model_hooks import EagerHook, Handle, MethodOverride, ModelHooks, hookable_modules
+
+if TYPE_CHECKING:
+    from torch import nn
+
+
+class PlainCopies(ModelHooks):
+    """Overrides the methods by which pickle, copy and torch.jit.script read a module."""
+
+    def _register(self) -> list[Handle]:
+        handles: list[Handle] = []
+        for module in hookable_modules(self._model):
+            handles.append(_PlainState(module, "__getstate__"))
+            handles.append(_PlainModule(module, "__prepare_scriptable__"))
+        return handles
+
+
+class _PlainState(MethodOverride):
+    def __call__(self) -> Any:
+        state = self.original()
+        return _without_hooks(state) if isinstance(state, dict) else state
+
+
+class _PlainModule(MethodOverride):
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (copy, self._module)  # for a module that copies its attributes itself
+
+    def __call__(self) -> nn.Module:
+        """Return a module with the same tensors. torch.jit.script replaces its children in the same way."""
+        kind = type(self._module)
+        plain = kind.__new__(kind)
+        vars(plain).update(_without_hooks(vars(self._module)))
+        vars(plain)["_modules"] = dict(vars(plain)["_modules"])
+        return getattr(plain, self._name, lambda: plain)()
+
+
+def _without_hooks(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return a module's attributes without our overrides and hooks. All tables of hooks share one range of keys."""
+    plain = dict(attributes)
+    for name, value in attributes.items():
+        if isinstance(value, MethodOverride):
+            while isinstance(plain[name], MethodOverride):
+                plain[name] = plain[name].replaced
+            if plain[name] is None:
+                del plain[name]
+    tables = {name: table for name, table in plain.items() if "_hooks" in name and type(table) is OrderedDict}
+    ours = {key for table in tables.values() for key, hook in table.items() if _is_ours(hook)}
+    for name, table in tables.items():
+        if not ours.isdisjoint(table):
+            plain[name] = OrderedDict((key, hook) for key, hook in table.items() if key not in ours)
+    return plain
+
+
+def _is_ours(hook: Any) -> bool:
+    return type(getattr(hook, "hook", hook)) is EagerHook  # torch wraps the hooks that run before a load

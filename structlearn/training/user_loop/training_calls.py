@@ -1,0 +1,115 @@
+"""The calls by which a script enters its model in training: of the model itself, or else of its outermost parts."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from abc import abstractmethod
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+
+from structlearn.torch_utils.model_hooks import EagerHook, Handle, MethodOverride, ModelHooks, hookable_modules
+
+if TYPE_CHECKING:
+    from torch import nn
+
+_LOCK: Final = threading.Lock()
+"""DataParallel calls the hooks from a thread for each device."""
+
+
+class TrainingCalls(ModelHooks):
+    """Hooks on all modules that are not inside one that has been called. So a step runs one for each outermost call.
+
+    Attributes:
+        in_evaluation: Whether calls in evaluation mode count, if they have gradients.
+        direct: Names of the modules whose `forward` the script calls directly, which bypasses hooks.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__(model)
+        self.in_evaluation = False
+        self.direct: list[str] = []
+        self._entries: set[str] = set()
+        self._hooks: dict[nn.Module, Handle] = {}
+        self._was_called = False
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**super().__getstate__(), "_hooks": {}}
+
+    @abstractmethod
+    def keep(self, args: tuple[Any, ...], kwargs: dict[str, Any], part: str = "") -> None:
+        """Receive a call of the model, or of the part with this name."""
+
+    def _watches(self, module: nn.Module) -> bool:
+        return next(module.parameters(), None) is not None
+
+    def _register(self) -> list[Handle]:
+        modules = dict(self._model.named_modules())
+        entries = [modules[name] for name in self._entries.union(self.direct) if name in modules]
+        inner = {module for entry in entries for module in entry.modules() if module is not entry}
+        watched = set(filter(self._watches, hookable_modules(self._model))) - inner
+        self._hooks = {}
+        for name, module in modules.items():
+            if module not in watched:
+                continue
+            hook = EagerHook(partial(self._before_call, name), partial(self._is_training, module))
+            if name in self.direct:
+                self._hooks[module] = _WatchedForward(module, hook)
+            else:
+                self._hooks[module] = module.register_forward_pre_hook(hook, with_kwargs=True, prepend=True)
+        return list(self._hooks.values())
+
+    def _is_training(self, module: nn.Module) -> bool:
+        return torch.is_grad_enabled() and (module.training or self.in_evaluation)
+
+    def _before_call(self, name: str, module: nn.Module, args: Any, kwargs: dict[str, Any] | None = None) -> None:
+        if kwargs is None or not self.is_active:  # None: an earlier hook of this call has removed this one
+            return
+        with _LOCK:
+            self._was_called = True
+            if name not in self._entries:
+                caller = self._direct_caller(module) if name else None
+                if caller is not None:  # its arguments may have been overwritten, so this batch is lost
+                    self.direct.append(caller)
+                    self.attach()
+                    return
+                self._entries.add(name)
+                for inner in set(self._model.get_submodule(name).modules()) - {self._model.get_submodule(name)}:
+                    if inner in self._hooks:
+                        self._hooks.pop(inner).remove()
+            self.keep(args, kwargs, name)
+
+    def _direct_caller(self, called: nn.Module) -> str | None:
+        """Return the name of the outermost module around `called` whose `forward` is running unseen."""
+        names = {
+            id(module): name
+            for name, module in self._model.named_modules()
+            if module in self._hooks and self._is_training(module) and module is not called
+        }
+        caller, frame = None, inspect.currentframe()
+        while frame is not None:
+            if frame.f_code.co_name == "forward":
+                name = names.get(id(frame.f_locals.get("self")))
+                if name is not None and name not in self._entries:
+                    caller = name
+            frame = frame.f_back
+        return caller
+
+    def before_step(self) -> None:
+        """Look for the outermost calls again if this step has made none of the known ones."""
+        if self._entries and not self._was_called and self.is_active:
+            self._entries.clear()
+            self.attach()
+        self._was_called = False
+
+
+class _WatchedForward(MethodOverride):
+    def __init__(self, module: nn.Module, hook: EagerHook) -> None:
+        super().__init__(module, "forward")
+        self._hook = hook
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        self._hook(self._module, args, kwargs)
+        return self.original(*args, **kwargs)

@@ -1,0 +1,365 @@
+"""`structlearn.optimizer` in small scripts with the habits of public ones."""
+
+import copy
+import gc
+import io
+import weakref
+from functools import partial
+
+import pytest
+import torch
+from devices import DEVICE
+from safetensors.torch import save_file
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.optim import lr_scheduler
+
+import structlearn
+from structlearn import methods as m
+
+STEPS = 12
+BUDGET = m.budget(flops=0.5, until_step=6)  # it cuts after the steps 1 and 6
+BOTH = pytest.mark.parametrize("methods", [(), (BUDGET,)], ids=["auto", "budget"])
+assert_same = partial(torch.testing.assert_close, rtol=0, atol=0)
+
+
+class Net(nn.Module):
+    def __init__(self, seed=0):
+        super().__init__()
+        torch.manual_seed(seed)
+        self.body = nn.Sequential(nn.Linear(8, 48), nn.BatchNorm1d(48), nn.ReLU(), nn.Linear(48, 8))
+        self.head = nn.Sequential(nn.Linear(8, 32), nn.ReLU(), nn.Linear(32, 3))
+
+    def forward(self, x):
+        return self.head(self.body(x))
+
+
+class Block(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.heads, self.inner, self.outer = 4, nn.Linear(8, 16), nn.Linear(16, 8)
+
+    def forward(self, x):
+        heads = self.inner(x).view(len(x), 1, self.heads, -1).transpose(1, 2)
+        return x + self.outer(nn.functional.scaled_dot_product_attention(heads, heads, heads).flatten(1))
+
+
+def attention(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(Block(), Block(), Block(), nn.Linear(8, 3))
+
+
+def batch(step=99):
+    torch.manual_seed(step)
+    return torch.randn(16, 8)
+
+
+def train(call, *optimizers, start=0, stop=STEPS):
+    for step in range(start, stop):
+        x = batch(step)
+        cross_entropy(call(x), x[:, :3].argmax(1)).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+        for optimizer in optimizers:
+            optimizer.zero_grad()
+
+
+def trained(*methods, build=Net, stop=STEPS):
+    model = build()
+    optimizer = structlearn.optimizer(model, *methods, steps=STEPS)
+    train(model, optimizer, stop=stop)
+    return model, optimizer
+
+
+def through_file(value):
+    file = io.BytesIO()
+    torch.save(value, file)
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+
+
+def size(model):
+    return sum(parameter.numel() for parameter in model.parameters())
+
+
+@pytest.mark.parametrize("methods", [(), (BUDGET,), (m.dropout(rate=0.1), m.clip(), m.l1_penalty(strength=1e-4))])
+def test_the_line_equals_prepare(methods):
+    run = structlearn.prepare(Net(), m.auto(), *methods, example=batch(0), steps=STEPS)
+    train(run.model, run.optimizer())
+    model, _ = trained(*methods)
+    assert_same(model.state_dict(), run.export_model().state_dict())
+    assert_same(model.eval()(batch()), run.export_model()(batch()))
+
+
+def test_a_torch_optimizer_among_the_methods_is_returned_and_prunes():
+    model = Net()
+    adam = torch.optim.AdamW(model.parameters(), lr=1e-2)
+    assert structlearn.optimizer(model, BUDGET, adam, steps=STEPS) is adam
+    train(model, adam)
+    run = structlearn.prepare(Net(), BUDGET, example=batch(0), steps=STEPS)
+    train(run.model, run.optimizer(torch.optim.AdamW, lr=1e-2))
+    assert_same(model.state_dict(), run.model.state_dict())
+    with pytest.raises(ValueError, match="give a new one"):
+        structlearn.optimizer(model, adam)
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        *(m.scala(), m.alrao(), m.label_smoothing(), m.shade(), m.ema(), m.swa(steps=9), m.norm(), m.snip(share=0.5)),
+        *(m.auto(weight_decay="auto"), m.budget(flops=0.5, distill=True), m.budget(sizes=(0.5, 0.2)), m.l2_penalty()),
+    ],
+    ids=lambda method: method.name,
+)
+def test_a_method_that_needs_prepare_says_so(method):
+    with pytest.raises(ValueError, match="prepare") as caught:
+        structlearn.optimizer(Net(), method, steps=STEPS)
+    assert "run." not in str(caught.value)
+
+
+def test_the_arguments_of_a_torch_optimizer_get_a_clear_error():
+    model = Net()
+    with pytest.raises(TypeError, match="the model itself, not its parameters"):
+        structlearn.optimizer(model.parameters())
+    with pytest.raises(TypeError, match=r"takes no lr; .* with the model itself"):
+        structlearn.optimizer(model.parameters(), lr=0.1)
+    with pytest.raises(TypeError, match=r"got a float\. auto chooses"):
+        structlearn.optimizer(model, 0.1)
+    with pytest.raises(ValueError, match="steps="):
+        structlearn.optimizer(model, BUDGET)
+
+
+@BOTH
+@pytest.mark.parametrize("habit", ["keywords", "holder", "evaluation first", "empty steps", "moved", "twice"])
+def test_a_habit_does_not_change_the_result(habit, methods):
+    model = call = given = Net()
+    if habit == "holder":
+        given = nn.ModuleDict({"net": model})
+    elif habit == "moved":
+        model.to("cpu", torch.float64)
+    elif habit == "twice":
+        structlearn.optimizer(model, *methods, steps=STEPS)
+    optimizer = structlearn.optimizer(given, *methods, steps=STEPS)
+    if habit == "keywords":
+        call = lambda x: model(x=x)  # noqa: E731
+    elif habit == "evaluation first":
+        with torch.inference_mode():
+            model.eval()(batch()[:1])
+        model.train()
+    elif habit == "empty steps":
+        call = lambda x: optimizer.step() or model(x)  # noqa: E731
+    elif habit == "moved":
+        optimizer.load_state_dict(optimizer.state_dict())  # as accelerate does
+        model.to(DEVICE, torch.float32)
+    train(call, optimizer)
+    assert_same(model.state_dict(), trained(*methods)[0].state_dict())
+
+
+@BOTH
+def test_a_model_may_be_moved_and_cast_in_mid_training(methods):
+    model, optimizer = trained(*methods, stop=3)
+    model.to("cpu", torch.float64)
+    train(lambda x: model(x.cpu().double()).to(DEVICE), optimizer, start=3, stop=70)
+    assert {state["lead"].dtype for state in optimizer.state.values()} == {torch.float64}
+
+
+@pytest.mark.parametrize("is_compiled_first", [True, False])
+def test_a_compiled_model_is_compiled_only_for_its_last_shape(is_compiled_first):
+    graphs = []
+
+    def backend(graph, inputs):
+        graphs.append(graph)
+        return graph.forward
+
+    def build():
+        model = Net()
+        del model.body[1]
+        return model
+
+    torch.compiler.reset()
+    compile_whole = partial(torch.compile, backend=backend, fullgraph=True)
+    model = build()
+    given = compile_whole(model) if is_compiled_first else model
+    optimizer = structlearn.optimizer(given, BUDGET, steps=STEPS)
+    train(given if is_compiled_first else compile_whole(model), optimizer)
+    assert len(graphs) == 1
+    assert_same(model.state_dict(), trained(BUDGET, build=build)[0].state_dict())
+
+
+@BOTH
+@pytest.mark.parametrize("way", ["whole", "forward", "list"])
+@pytest.mark.parametrize("order", ["model first", "optimizer first", "before the line"])
+def test_the_two_state_dicts_resume_exactly(methods, way, order):
+    def begin(model):
+        optimizer = structlearn.optimizer([model.body, model.head] if way == "list" else model, *methods, steps=STEPS)
+        return lambda x: model.forward(x) if way == "forward" else model(x), optimizer
+
+    model = Net()
+    call, optimizer = begin(model)
+    train(call, optimizer, stop=4)
+    weights, state = through_file([model.state_dict(), optimizer.state_dict()])
+    train(call, optimizer, start=4)
+    other = Net(seed=1)
+    if order == "before the line":
+        structlearn.load_pruned(weights, other)
+    call, optimizer = begin(other)
+    if order == "model first":
+        other.load_state_dict(weights)
+    optimizer.load_state_dict(state)
+    if order == "optimizer first":
+        other.load_state_dict(weights)
+    train(call, optimizer, start=4)
+    assert_same(other.state_dict(), model.state_dict())
+    assert (size(other) < 0.6 * size(Net())) == bool(methods)
+    final = structlearn.load_pruned(model.state_dict(), Net())
+    assert_same(other.eval()(batch()), final.eval()(batch()))
+
+
+def test_a_state_dict_without_heads_and_blocks_loads_in_every_form(tmp_path):
+    budget = m.budget(flops=0.2, until_step=6)
+    model, optimizer = trained(budget, build=attention)
+    assert not all(parameter.numel() for parameter in model.parameters())
+    expected, weights = model.eval()(batch()), through_file(nn.ModuleDict({"module": model}).state_dict())
+    save_file(model.state_dict(), tmp_path / "weights.safetensors")
+    assert_same(structlearn.load_pruned(weights, attention)(batch()), expected)
+    with pytest.raises(ValueError, match="example=inputs"):
+        structlearn.load_pruned(dict(weights), attention)
+    other = structlearn.load_pruned(tmp_path / "weights.safetensors", attention, example=batch())
+    assert_same(other(batch()), expected)
+
+    resumed = structlearn.optimizer(other, budget, steps=STEPS)
+    resumed.load_state_dict(through_file(optimizer.state_dict()))
+    train(model.train(), optimizer, stop=2)
+    train(other.train(), resumed, stop=2)
+    assert_same(other.state_dict(), model.state_dict())
+
+
+def test_pruned_weights_alone_are_evaluated_and_not_pruned_again():
+    model, other = trained(BUDGET)[0], Net(seed=1)
+    optimizer = structlearn.optimizer(other, BUDGET, steps=STEPS)
+    other.load_state_dict(through_file(model.state_dict()))
+    assert_same(other.eval()(batch()), model.eval()(batch()))
+    train(other.train(), optimizer)
+    assert size(other) == size(model)
+    with pytest.raises(RuntimeError, match="pruned since these weights were saved"):
+        other.load_state_dict(Net().state_dict())
+    assert_same(structlearn.load_pruned(Net().state_dict(), other).eval()(batch()), Net().eval()(batch()))
+    with pytest.raises(RuntimeError, match=r"call structlearn\.optimizer again"):
+        optimizer.step()
+
+
+@BOTH
+@pytest.mark.parametrize("is_ours", [True, False])
+def test_the_next_optimizer_begins_at_the_final_weights(methods, is_ours):
+    model, optimizer = trained(*methods)
+    final, first = copy.deepcopy(model.state_dict()), weakref.ref(optimizer)
+    if is_ours:
+        optimizer = structlearn.optimizer(model, *methods, steps=STEPS)
+    else:
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer.step()
+    assert_same(dict([*model.named_parameters(), *model.named_buffers()]), dict(final))
+    train(model, optimizer)
+    assert all(value.shape == final[name].shape for name, value in model.state_dict().items())
+    if is_ours and methods:
+        gc.collect()
+        assert first() is None
+
+
+@pytest.mark.parametrize("second", ["head", "torch", "whole"])
+def test_several_optimizers_save_what_they_evaluate_and_keep_their_training_weights(second):
+    model = Net()
+    optimizers = [structlearn.optimizer(model.body)]
+    if second == "torch":
+        optimizers.append(torch.optim.Adam(model.head.parameters()))
+    else:
+        optimizers.append(structlearn.optimizer(model.head if second == "head" else model))
+    train(model, *optimizers)
+    before, other = copy.deepcopy(list(model.parameters())), Net(seed=1)
+    other.load_state_dict(model.state_dict())
+    assert not other.body[0].weight.equal(before[0])
+    torch.testing.assert_close(model.eval()(batch()), other.eval()(batch()))
+    torch.testing.assert_close(list(model.train().parameters()), before)
+
+
+@BOTH
+def test_lazy_modules_train_and_resume(methods):
+    def build():
+        return nn.Sequential(nn.LazyLinear(32), nn.LazyBatchNorm1d(), nn.ReLU(), nn.LazyLinear(3)).to(DEVICE)
+
+    (model, optimizer), other = trained(*methods, build=build), build()
+    assert (model[0].out_features <= 16) == bool(methods)
+    resumed = structlearn.optimizer(other, *methods, steps=STEPS)
+    with pytest.raises(RuntimeError, match="lazy module '0' has no weights yet"):
+        resumed.step()
+    if methods:
+        other(batch())  # otherwise the layers would take the pruned sizes for their first ones
+    other.load_state_dict(model.state_dict())
+    resumed.load_state_dict(through_file(optimizer.state_dict()))
+    train(model, optimizer, stop=2)
+    train(other, resumed, stop=2)
+    assert_same(other.state_dict(), model.state_dict())
+
+
+@BOTH
+@pytest.mark.filterwarnings("ignore:`torch.jit")
+def test_copies_pickles_and_exports_are_plain_models(methods):
+    model, optimizer = trained(*methods)
+    expected = model.eval()(batch())
+    with torch.serialization.safe_globals([type(module) for module in model.modules()]):
+        copies = [copy.deepcopy(model), through_file(model)]
+    for exported in (torch.jit.script(model), torch.jit.trace(model, batch())):
+        torch.testing.assert_close(exported(batch()), expected)
+    torch.testing.assert_close(torch.export.export(model, (batch(),)).module()(batch()), expected)
+    train(model.train(), optimizer, stop=2)
+    for other in copies:
+        assert_same(other.train().eval()(batch()), expected)
+
+
+SCHEDULERS = [
+    partial(lr_scheduler.StepLR, step_size=2),
+    partial(lr_scheduler.MultiStepLR, milestones=[3]),
+    partial(lr_scheduler.ExponentialLR, gamma=0.5),
+    partial(lr_scheduler.LambdaLR, lr_lambda=lambda step: 1 / (1 + step)),
+    partial(lr_scheduler.MultiplicativeLR, lr_lambda=lambda _: 0.9),
+    partial(lr_scheduler.LinearLR),
+    partial(lr_scheduler.ConstantLR),
+    partial(lr_scheduler.PolynomialLR, total_iters=STEPS),
+    partial(lr_scheduler.CosineAnnealingLR, T_max=STEPS),
+    partial(lr_scheduler.CosineAnnealingWarmRestarts, T_0=4),
+    partial(lr_scheduler.CyclicLR, base_lr=1e-4, max_lr=1e-2),
+    partial(lr_scheduler.OneCycleLR, max_lr=1e-2, total_steps=STEPS + 1),
+    partial(lr_scheduler.ReduceLROnPlateau, patience=0),
+]
+
+
+@pytest.mark.parametrize("create", SCHEDULERS, ids=lambda create: create.func.__name__)
+def test_a_scheduler_changes_nothing_and_is_mentioned_once(create, caplog):
+    model = Net()
+    optimizer = structlearn.optimizer(model)
+    scheduler = create(optimizer)
+    for step in range(STEPS):
+        train(model, optimizer, start=step, stop=step + 1)
+        scheduler.step(1.0 if isinstance(scheduler, lr_scheduler.ReduceLROnPlateau) else None)
+    assert caplog.text.count("needs no schedule") == 1
+    assert_same(model.state_dict(), trained()[0].state_dict())
+
+
+@BOTH
+def test_scaling_accumulation_clipping_and_unfreezing_work_together(methods):
+    model, kind = Net(), torch.device(DEVICE).type
+    model.body.requires_grad_(False)
+    optimizer, scaler = structlearn.optimizer(model, *methods, steps=STEPS), torch.amp.GradScaler(kind)
+    for step in range(STEPS):
+        model.body.requires_grad_(step > 2)
+        for x in batch(step).chunk(2):
+            with torch.autocast(kind, torch.bfloat16):
+                loss = cross_entropy(model(x.bfloat16()), x[:, :3].argmax(1))
+            scaler.scale(loss if step else loss * torch.inf).backward()
+        scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        scaler.step(optimizer)
+        scaler.update()
+        model.zero_grad()
+    assert optimizer.lead(model.body[0].weight).any()
+    assert model.eval()(batch()).isfinite().all()
+    assert (size(model) < 0.6 * size(Net())) == bool(methods)
