@@ -69,7 +69,8 @@ class Count(Measure):
 
     def __init__(self, structure: Structure, pruned_copy: PrunedCopy, estimate: CostModel) -> None:
         super().__init__(pruned_copy)
-        self._structure, self._estimate, self.full = structure, estimate, self.size_after(Plan())
+        self._structure, self._estimate = structure, estimate
+        self.full = self.size_after(Plan())
         half = Plan({name: tuple(range(-(-width // 2))) for name, width in structure.widths.items()})
         self._is_exact = all(
             isclose(self._estimate_after(plan), size, abs_tol=0.5)

@@ -238,6 +238,7 @@ class UserLoop:
                 f"the optimizer's state_dict that was loaded has no entry {METHODS_KEY!r}, so "
                 f"{', '.join(method.name for method in core.methods)} cannot continue where they were, and auto may "
                 f"choose too low a rate; save the whole of optimizer.state_dict()"
+                f"{', or run.state_dict()' if core.setting.has_run else ''}"
             )
         self.lacks_state = False
         if not self.loads.has_stepped:

@@ -135,12 +135,19 @@ class SavedState:
                 **self._loop.exchange_state(),
             }
 
-    def _before_optimizer_loads(self, _optimizer: Optimizer, saved: dict[str, Any]) -> None:
+    def _before_optimizer_loads(self, optimizer: Optimizer, saved: dict[str, Any]) -> None:
         self._loading = None
         if self._is_optimizer_plain:
             return
         state = saved.get(METHODS_KEY)
-        if state is None:
+        if state is None and self._is_of_another_optimizer(saved, optimizer):
+            self._core.warn(
+                "the state_dict that was loaded is that of another kind of optimizer, so it is ignored, and the "
+                "training begins anew from the model's weights"
+            )
+            with override_attribute(self, "_is_optimizer_plain", value=True):
+                saved.update(optimizer.state_dict())  # torch has given this hook a shallow copy
+        elif state is None:
             self._loop.lacks_state = bool(saved["state"]) and not self._loop.loads.is_resuming
             self._loop.loads.resume({})
         elif not self._only_resets_optimizer(state):
@@ -148,6 +155,10 @@ class SavedState:
                 self._load_layout(state)
             self._loading = state
         self._loop.restore_training_weights()  # the average belongs to the state that is about to be replaced
+
+    def _is_of_another_optimizer(self, saved: dict[str, Any], optimizer: Optimizer) -> bool:
+        """Return whether a checkpoint is from before the script had an optimizer that holds an average."""
+        return self._loop.evaluation is not None and not optimizer.defaults.keys() <= saved["param_groups"][0].keys()
 
     def _only_resets_optimizer(self, state: dict[str, Any]) -> bool:
         """Return whether a state is from before the first step, or from an earlier level of a lottery ticket."""

@@ -315,6 +315,17 @@ def test_copies_pickles_and_exports_are_plain_models(methods):
         assert_same(other.train().eval()(batch()), expected)
 
 
+def test_the_checkpoint_of_the_replaced_optimizer_is_ignored_with_a_warning(caplog):
+    earlier, model = Net(), Net()
+    adam = torch.optim.AdamW(earlier.parameters())
+    train(earlier, adam, stop=1)
+    optimizer = structlearn.optimizer(model)
+    optimizer.load_state_dict(adam.state_dict())
+    train(model, optimizer)
+    assert "another kind of optimizer" in caplog.text
+    assert_same(model.state_dict(), trained()[0].state_dict())
+
+
 SCHEDULERS = [
     partial(lr_scheduler.StepLR, step_size=2),
     partial(lr_scheduler.MultiStepLR, milestones=[3]),
