@@ -14,6 +14,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `samples.npz` | a hash and the split of each sample, for runs that start from these weights |
 | `inherited.npz` | with `model.weights`: their split, scaling, columns and classes; needed to resume and evaluate |
 | `widths.json` | if `model.weights` were pruned to a size: their widths; needed to resume |
+| `initial_model.safetensors` | of a model given as an object: its first tensors and layers; needed to resume and load |
 | `exchange.json` | with `exchange.name: auto` on several ranks: its choice and measurements |
 | `masks/` | in a sparse run: `level-00.safetensors`, ..., with a Boolean tensor for each pruned layer |
 | `landscapes/` | a folder for each [landscape](#landscapes) |
@@ -50,6 +51,7 @@ RECORD_FILE: Final = "record.h5"
 SAMPLES_FILE: Final = "samples.npz"
 INHERITED_FILE: Final = "inherited.npz"
 WIDTHS_FILE: Final = "widths.json"
+MODEL_OBJECT_FILE: Final = "initial_model.safetensors"
 EXCHANGE_FILE: Final = "exchange.json"
 MASKS_DIR: Final = "masks"
 LOGS_DIR: Final = "logs"

@@ -1,9 +1,10 @@
 """Training methods for pruning, learning rates and regularization.
 
-:func:`prepare` adds any combination of them to any training loop. Each is plain PyTorch and can also be used alone:
-import the module that contains it. :func:`train` trains a whole run from a configuration, like the command
-``structlearn train``; :func:`evaluate` and :func:`predict` use its final model. :func:`save_pruned` and
-:func:`load_pruned` store a pruned model without pickle. :func:`job` connects a script of your own to a sweep.
+:func:`optimizer` adds them to a training script in one line, and :func:`prepare` adds any combination of them to any
+training loop. Each is plain PyTorch and can also be used alone: import the module that contains it. :func:`train`
+trains a whole run from a model and data, or from a configuration like the command ``structlearn train``. :func:`load`
+returns its final model, which :func:`evaluate` and :func:`predict` use. :func:`save_pruned` and :func:`load_pruned`
+store a pruned model without pickle. :func:`job` connects a script of your own to a sweep.
 """
 
 from typing import TYPE_CHECKING, Any, Final
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from structlearn.hpc.runtime.errors import RunError as RunError
     from structlearn.hpc.script.job import Job as Job
     from structlearn.hpc.script.job import job as job
+    from structlearn.hpc.trained.load_model import load as load
     from structlearn.hpc.trained.predictions import predict as predict
     from structlearn.hpc.trained.pruned_folder import load_pruned as load_pruned
     from structlearn.hpc.trained.pruned_folder import save_pruned as save_pruned
@@ -42,6 +44,7 @@ __all__ = [
     "Training",
     "evaluate",
     "job",
+    "load",
     "load_pruned",
     "methods",
     "optimizer",
@@ -61,6 +64,7 @@ _LAZY_IMPORTS: Final = {
     "Training": "training",
     "evaluate": "hpc.trained.score_samples",
     "job": "hpc.script.job",
+    "load": "hpc.trained.load_model",
     "load_pruned": "hpc.trained.pruned_folder",
     "optimizer": "training.one_line",
     "predict": "hpc.trained.predictions",

@@ -12,6 +12,7 @@ from typing import Any
 
 from structlearn.hpc.config.sections.custom_code import CustomSection, missing_module_problem
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, find_object
 
 
 def load_user_function(key: str, section: CustomSection) -> Callable[..., Any]:
@@ -34,6 +35,10 @@ def load_user_function(key: str, section: CustomSection) -> Callable[..., Any]:
 
 def load_user_object(key: str, path: str) -> Any:
     """Import and return ``package.module:name``, the value of a key. Raises ConfigError if there is no such object."""
+    if path.startswith(OBJECT_PREFIX):
+        if problem := missing_module_problem(key, path):
+            raise ConfigError(problem)
+        return find_object(path)
     module, _, name = path.partition(":")
     if (here := str(Path.cwd())) not in sys.path:
         sys.path.append(here)  # for a module in the current folder

@@ -21,8 +21,10 @@ from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, narrow_model, without_load_report
 from structlearn.hpc.methods.build_training import build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
+from structlearn.hpc.methods.model_object import model_builder, needs_model_error
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, remember_objects, remembered_objects, using_objects
 from structlearn.hpc.task.task_setup import needs_trial_batch
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.regularizers import Regularizers
@@ -63,6 +65,8 @@ class FinishedRun(NamedTuple):
     """The state of a custom task at the end of the run."""
     is_pruned: bool
     """Whether units were removed from the model."""
+    objects: dict[str, Any]
+    """What this process has of the objects that the configuration names, for `using_objects`."""
     is_earlier_size: bool = False
     """Whether it is the model of a size before the run's last one."""
     is_above_budget: bool = False
@@ -84,6 +88,7 @@ def load_finished_run(
     *,
     plain: bool = True,
     size: float | str | None = None,
+    like: nn.Module | None = None,
 ) -> FinishedRun:
     """Load the final model from a run's newest intact checkpoint. The folder is not modified.
 
@@ -93,6 +98,7 @@ def load_finished_run(
         plain: return a model of plain layers, whose regression outputs are in the targets' units. Otherwise return the
             model as the run evaluated it: Alrao mixes its heads, and regression outputs are standardized.
         size: one of the run's `pruning.sizes`; None: the last.
+        like: a model like the object that the run was given. If it fits, later calls use it too.
 
     Raises:
         RunError: the run has not ended, or its checkpoints are damaged.
@@ -124,7 +130,11 @@ def load_finished_run(
     shared |= earlier
     data = {**shared["data"], "split": _split_settings(config, shared)}
 
-    training, call = _restore_training(config, shared, run_dir, on_code_change)
+    objects = _find_objects(config, run_dir, like)
+    with using_objects(objects):
+        training, call = _restore_training(config, shared, run_dir, on_code_change)
+    if like is not None:
+        remember_objects(run_dir, objects)
     model, example = training.model, call.inputs(_example_batch(shared))
     keep_eval = eval_modules(model_traits(model).model)
     model.eval()
@@ -137,8 +147,25 @@ def load_finished_run(
     return FinishedRun(
         config, model, example, data, passed_over, shared["samples"], scaler, keep_eval, shared.get("example_batch"),
         call, training.regularizers, shared.get("task", {}), bool(selected_plan_of(shared) or data.get(WIDTHS_KEY)),
-        bool(earlier), size is None and _is_above_budget(config, shared),
+        objects, bool(earlier), size is None and _is_above_budget(config, shared),
     )  # fmt: skip
+
+
+def _find_objects(config: Config, run_dir: Path, like: nn.Module | None) -> dict[str, Any]:
+    """Return a run's objects. Its model is built from `like`, or as this process remembers it, or from its file."""
+    objects, name = remembered_objects(run_dir), config.model.name
+    if like is not None and not isinstance(like, nn.Module):
+        raise ConfigError(f"model: got {like!r}; give a torch.nn.Module, such as Net()")
+    if _has_model_object(config):
+        if like is not None or name not in objects:
+            objects[name] = model_builder(run_dir, like)
+    elif like is not None:
+        raise ConfigError(f"model: the run in {run_dir} builds its own, with {name}; leave it out")
+    return objects
+
+
+def _has_model_object(config: Config) -> bool:
+    return config.model.name.startswith(OBJECT_PREFIX) and "architecture" in getattr(config.model, "options", ())
 
 
 def _is_above_budget(config: Config, shared: Mapping[str, Any]) -> bool:
@@ -185,6 +212,8 @@ def _restore_training(
 
     def load(model: nn.Module) -> None:
         if probes_differ(shared.get("probe"), probe_model(config.model, model, batch)):
+            if _has_model_object(config):
+                raise needs_model_error(run_dir, "the same weights give other outputs than in training")
             on_code_change(
                 f"{run_dir}: {config.model.name} gives different outputs than when the run was trained, with the same "
                 f"weights: its code has changed"

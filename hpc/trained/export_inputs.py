@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from structlearn.hpc.methods.final_model import FinishedRun
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.object_names import using_objects
 from structlearn.hpc.task.task_setup import TaskData, build_task
 from structlearn.tasks.batch_tree import iter_tensors, map_tensors
 from structlearn.torch_utils.model_outputs import find_logits
@@ -116,7 +117,7 @@ def find_signature(finished: FinishedRun, model: nn.Module) -> ModelSignature | 
     hook = model.register_forward_pre_hook(
         lambda _, positional, keywords: calls.append(ModelSignature.of(model, positional, keywords)), with_kwargs=True
     )
-    with hook, use_buffer_copies(model), suppress(RunError):
+    with hook, using_objects(finished.objects), use_buffer_copies(model), suppress(RunError):
         task = build_task(finished.config, TaskData(finished.data["task"], 0), model, finished.call)
         task.score_sums(model, [batch if finished.batch is not None else (batch, torch.zeros(len(batch)).long())])
     return next((each for each in calls if _takes(model, each, each.example)), None)

@@ -24,6 +24,7 @@ from structlearn.hpc.data.trees.prediction_samples import JSON_LINES, SampleColl
 from structlearn.hpc.data.trees.targets import RENUMBERED_KEY
 from structlearn.hpc.data.trees.tree_dataset import load_collate
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.object_names import using_objects
 from structlearn.hpc.task.custom_task import CustomTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.trained.ensemble import Ensemble, RunFolders, find_members
@@ -315,8 +316,10 @@ def _collate(samples: Any, network: TrainedModel) -> Iterator[Batch]:
     config, about = network.config.data, network.about
     assert isinstance(config, CustomData)
     reader = ReaderThreads("data.collate", 1, network.config.compute.deadline_s)
+    with using_objects(network.finished.objects):
+        collate = load_collate(config)
     collator = SampleCollator(
-        Batcher("the inputs", network.config.seed, reader, load_collate(config)),
+        Batcher("the inputs", network.config.seed, reader, collate),
         network.finished.batch,
         keeps_targets=RENUMBERED_KEY not in about,
     )

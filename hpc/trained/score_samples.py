@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from os import PathLike
 from typing import Any
 
+from structlearn.hpc.config.python_values import convert_argument
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.trained.ensemble import RunFolders, find_members, score_ensemble
@@ -13,7 +14,7 @@ from structlearn.hpc.trained.trained_model import TrainedModel
 
 def evaluate(
     run_dir: RunFolders,
-    data: Mapping[str, Any] | None = None,
+    data: Any = None,
     *,
     size: float | str | None = None,
     ensemble: bool = False,
@@ -25,7 +26,8 @@ def evaluate(
 
     Args:
         run_dir: the run's folder; it is not modified. A list of folders is an ensemble of these runs.
-        data: keys of the section `data` that differ from the run's, such as {"root": "others.csv"}.
+        data: keys of the section `data` that differ from the run's, such as {"root": "others.csv"}; or samples, as
+            :func:`train` takes them. Of the run's own samples, only the held-out ones are scored.
         size: one of the run's `pruning.sizes`; None: the last.
         ensemble: average the finished seeds of a sweep of one setting, or of the setting of this run of a sweep.
 
@@ -40,6 +42,7 @@ def evaluate(
         RunError: the run has not ended, or its data have changed.
         ConfigError: there is no run, or the data do not fit the model, or the members do not fit each other.
     """
+    data = convert_argument("data", data)
     if ensemble or not isinstance(run_dir, str | PathLike):
         return score_ensemble(find_members(run_dir), data, size)
     return {"run_dir": str(run_dir), **score_model(TrainedModel(expand_user_path(run_dir), size=size), data)}

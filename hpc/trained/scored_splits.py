@@ -14,9 +14,11 @@ from structlearn.hpc import data as datasets
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import config_to_dict, validate_config
 from structlearn.hpc.config.overrides import set_dotted_key
+from structlearn.hpc.config.python_values import GivenObject
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, TextFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.user_input import normalize_input
+from structlearn.hpc.data.data_object import name_data
 from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.input_conversion import input_converter
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
@@ -29,6 +31,7 @@ from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
 from structlearn.hpc.images.file_scan import format_some
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.object_names import DATA_NAME, using_objects
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.metrics.metric_set import build_metrics
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -97,7 +100,7 @@ class ScoredSplit:
     @contextmanager
     def _evaluating(self) -> Iterator[None]:
         network = self.network
-        with ExitStack() as stack:
+        with using_objects(network.finished.objects), ExitStack() as stack:
             if isinstance(self.config, CustomData) or network.finished.has_trial_batch:
                 stack.enter_context(network.reporting_errors(f"the {self.name} samples"))
             if network.finished.has_trial_batch:  # a VAE draws in evaluation, too
@@ -123,6 +126,12 @@ def splits_to_score(
         quiet: do not print the reader's notes on other data.
     """
     values = config_to_dict(network.config)
+    if data and isinstance(data.get("name"), GivenObject):
+        data, objects = dict(data), network.finished.objects
+        objects[DATA_NAME] = name_data(data)
+        if isinstance(data.get("collate"), GivenObject):
+            name = f"{DATA_NAME}.collate"
+            objects[name], data["collate"] = data["collate"].value, name
     for key, value in (data or {}).items():
         set_dotted_key(values, f"data.{key}", value)
     config = validate_config(normalize_input(values)).data
@@ -147,7 +156,8 @@ def splits_to_score(
             f"not known; put the data back, or name others to score, for example with --data.root"
         )
     prior = datasets.PriorTraining.for_evaluation(network.about)
-    source = datasets.read_dataset(config, network.about["split"]["data_seed"], prior, limits=network.read_limits)
+    with using_objects(network.finished.objects):
+        source = datasets.read_dataset(config, network.about["split"]["data_seed"], prior, limits=network.read_limits)
     for note in source.notes if isinstance(config, CustomData | ImageFolders) and not quiet else ():
         print_notice(note)
     published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}

@@ -25,6 +25,7 @@ from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained import data_inheritance
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.hpc.runtime.object_names import using_objects
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.task.task import Task
 from structlearn.hpc.task.task_setup import TaskData, build_task
@@ -102,7 +103,8 @@ class TrainedModel:
     def _build_task(self, config: Config, batch: Batch | None) -> Task:
         deviation, finished = None if self.scaler is None else self.scaler.std, self.finished
         about = TaskData(self.about["task"], self.about["outputs"], deviation, None if batch is None else lambda: batch)
-        task = build_task(config, about, self.model, finished.call, finished.regularizers)
+        with using_objects(finished.objects):
+            task = build_task(config, about, self.model, finished.call, finished.regularizers)
         task.load_state_dict(finished.task_state)
         return task
 
@@ -139,7 +141,8 @@ class TrainedModel:
         """Return the run's samples with their original split; None if ``config`` yields different samples."""
         inherited, labels = data_inheritance.load_inheritance(self.run_dir), self.about["labels"]
         prior = data.PriorTraining(inherited, resumed=True, classes=labels)
-        found = data.load_dataset(config, self.config.seed, prior, check_files=False, limits=self.read_limits)
+        with using_objects(self.finished.objects):
+            found = data.load_dataset(config, self.config.seed, prior, check_files=False, limits=self.read_limits)
         return found if fingerprints_match(found.fingerprint(), self.fingerprint) else None
 
     def original_data(self, advice: str) -> DataSet:

@@ -1,9 +1,9 @@
-"""``structlearn.train``: train a run from a script or a notebook, in separate processes.
+"""``structlearn.train``: train a run from a script or a notebook.
 
 python -m structlearn.jobs.ranks.python_api PID CONFIG RANKS PROGRESS     is the subprocess that the call starts
 
 The caller's process neither loads MPI nor changes its signal handlers. It validates the configuration, shows the run's
-output, and reads the result from the run's folder.
+output, and reads the result from the run's folder. Only a run from objects trains there (``hpc/in_process/``).
 """
 
 import codecs
@@ -13,15 +13,15 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
-from pathlib import Path, PurePath
-from types import FunctionType
+from pathlib import Path
 from typing import Any, Final, get_args
 
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config, resolve_run_config
 from structlearn.hpc.config.loading import load_raw_values
 from structlearn.hpc.config.overrides import set_dotted_key
-from structlearn.hpc.config.run_config import ProgressMode
+from structlearn.hpc.config.python_values import convert_argument, find_objects
+from structlearn.hpc.config.run_config import Config, ProgressMode
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.machine.launcher import RANKS_VARIABLE, detect_launch
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, is_resumable, read_status
@@ -29,7 +29,12 @@ from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import end_with_parent
 from structlearn.jobs.ranks.mpi_launch import without_launcher_variables
-from structlearn.jobs.ranks.start_training import is_done_without_checkpoint, run_training, summary_from_status
+from structlearn.jobs.ranks.start_training import (
+    check_unchanged,
+    is_done_without_checkpoint,
+    run_training,
+    summary_from_status,
+)
 
 _TAIL_CHARS: Final = 1 << 16
 """Number of characters at the end of the output that are searched for an error message."""
@@ -44,18 +49,32 @@ def train(
 ) -> dict[str, Any]:
     """Train one run, as ``structlearn train`` does, and return its summary.
 
-    It works in a script, in a notebook and in a test.
+    It works in a script, in a notebook and in a test. The same call again resumes the run, or reports that it is done.
+    A name or a method may stand for its section: `optimizer="auto"`, `pruning=methods.budget(flops=0.5)`.
 
-    Training runs in separate processes. They can import the same modules as the caller, but do not see what the script
-    or notebook itself defines. Calling it again with the same configuration resumes the run. If the calling process is
-    killed, the run stops at a checkpoint. Under mpiexec or srun with several ranks, use the command instead.
+    Without objects, training runs in separate processes. They can import the same modules as the caller, but do not see
+    what the script or notebook itself defines. If the calling process is killed, the run stops at a checkpoint. Under
+    mpiexec or srun with several ranks, use the command instead.
+
+    **With objects**, one rank trains in this process, whose generators and torch settings are restored afterwards.
+
+    - `model` is a module. The run trains a copy, starting from its weights: **the object is not changed**, and
+      :func:`load` returns the result. A run that has begun ignores the weights of later calls, and refuses another
+      architecture or other data. To compile the model, set `compute.compile`.
+    - `data` is a Dataset, `(inputs, targets)`, a dict of these under `train`, `valid` and `test`, or anything else that
+      a custom data function may return. Missing splits are held out. Of a DataLoader, the run takes the dataset, batch
+      size and collate function, and always shuffles. Regression targets are standardized, unless the model already
+      predicts them in their units.
+    - Options go beside the object: `data={"name": dataset, "test": 0}`, `model={"name": net, "freeze": ["0.*"]}`.
+    - `loss`, `task`, `metrics`, `callbacks` and a teacher may be objects too, or functions and classes of the notebook.
+      A resumed run compares only the names of your own.
 
     Args:
         config: the configuration, as a dict or as the path of a YAML file; None: all defaults.
         ranks: number of MPI ranks on this machine.
         progress: what to show while training: auto (a bar on a terminal and lines elsewhere), bar, plain or none.
         **keys: configuration keys, possibly dotted, that override those in `config`. As on the command line, a section
-            is replaced as a whole.
+            is replaced as a whole. `batch_size` is short for `data.batch_size`.
 
     Returns:
         The JSON object of ``structlearn train --json``: `state`, `test_accuracy`, `run_dir` and more; and `record`, the
@@ -76,18 +95,62 @@ def train(
         >>> predictions = structlearn.predict("runs/digits")
         >>> len(predictions["class"]) == scores["test_samples"]
         True
+        >>> import torch
+        >>> net, x = torch.nn.Linear(4, 2), torch.randn(500, 4)
+        >>> data = torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long())
+        >>> structlearn.train(model=net, data=data, optimizer="auto", epochs=3, run_dir="r", progress="none")["state"]
+        'done'
     """
-    _check_not_a_rank()
+    values = _config_values(config, keys)
     if not isinstance(ranks, int) or isinstance(ranks, bool) or ranks < 1:
         raise ConfigError(f"ranks: got {ranks!r}; give 1 or more")
     if progress not in get_args(ProgressMode):
         raise ConfigError(f"progress: got {progress!r}; give one of {', '.join(get_args(ProgressMode))}")
-    settled = resolve_run_config(_config_values(config, keys))
+    has_objects = _check_objects(values, ranks)
+    _check_not_a_rank()
+    if has_objects:
+        from structlearn.hpc.in_process.object_run import train_objects
+
+        return _summary(train_objects(values, progress, _check_start))
+    settled = resolve_run_config(values)
     check_config(settled, ranks, ranks)
     if not is_done_without_checkpoint(Path(settled.run_dir)):
         check_can_resume(settled)
         freeze_config(settled)
     return _train_in_subprocess(Path(settled.run_dir), ranks, progress)
+
+
+def _check_objects(values: dict[str, Any], ranks: int) -> bool:
+    """Return whether the values hold objects. Raises ConfigError if other processes would need them."""
+    objects = {key: given for key, _, given in find_objects(values)}
+    instances = [key.removesuffix(".name") for key, given in objects.items() if not given.is_definition]
+    if objects and not instances:
+        name = next(iter(objects.values())).value.__name__
+        raise ConfigError(
+            f"{name} is defined in this script or notebook, which the run does not load; put it into a file of its "
+            f"own, such as mine.py, and give 'mine:{name}'. Or, on one rank, give the model or the data as an object"
+        )
+    launcher = detect_launch()
+    if instances and (ranks > 1 or (launcher is not None and launcher.has_peers)):
+        raise ConfigError(
+            f"{', '.join(instances)}: an object can be given to one rank only; for several ranks, name a function that "
+            f"returns it, in a file of its own: model='mine:build' for build() in mine.py"
+        )
+    return bool(instances)
+
+
+def _check_start(config: Config) -> bool:
+    """Check a run of one rank, and return whether it has to start. Raises ConfigError."""
+    check_config(config, 1, 1)
+    if is_done_without_checkpoint(Path(config.run_dir)):
+        check_unchanged(config)
+        return False
+    check_can_resume(config)
+    return True
+
+
+def _summary(run_dir: Path) -> dict[str, Any]:
+    return {**summary_from_status(run_dir), "record": str(run_dir / RECORD_FILE)}
 
 
 def _check_not_a_rank() -> None:
@@ -109,33 +172,20 @@ def _check_not_a_rank() -> None:
 def _config_values(config: Mapping[str, Any] | str | Path | None, keys: Mapping[str, Any]) -> dict[str, Any]:
     """Return the plain values of a configuration, with `keys` applied as overrides."""
     if isinstance(config, Mapping):
-        values = _to_plain_value(config)
+        values = {key: convert_argument(key, value) for key, value in config.items()}
     elif config is None or isinstance(config, str | Path):
         values = load_raw_values(None if config is None else expand_user_path(config))
     else:
-        raise ConfigError(f"got {type(config).__name__}, but a configuration is a dict, or the path of a YAML file")
+        raise ConfigError(
+            f"got {type(config).__name__}, but a configuration is a dict, or the path of a YAML file; "
+            "objects go by keyword: model=..., data=..."
+        )
     for key, value in keys.items():
-        set_dotted_key(values, key, _to_plain_value(value))
-    return values  # type: ignore[no-any-return]
-
-
-def _to_plain_value(value: Any) -> Any:
-    """Convert a value to YAML's types: paths, functions and classes become names, numpy values become Python's."""
-    match value:
-        case Mapping():
-            return {key: _to_plain_value(each) for key, each in value.items()}
-        case list() | tuple():
-            return [_to_plain_value(each) for each in value]
-        case PurePath():
-            return str(value)
-        case type() | FunctionType():
-            if value.__module__ == "__main__":
-                raise ConfigError(
-                    f"{value.__qualname__} is defined in this script or notebook, which the run does not load; put it "
-                    f"into a file of its own, such as mine.py, and give 'mine:{value.__qualname__}'"
-                )
-            return f"{value.__module__}:{value.__qualname__}"
-    return value.tolist() if hasattr(value, "tolist") else value
+        if key != "batch_size":
+            set_dotted_key(values, key, convert_argument(key, value))
+    if "batch_size" in keys:  # last, because `data` replaces its whole section
+        set_dotted_key(values, "data.batch_size", convert_argument("batch_size", keys["batch_size"]))
+    return values
 
 
 def _train_in_subprocess(run_dir: Path, ranks: int, progress: str) -> dict[str, Any]:
@@ -152,7 +202,7 @@ def _train_in_subprocess(run_dir: Path, ranks: int, progress: str) -> dict[str, 
     status = read_status(run_dir)
     fresh = status.get("heartbeat", 0) >= began
     if code == 0 or (code == EXIT_STOPPED and fresh and "error" not in status):
-        return {**summary_from_status(run_dir), "record": str(run_dir / RECORD_FILE)}
+        return _summary(run_dir)
     _, known, message = f"\n{output_tail}".rpartition("\nstructlearn: ")
     if fresh and "error" in status:
         message = status["error"]

@@ -89,7 +89,7 @@ def _check_and_train(
     # Only the ranks of a launcher see which devices each of them has: they compare the devices' identities.
     check_config(config, 1 if launched else ranks or 1, ranks or found)
     if is_done_without_checkpoint(Path(config.run_dir)):
-        _check_unchanged(config)
+        check_unchanged(config)
         if launcher is None or not launcher.rank:
             _report_done_without_checkpoint(Path(config.run_dir), as_json=as_json)
         return 0
@@ -138,7 +138,7 @@ def summary_from_status(run_dir: Path) -> dict[str, Any]:
     return {"run_dir": str(run_dir), "state": status.get("state"), **progress, **about}
 
 
-def _check_unchanged(config: Config) -> None:
+def check_unchanged(config: Config) -> None:
     """Raise ConfigError if the configuration has changed, but the run has no checkpoint to resume from."""
     before = load_frozen_config(Path(config.run_dir))
     if before is not None and (changed := config_changes(before, config)):

@@ -27,11 +27,11 @@ class _Tracer(fx.Tracer):
         return layer or super().is_leaf_module(m, module_qualified_name)
 
 
-def trace_graph(model: nn.Module) -> fx.Graph | None:
+def trace_graph(model: nn.Module, tracer: type[fx.Tracer] = _Tracer) -> fx.Graph | None:
     """Return the model's torch.fx graph, or None if it cannot be traced, as with data-dependent control flow."""
     try:
         with _TRACE_LOCK:
-            return _Tracer().trace(model)
+            return tracer().trace(model)
     except Exception:  # noqa: BLE001  a forward pass may raise any error when it is given a proxy
         return None
 

@@ -4,6 +4,7 @@
 - ``stock_model.py`` turns a pruned model of transformers into one that its configuration describes, and
   makes up for scales that depend on it. ``config_search.py`` finds the configuration.
 - ``block_deletion.py`` deletes removed blocks from their lists.
+- ``layer_description.py`` builds a model of common layers and operations without its class.
 
 :func:`structlearn.save_pruned` and :func:`structlearn.load_pruned` write and read the files.
 """

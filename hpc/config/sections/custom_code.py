@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final
 from pydantic import BeforeValidator, Field, JsonValue, model_validator
 
 from structlearn.hpc.config.sections.named_unions import name_to_section
+from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, find_object, missing_object_message
 from structlearn.methods.options import Text, section
 
 IMPORT_PATH: Final = r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$"
@@ -45,6 +46,8 @@ def collect_options(cls: Any, given: Any) -> Any:
 
 def missing_module_problem(key: str, import_path: str) -> str | None:
     """Return a message if the function's module is neither installed nor in the current folder; otherwise None."""
+    if import_path.startswith(OBJECT_PREFIX):
+        return missing_object_message(key, import_path) if find_object(import_path) is None else None
     top = import_path.partition(":")[0].partition(".")[0]
     if Path(f"{top}.py").exists() or Path(top).is_dir() or top in sys.modules or importlib.util.find_spec(top):
         return None

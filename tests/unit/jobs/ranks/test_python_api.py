@@ -204,3 +204,8 @@ def test_what_structlearn_offers_is_listed_and_there() -> None:
     assert set(structlearn.__all__) <= set(dir(structlearn))
     for name in structlearn.__all__:
         assert getattr(structlearn, name).__doc__
+
+
+@pytest.mark.parametrize("options", [{"train": False}, {"train": ["a.csv"]}, {"labels": [0, 1]}, {"test": 0.5}])
+def test_options_of_a_data_function_are_not_taken_for_samples(options) -> None:
+    assert python_api._config_values(None, {"data": options}) == {"data": options}

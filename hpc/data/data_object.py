@@ -1,0 +1,81 @@
+"""Samples that are given as an object: what the reader of custom data needs in order to take them."""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import numpy as np
+from torch import Tensor
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, default_collate
+
+from structlearn.hpc.config.python_values import convert_argument
+from structlearn.hpc.data.custom.arrays import is_array
+from structlearn.hpc.data.custom_data import is_array_pair
+from structlearn.hpc.data.reading.rng import seeded_global_rngs
+from structlearn.hpc.data.trees.stream import is_stream
+from structlearn.hpc.data.trees.tree_hash import hash_tree
+from structlearn.hpc.data.trees.tree_samples import evenly_spaced
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.object_names import DATA_NAME
+
+_NUM_SAMPLES: Final = 16
+
+
+def name_data(section: dict[str, Any]) -> Callable[..., Any]:
+    """Replace the object in a section ``data`` by its name, and return the function that this name stands for.
+
+    A DataLoader gives way to its dataset. Its batch size and collate function become the section's defaults.
+    """
+    given = section["name"].value
+    loader = _training_part(given)
+    if isinstance(loader, DataLoader):
+        section.setdefault("batch_size", loader.batch_size)
+        if loader.collate_fn is not default_collate:
+            section.setdefault("collate", convert_argument("data.collate", loader.collate_fn))
+    if isinstance(given, Mapping):
+        data = {key: _without_loader(part) for key, part in given.items()}
+    else:
+        data = _without_loader(given)
+    # Reports take runs with equal configurations for repetitions. A resumed run compares its samples more closely.
+    section.update(name=DATA_NAME, checksum=f"{hash_tree(some_samples(data)):016x}"[:8])
+
+    def data_object(checksum: str = "") -> Any:  # noqa: ARG001
+        return data
+
+    return data_object
+
+
+def some_samples(data: Any) -> Any:
+    """Return a few training samples, the same in every process; None for a stream."""
+    part = _training_part(data)
+    with suppress(Exception), seeded_global_rngs(0):  # the reader says what is wrong with the data
+        if isinstance(part, Mapping):
+            return {key: some_samples(column) for key, column in part.items()}
+        if isinstance(part, tuple) or is_array_pair(part):
+            return list(zip(*map(some_samples, part), strict=True))
+        if is_array(part) and not isinstance(part, Tensor | list):
+            part = np.asarray(part)
+        if not is_stream(part):
+            return [part[index] for index in evenly_spaced(len(part), _NUM_SAMPLES).tolist()]
+    return None
+
+
+def _training_part(data: Any) -> Any:
+    return data.get("train", data) if isinstance(data, Mapping) else data
+
+
+def _without_loader(part: Any) -> Any:
+    """Return a DataLoader's dataset. Raises ConfigError if the loader does not simply go through all of it."""
+    if not isinstance(part, DataLoader):
+        return part
+    sampler: Any = part.sampler
+    dataset: Any = part.dataset
+    takes_all = is_stream(dataset) or (
+        type(sampler) in {RandomSampler, SequentialSampler} and len(sampler) == len(dataset)
+    )
+    if part.batch_size is None or not takes_all:
+        raise ConfigError(
+            "data: this DataLoader chooses its own samples or batches, but a run must draw them itself to be able to "
+            "resume; give its dataset or a Subset of it, or keep your loop and use structlearn.optimizer"
+        )
+    return dataset

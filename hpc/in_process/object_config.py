@@ -1,0 +1,100 @@
+"""Turn values that hold objects into an ordinary configuration, and the functions that its names stand for."""
+
+import inspect
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from torch.utils.data import default_collate
+
+from structlearn.hpc.config.frozen_config import load_frozen_config, resolve_run_config
+from structlearn.hpc.config.python_values import GivenObject, convert_argument, find_objects
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.data.data_object import name_data, some_samples
+from structlearn.hpc.methods.model_object import architecture_checksum, model_builder
+from structlearn.hpc.run_folder import has_results
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.hpc.runtime.object_names import DATA_NAME, OBJECT_PREFIX
+from structlearn.structure.surgery import deep_copy
+
+
+class ObjectRun(NamedTuple):
+    """A run's configuration, what its names refer to, and its model if that is an object."""
+
+    config: Config
+    objects: dict[str, Any]
+    model: nn.Module | None
+
+
+def resolve_objects(values: dict[str, Any]) -> ObjectRun:
+    """Name the objects in the values, in place, and resolve these. Raises ConfigError."""
+    objects: dict[str, Any] = {}
+    model = None
+    for key, section, given in list(find_objects(values)):  # first, because a DataLoader brings a collate function
+        if key == "data.name" and not given.is_definition:
+            objects[DATA_NAME] = name_data(section)
+    for key, section, given in list(find_objects(values)):
+        value = given.value
+        if key == "loss.name" and type(value).__module__ == nn.MSELoss.__module__:
+            section.update(_torch_loss_section(value))
+            continue
+        if key == "model.name" and isinstance(value, nn.Module):
+            model = value = getattr(value, "_orig_mod", value)  # without torch.compile's wrapper
+            section["architecture"] = architecture_checksum(model)
+        name = OBJECT_PREFIX + re.sub(r"\W", "", getattr(value, "__name__", type(value).__name__))
+        while name in objects:
+            name += "_"
+        objects[name] = _as_named_code(key, given)
+        section[key.rpartition(".")[2]] = name
+    config = resolve_run_config(values)
+    if model is not None:
+        objects[config.model.name] = model_builder(Path(config.run_dir), model)
+        if config.data.name == DATA_NAME and _keeps_target_units(config, model, objects[DATA_NAME]()):
+            values["data"].setdefault("standardize_targets", False)
+            config = resolve_run_config(values)
+    return ObjectRun(config, objects, model)
+
+
+def _as_named_code(key: str, given: GivenObject) -> Any:
+    """Return what a module would have to define for a key: mostly a function that returns the object."""
+    value, kind = given.value, re.sub(r"\.\d+\.", ".", key)
+    if kind in {"loss.name", "metrics.name", "data.collate"} or (given.is_definition and kind.endswith(".name")):
+        return value
+    if kind == "model.name" and callable(value):  # a functools.partial, say; a module gets its builder later
+        return value
+    if kind in {"task.name", "callbacks.name", "regularizers.name"}:
+        return lambda: value
+    if kind == "regularizers.teacher" and isinstance(value, nn.Module):
+        return lambda: deep_copy(value, value)
+    advice = "give numbers, text, lists or dicts"
+    if kind == "model.name":
+        advice = "give a torch.nn.Module, or a name"
+    elif kind in {"optimizer.name", "schedule.name"}:
+        advice = (
+            'the run builds its own, so give a name or a class with options: optimizer={"name": "adamw", "lr": 1e-3}'
+        )
+    raise ConfigError(f"{key.removesuffix('.name')}: got an object of the type {type(value).__name__}; {advice}")
+
+
+def _torch_loss_section(loss: nn.Module) -> dict[str, Any]:
+    """Return the section that builds one of torch's losses again. These keep their arguments as attributes."""
+    options = {key: getattr(loss, key) for key in inspect.signature(type(loss)).parameters if hasattr(loss, key)}
+    return {"name": f"torch.nn:{type(loss).__name__}", "options": convert_argument("loss.options", options)}
+
+
+def _keeps_target_units(config: Config, model: nn.Module, data: Any) -> bool:
+    """Return whether a model already predicts the targets in their units, which standardizing them would undo.
+
+    It does if its squared error is less than half of that of the output 0, near which a new model starts.
+    """
+    run_dir = Path(config.run_dir)
+    if has_results(run_dir) and (begun := load_frozen_config(run_dir)):  # this call's weights are not the run's
+        return not getattr(begun.data, "standardize_targets", True)
+    with suppress(Exception), torch.no_grad():  # other samples than pairs are not standardized for a custom model
+        inputs, targets = default_collate(some_samples(data))
+        outputs = deep_copy(model, model).cpu().eval()(inputs.float() if inputs.is_floating_point() else inputs)
+        return bool((outputs.reshape(targets.shape) - targets).square().sum() < targets.square().sum() / 2)
+    return False

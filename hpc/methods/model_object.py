@@ -1,0 +1,110 @@
+"""A model that is given as an object: its file in the run's folder, and the function that builds it for the run.
+
+A named function returns the same initial model whenever it is called. Resuming and loading rely on that: what a method
+does to a model depends on which weights are frozen, and on whether they look trained. So the file keeps the object's
+first tensors, and the object of a later call only supplies the code.
+"""
+
+import json
+import re
+import zlib
+from collections.abc import Callable
+from copy import deepcopy
+from pathlib import Path
+
+from torch import Tensor, nn
+
+from structlearn.hpc.files.safetensors_state import read_safetensors, to_flat_state
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import MODEL_OBJECT_FILE
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.rebuild.layer_description import build_layers, describe_layers, named_tensors
+from structlearn.structure.surgery import deep_copy
+from structlearn.torch_utils.restore_state import restore_modes
+
+
+def architecture_checksum(model: nn.Module) -> str:
+    """Return a checksum of a model's layers and of which parameters it trains, but not of their values."""
+    layers = re.sub(r"0x[0-9a-f]+", "", repr(model))  # without the addresses of functions
+    parameters = [(name, tuple(tensor.shape), tensor.requires_grad) for name, tensor in _parameters(model).items()]
+    return f"{zlib.crc32(f'{layers}{parameters}'.encode()):08x}"
+
+
+def save_model_object(model: nn.Module, run_dir: Path, *, will_be_pruned: bool) -> None:
+    """Write a model's tensors and modes into a run's folder, with its layers if they can be described."""
+    from safetensors.torch import save
+
+    about: dict[str, object] = {
+        "requires_grad": {name: tensor.requires_grad for name, tensor in _parameters(model).items()},
+        "eval": [name for name, module in model.named_modules() if not module.training],
+    }
+    try:  # on a copy, because tracing calls the model
+        about["layers"] = describe_layers(deep_copy(model, model), will_be_pruned=will_be_pruned)
+    except ValueError as error:
+        about["needs_code"] = str(error)
+    tensors, metadata = to_flat_state({name: tensor.cpu() for name, tensor in named_tensors(model).items()})
+    write_atomically(run_dir / MODEL_OBJECT_FILE, save(tensors, metadata | {"model": json.dumps(about)}))
+
+
+def model_builder(run_dir: Path, model: nn.Module | None) -> Callable[..., nn.Module]:
+    """Return the function that builds a run's initial model: as a copy of `model`, or else from its description."""
+    path = run_dir.absolute() / MODEL_OBJECT_FILE
+    shapes = {} if model is None else {name: tensor.shape for name, tensor in _parameters(model).items()}
+    template = None if model is None else _copy_without_weights(model)
+
+    def model_object(architecture: str = "") -> nn.Module:  # noqa: ARG001
+        from safetensors import SafetensorError
+
+        try:
+            stored, metadata = read_safetensors(path)
+            about = json.loads(metadata["model"])
+            tensors = {name: tensor.clone() for name, tensor in stored.items()}  # not views of the file
+            for name, requires_grad in about["requires_grad"].items():
+                tensors[name] = nn.Parameter(tensors[name], requires_grad)
+            if template is None and "layers" in about:
+                return build_layers(about["layers"], tensors)
+        except (OSError, SafetensorError, KeyError, ValueError) as error:
+            raise RunError(f"{path} cannot be read ({error}); restore it, or train in a new run_dir") from None
+        if template is None:
+            raise needs_model_error(run_dir, about["needs_code"])
+        expected = {name: tensors[name].shape for name in about["requires_grad"]}
+        if differing := shapes.items() ^ expected.items():
+            raise needs_model_error(run_dir, f"the given one differs in {min(differing)[0]}")
+        replacements = {id(old): tensors[name] for name, old in named_tensors(template).items() if name in tensors}
+        built = deepcopy(template, replacements)
+        restore_modes({module: name not in about["eval"] for name, module in built.named_modules()})
+        return built
+
+    return model_object
+
+
+def needs_model_error(run_dir: Path, reason: str) -> ConfigError:
+    """Return the error for a model that cannot be built without the user's class."""
+    return ConfigError(
+        f"{run_dir}: its model was given as an object, and cannot be built again ({reason}); in Python, give a new "
+        f"one like that which training began with: structlearn.load({str(run_dir)!r}, model=Net()). After that, "
+        f"evaluate and predict work in that process, and torch.export takes the result"
+    )
+
+
+def _parameters(model: nn.Module) -> dict[str, Tensor]:
+    return {name: tensor for name, tensor in model.named_parameters() if not nn.parameter.is_lazy(tensor)}
+
+
+def _copy_without_weights(model: nn.Module) -> nn.Module:
+    """Return a copy whose parameters take no memory: it is kept as long as the process lives."""
+    replacements = {
+        id(tensor): tensor.detach().cpu().clone()
+        for tensor in named_tensors(model).values()
+        if not isinstance(tensor, nn.Parameter)
+    }
+    replacements |= {
+        id(tensor): nn.Parameter(tensor.detach().to("meta"), requires_grad=False)
+        for tensor in _parameters(model).values()
+    }
+    try:
+        return deepcopy(model, replacements)
+    except (TypeError, RuntimeError) as error:
+        raise ConfigError(
+            f"model: a run needs a copy of it, but copy.deepcopy fails ({error}); remove that attribute"
+        ) from error
