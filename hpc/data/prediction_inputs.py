@@ -1,6 +1,6 @@
 """Inputs without targets for a trained model's predictions, from files or arrays."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 import torch
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from structlearn.hpc.config.data_files.image_roots import is_pattern
 from structlearn.hpc.config.data_files.locate import is_table
@@ -51,6 +52,7 @@ def read_prediction_inputs(given: Any, config: DataConfig, metadata: dict[str, A
     known, names = TableSchema.from_metadata(metadata), metadata.get("input_names", ())
     options = TableOptions.from_config(config)._replace(plain=known is None, every_row=True, legacy_reader=False)
     if not isinstance(given, str | Path):
+        given = _without_targets(given, tuple(metadata["input_shape"]))
         given = arrays.select_columns(_as_frame(given), names, "the inputs")
         return _tensor_inputs(_table_inputs(given, known, options) if known else given, "the inputs", config, metadata)
     if names:
@@ -98,6 +100,17 @@ def _table_inputs(given: Any, known: TableSchema, options: TableOptions) -> Any:
             "the inputs", csv_parquet_reader.from_dataframe(given), (), numeric=False, known=known, options=options
         )
     )
+
+
+def _without_targets(given: Any, shape: tuple[int, ...]) -> Any:
+    """Return the inputs of a Dataset of (input, target) pairs. Other values pass through."""
+    if isinstance(given, DataLoader | IterableDataset):
+        raise ConfigError(f"the inputs are a {type(given).__name__}; give an array, or a Dataset with samples by index")
+    if isinstance(given, Dataset) and isinstance(given, Sized) and len(given):
+        first = given[0]
+        if isinstance(first, tuple) and np.shape(first[0]) == shape:
+            return [given[index][0] for index in range(len(given))]
+    return given
 
 
 def _as_frame(given: Any) -> Any:

@@ -3,6 +3,7 @@
 import inspect
 import re
 from contextlib import suppress
+from copy import deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,7 +15,7 @@ from structlearn.hpc.config.frozen_config import load_frozen_config, resolve_run
 from structlearn.hpc.config.python_values import GivenObject, convert_argument, find_objects
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.data.data_object import name_data, some_samples
-from structlearn.hpc.methods.model_object import architecture_checksum, model_builder
+from structlearn.hpc.methods.model_object import architecture_checksum, check_model_object, model_builder
 from structlearn.hpc.run_folder import has_results
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.object_names import DATA_NAME, OBJECT_PREFIX
@@ -42,7 +43,7 @@ def resolve_objects(values: dict[str, Any]) -> ObjectRun:
             section.update(_torch_loss_section(value))
             continue
         if key == "model.name" and isinstance(value, nn.Module):
-            model = value = getattr(value, "_orig_mod", value)  # without torch.compile's wrapper
+            model = value = check_model_object(value)
             section["architecture"] = architecture_checksum(model)
         name = OBJECT_PREFIX + re.sub(r"\W", "", getattr(value, "__name__", type(value).__name__))
         while name in objects:
@@ -94,7 +95,7 @@ def _keeps_target_units(config: Config, model: nn.Module, data: Any) -> bool:
     if has_results(run_dir) and (begun := load_frozen_config(run_dir)):  # this call's weights are not the run's
         return not getattr(begun.data, "standardize_targets", True)
     with suppress(Exception), torch.no_grad():  # other samples than pairs are not standardized for a custom model
-        inputs, targets = default_collate(some_samples(data))
+        inputs, targets = default_collate(deepcopy(some_samples(data)))  # torch warns of read-only arrays
         outputs = deep_copy(model, model).cpu().eval()(inputs.float() if inputs.is_floating_point() else inputs)
         return bool((outputs.reshape(targets.shape) - targets).square().sum() < targets.square().sum() / 2)
     return False

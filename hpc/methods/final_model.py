@@ -21,7 +21,7 @@ from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, narrow_model, without_load_report
 from structlearn.hpc.methods.build_training import build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
-from structlearn.hpc.methods.model_object import model_builder, needs_model_error
+from structlearn.hpc.methods.model_object import check_model_object, model_builder, needs_model_error
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, remember_objects, remembered_objects, using_objects
@@ -154,11 +154,11 @@ def load_finished_run(
 def _find_objects(config: Config, run_dir: Path, like: nn.Module | None) -> dict[str, Any]:
     """Return a run's objects. Its model is built from `like`, or as this process remembers it, or from its file."""
     objects, name = remembered_objects(run_dir), config.model.name
-    if like is not None and not isinstance(like, nn.Module):
-        raise ConfigError(f"model: got {like!r}; give a torch.nn.Module, such as Net()")
     if _has_model_object(config):
-        if like is not None or name not in objects:
-            objects[name] = model_builder(run_dir, like)
+        if like is not None:
+            objects[name] = model_builder(run_dir, check_model_object(like))
+        elif name not in objects:
+            objects[name] = model_builder(run_dir, None)
     elif like is not None:
         raise ConfigError(f"model: the run in {run_dir} builds its own, with {name}; leave it out")
     return objects

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from copy import deepcopy
 from pathlib import Path
 
-from torch import Tensor, nn
+from torch import jit, nn
 
 from structlearn.hpc.files.safetensors_state import read_safetensors, to_flat_state
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -23,10 +23,20 @@ from structlearn.structure.surgery import deep_copy
 from structlearn.torch_utils.restore_state import restore_modes
 
 
+def check_model_object(model: object) -> nn.Module:
+    """Return a model without the wrapper of torch.compile. Raises ConfigError if a run cannot copy it."""
+    model = getattr(model, "_orig_mod", model)
+    if not isinstance(model, nn.Module) or isinstance(model, jit.ScriptModule):
+        raise ConfigError(f"model: got {type(model).__name__}; give an ordinary torch.nn.Module, such as Net()")
+    if any(map(nn.parameter.is_lazy, model.parameters())):
+        raise ConfigError("model: its lazy layers have no weights yet; call it on a batch first")
+    return model
+
+
 def architecture_checksum(model: nn.Module) -> str:
     """Return a checksum of a model's layers and of which parameters it trains, but not of their values."""
     layers = re.sub(r"0x[0-9a-f]+", "", repr(model))  # without the addresses of functions
-    parameters = [(name, tuple(tensor.shape), tensor.requires_grad) for name, tensor in _parameters(model).items()]
+    parameters = [(name, tuple(tensor.shape), tensor.requires_grad) for name, tensor in model.named_parameters()]
     return f"{zlib.crc32(f'{layers}{parameters}'.encode()):08x}"
 
 
@@ -35,7 +45,7 @@ def save_model_object(model: nn.Module, run_dir: Path, *, will_be_pruned: bool) 
     from safetensors.torch import save
 
     about: dict[str, object] = {
-        "requires_grad": {name: tensor.requires_grad for name, tensor in _parameters(model).items()},
+        "requires_grad": {name: tensor.requires_grad for name, tensor in model.named_parameters()},
         "eval": [name for name, module in model.named_modules() if not module.training],
     }
     try:  # on a copy, because tracing calls the model
@@ -49,7 +59,7 @@ def save_model_object(model: nn.Module, run_dir: Path, *, will_be_pruned: bool) 
 def model_builder(run_dir: Path, model: nn.Module | None) -> Callable[..., nn.Module]:
     """Return the function that builds a run's initial model: as a copy of `model`, or else from its description."""
     path = run_dir.absolute() / MODEL_OBJECT_FILE
-    shapes = {} if model is None else {name: tensor.shape for name, tensor in _parameters(model).items()}
+    shapes = {} if model is None else {name: tensor.shape for name, tensor in model.named_parameters()}
     template = None if model is None else _copy_without_weights(model)
 
     def model_object(architecture: str = "") -> nn.Module:  # noqa: ARG001
@@ -87,21 +97,14 @@ def needs_model_error(run_dir: Path, reason: str) -> ConfigError:
     )
 
 
-def _parameters(model: nn.Module) -> dict[str, Tensor]:
-    return {name: tensor for name, tensor in model.named_parameters() if not nn.parameter.is_lazy(tensor)}
-
-
 def _copy_without_weights(model: nn.Module) -> nn.Module:
     """Return a copy whose parameters take no memory: it is kept as long as the process lives."""
-    replacements = {
-        id(tensor): tensor.detach().cpu().clone()
-        for tensor in named_tensors(model).values()
-        if not isinstance(tensor, nn.Parameter)
-    }
-    replacements |= {
-        id(tensor): nn.Parameter(tensor.detach().to("meta"), requires_grad=False)
-        for tensor in _parameters(model).values()
-    }
+    replacements: dict[int, object] = {}
+    for tensor in named_tensors(model).values():
+        if isinstance(tensor, nn.Parameter):
+            replacements[id(tensor)] = nn.Parameter(tensor.detach().to("meta"), requires_grad=False)
+        else:
+            replacements[id(tensor)] = tensor.detach().to("cpu", copy=True)
     try:
         return deepcopy(model, replacements)
     except (TypeError, RuntimeError) as error:

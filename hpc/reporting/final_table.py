@@ -43,7 +43,14 @@ def print_final_tables(summary: dict[str, Any], config: Config, out: TextIO | No
         from rich.console import Console  # not before the first step
 
         width = None if out.isatty() else 120
-        console = Console(file=cast("TextIO", SafeOutput(out)), width=width, highlight=False, markup=False, emoji=False)
+        console = Console(
+            force_jupyter=False,
+            file=cast("TextIO", SafeOutput(out)),
+            width=width,
+            highlight=False,
+            markup=False,
+            emoji=False,
+        )
         console.print(build_final_table(summary))
         if summary.get("sizes"):
             console.print(build_sizes_table(summary))

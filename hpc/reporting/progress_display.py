@@ -319,7 +319,9 @@ def open_display(
         from rich.console import Console
 
         file = cast("TextIO", SafeOutput(out))  # rich would end the program over a closed pipe
-        console = Console(file=file, force_terminal=True, width=(int(width) or None) if width.isdigit() else None)
+        console = Console(
+            force_jupyter=False, file=file, force_terminal=True, width=(int(width) or None) if width.isdigit() else None
+        )
         return BarDisplay(console, rate, epochs, steps, first_step, device)
     return LineDisplay(out, rate, epochs)
 

@@ -21,7 +21,8 @@ def load(run_dir: str | Path, model: nn.Module | None = None, *, size: float | s
     """Return the final model of a finished run, whose scores the run reports: on the CPU, in evaluation mode.
 
     It has ordinary layers, at their pruned sizes, and the averaged weights if the run has an average. Only Alrao keeps
-    its wrapper, which mixes the heads and returns log-probabilities; its `best()` is the ordinary model.
+    its wrapper, which mixes the heads and returns log-probabilities; its `best()` is the ordinary model. With
+    `variational` it has the mean weights, whereas the run's scores average over draws.
 
     A regression's outputs are in the targets' units. As in an export, **preprocessing is not in the model**, and a
     message says so where it matters. If the run has scaled its inputs, give the model

@@ -181,7 +181,7 @@ def predict(
 
     Args:
         run_dir: the run's folder; it is not modified. A list of folders is an ensemble of these runs.
-        inputs: an array with a row for each sample, in the form of the run's data, or a pandas data frame; or a path:
+        inputs: an array with a row for each sample, as in the run's data, a Dataset, or a pandas data frame; or a path:
             a table (.csv, .jsonl, .xlsx, or .npz with an array x), an image, a folder of images, or a packed file of
             images. For a run on dicts, streams or collated batches: a list of samples, a dict of arrays, or a .jsonl or
             .npz file. None: the run's own test samples; for an ensemble, those that all members share.

@@ -36,6 +36,7 @@ from structlearn.jobs.ranks.start_training import (
     summary_from_status,
 )
 
+_SHORT_KEYS: Final = {"batch_size": "data.batch_size", "lr": "optimizer.lr"}
 _TAIL_CHARS: Final = 1 << 16
 """Number of characters at the end of the output that are searched for an error message."""
 
@@ -74,7 +75,7 @@ def train(
         ranks: number of MPI ranks on this machine.
         progress: what to show while training: auto (a bar on a terminal and lines elsewhere), bar, plain or none.
         **keys: configuration keys, possibly dotted, that override those in `config`. As on the command line, a section
-            is replaced as a whole. `batch_size` is short for `data.batch_size`.
+            is replaced as a whole. `batch_size` and `lr` are short for `data.batch_size` and `optimizer.lr`.
 
     Returns:
         The JSON object of ``structlearn train --json``: `state`, `test_accuracy`, `run_dir` and more; and `record`, the
@@ -181,10 +182,11 @@ def _config_values(config: Mapping[str, Any] | str | Path | None, keys: Mapping[
             "objects go by keyword: model=..., data=..."
         )
     for key, value in keys.items():
-        if key != "batch_size":
+        if key not in _SHORT_KEYS:
             set_dotted_key(values, key, convert_argument(key, value))
-    if "batch_size" in keys:  # last, because `data` replaces its whole section
-        set_dotted_key(values, "data.batch_size", convert_argument("batch_size", keys["batch_size"]))
+    for short, key in _SHORT_KEYS.items():  # last, because `data` and `optimizer` replace their whole sections
+        if short in keys:
+            set_dotted_key(values, key, convert_argument(key, keys[short]))
     return values
 
 

@@ -39,8 +39,8 @@ _FUNCTIONS: Final[Mapping[str, Any]] = {
 }
 _LAYERS: Final = {
     name: kind
- for name, kind in (vars(nn) | vars(nn.modules.linear)).items()  # attention has a linear layer of its own
- if isinstance(kind, type) and issubclass(kind, nn.Module)
+    for name, kind in (vars(nn) | vars(nn.modules.linear)).items()  # attention has a linear layer of its own
+    if isinstance(kind, type) and issubclass(kind, nn.Module)
 }
 _CONTAINERS: Final[Mapping[str, Any]] = {kind.__name__: kind for kind in (list, tuple, set, dict, OrderedDict)}
 
@@ -73,13 +73,13 @@ class TracedModule(nn.Module):
 
 
 def named_tensors(model: nn.Module) -> dict[str, Tensor]:
-    """Return a model's parameters, its buffers, and the tensors that are plain attributes, without lazy ones."""
+    """Return a model's parameters, its buffers, and the tensors that are plain attributes."""
     tensors = dict(model.named_parameters()) | dict(model.named_buffers())
     for prefix, module in model.named_modules():
         for name, value in vars(module).items():
             if isinstance(value, Tensor):
                 tensors[f"{prefix}.{name}".lstrip(".")] = value
-    return {name: tensor for name, tensor in tensors.items() if not nn.parameter.is_lazy(tensor)}
+    return tensors
 
 
 def describe_layers(model: nn.Module, *, will_be_pruned: bool) -> dict[str, Any]:
@@ -93,9 +93,11 @@ def describe_layers(model: nn.Module, *, will_be_pruned: bool) -> dict[str, Any]
     known |= {id(module): ["module", name] for name, module in model.named_modules()}
     description = {}
     for name, module in model.named_modules():
-        kind, state = type(module).__name__, module.__getstate__()
+        kind = type(module).__name__
         try:
-            if _LAYERS.get(kind) is not type(module):
+            if _LAYERS.get(kind) is type(module):
+                state = module.__getstate__()
+            else:
                 kind, state = "", _traced_state(module, known, will_be_pruned=will_be_pruned)
             description[name] = [kind, _encode(state, known)]
         except ValueError as error:

@@ -191,6 +191,12 @@ def test_the_process_is_left_as_it_was():
         assert not thread.is_alive()
 
 
+def test_in_a_notebook_the_log_gets_its_own_table(monkeypatch):
+    monkeypatch.setattr("rich.console._is_jupyter", lambda: True)
+    train()
+    assert "test accuracy" in Path("r/logs/output.log").read_text()
+
+
 def test_it_works_off_the_main_thread():
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(train).result(60)["state"] == "done"
@@ -201,7 +207,7 @@ def test_a_regression_predicts_in_the_targets_units_also_when_trained_further():
     model = structlearn.load("r")
     assert functional.mse_loss(model(X[160:]), PRICES[160:]).item() == pytest.approx(summary["test_loss"], 1e-3)
     for given in (model, Net(outputs=1)):
-        again = train(model=given, data=splits(PRICES), optimizer={"lr": 0.0}, run_dir="again")
+        again = train(model=given, data=splits(PRICES), lr=0.0, run_dir="again")
         assert again["test_loss"] == pytest.approx(summary["test_loss"], 1e-3)
 
 
@@ -212,7 +218,9 @@ def test_load_tells_of_scaled_inputs_and_renumbered_classes(capsys):
     assert "model.input_mean" in message
     assert "model.class_labels" in message
     best = model((5 + X - model.input_mean) / model.input_std).argmax(1)
-    assert [model.class_labels[index] for index in best] == structlearn.predict("r", 5 + X)["class"].tolist()
+    assert [model.class_labels[index] for index in best] == structlearn.predict("r", TensorDataset(5 + X, Y))[
+        "class"
+    ].tolist()
 
 
 def test_a_model_that_needs_its_code_is_asked_for():
@@ -240,6 +248,7 @@ def test_losses_metrics_and_teachers_may_be_objects():
 
 def test_mistakes_are_refused_before_a_folder_is_made(tmp_path):
     for keys, message in [
+        ({"model": nn.LazyLinear(2)}, "call it on a batch first"),
         ({"ranks": 2}, "name a function"),
         ({"optimizer": torch.optim.SGD(Net().parameters())}, "the run builds its own"),
         ({"data": DataLoader(TensorDataset(X, Y), sampler=SubsetRandomSampler([1, 2]))}, "give its dataset"),

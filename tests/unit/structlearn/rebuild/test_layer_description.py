@@ -51,6 +51,8 @@ def test_hooks_and_sizes_that_pruning_changes_are_not_described():
     hooked.register_forward_hook(lambda *_: None)
     with pytest.raises(ValueError, match="ReLU uses <lambda>"):
         as_json(hooked)
+    with pytest.raises(ValueError, match="ParametrizedLinear"):
+        as_json(nn.utils.parametrizations.weight_norm(nn.Linear(2, 2)))
     with pytest.raises(ValueError, match="Mixed has sizes as attributes"):
         describe_layers(Mixed(), will_be_pruned=True)
 
