@@ -28,7 +28,7 @@ PACKAGES: Final = {
 }
 """The title of each package that has a page."""
 TOP_LEVEL: Final = {
-    "runs": ("train", "evaluate", "predict", "ConfigError", "RunError"),
+    "runs": ("train", "load", "evaluate", "predict", "ConfigError", "RunError"),
     "prepare": ("optimizer", "prepare", "Training", "DistributedTraining", "save_pruned", "load_pruned"),
     "scripts": ("job", "Job"),
     "extending": ("Callback", "CallbackContext"),
