@@ -2,8 +2,8 @@
 
     torchrun --nproc-per-node 2 examples/loop_ddp.py
 
-The first process decides which units go. A cut invalidates the wrapper, so `run.wrap` creates it, and rebuilds it
-after each cut.
+The first process decides which units go. `maxmin` replaces layers and `norm` needs validation scores, so this script
+uses `prepare`. `run.wrap` creates a wrapper with any options again after each cut.
 """
 
 import os

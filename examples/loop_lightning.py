@@ -1,9 +1,11 @@
-"""structlearn with Lightning, on one device.
+"""structlearn with Lightning.
 
     python examples/loop_lightning.py
 
-The module returns the optimiser of the run, and Lightning's own steps do the rest: the methods hang on them.
+The module returns the optimizer, whose steps prune the network to half of its FLOPs.
 """
+
+from typing import Any
 
 import lightning
 import torch
@@ -18,21 +20,22 @@ from structlearn import methods as m
 class Digits(lightning.LightningModule):
     """A network trained with methods of structlearn."""
 
-    def __init__(self, net: nn.Module, example: Tensor) -> None:
+    def __init__(self, net: nn.Module) -> None:
         super().__init__()
-        self.run = structlearn.prepare(net, m.auto(), m.norm(strength=5e-4, threshold=0.05), example=example)
-        self.model = self.run.model
+        self.model = net
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
-        """Return the optimiser; by now the network is on its device."""
-        if self.trainer.world_size > 1:
-            raise ValueError("Lightning cannot wrap a network again after units were removed; use devices=1")
-        return self.run.optimizer()
+        """Return the optimizer."""
+        return structlearn.optimizer(self, m.budget(flops=0.5), steps=int(self.trainer.estimated_stepping_batches))
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        """Give the layers their pruned sizes: Lightning loads the weights before it asks for the optimizer."""
+        structlearn.load_pruned(checkpoint["state_dict"], self)
 
     def training_step(self, batch: list[Tensor]) -> Tensor:
         """Return the loss of a batch."""
         images, labels = batch
-        return self.run.loss(self.model(images), labels)
+        return nn.functional.cross_entropy(self.model(images), labels)
 
     def validation_step(self, batch: list[Tensor]) -> None:
         """Log the accuracy."""
@@ -40,16 +43,15 @@ class Digits(lightning.LightningModule):
         self.log("accuracy", (self.model(images).argmax(-1) == labels).float().mean())
 
     def on_train_epoch_end(self) -> None:
-        """Remove units, after the validation."""
+        """Print the accuracy of the validation."""
         score = self.trainer.callback_metrics["accuracy"].item()
         print(f"epoch {self.current_epoch + 1}: accuracy {score:.3f}")
-        self.run.end_epoch(score)
 
 
 if __name__ == "__main__":
     lightning.seed_everything(0)
     training, test = load()
-    digits = Digits(network(), example=training.tensors[0][:2])
+    digits = Digits(network())
     trainer = lightning.Trainer(max_epochs=10, devices=1, logger=False, enable_checkpointing=False)
     trainer.fit(digits, DataLoader(training, batch_size=28, shuffle=True), DataLoader(test, batch_size=397))
-    tell("plain network", digits.run.export_model(), test)
+    tell("plain network", digits.model, test)

@@ -1,10 +1,12 @@
 """A whole training step with `methods.auto()` beside a plain loop with fused AdamW.
 
-    python -m benchmarks.training.auto_step [--rounds 9] [--only MLP]
+    python -m benchmarks.training.auto_step [--rounds 9] [--only MLP] [--line]
 
 One core, one thread. `auto` first takes 192 steps. From then on it renews its bases and copies the weights every 64
 steps, so the sides take turns after that many. BERT counts as pretrained and has no bases; its turns are single steps,
 whose median leaves out the copies. With ``--only`` no file is written.
+
+``--line`` compares `structlearn.optimizer` with `prepare` instead, in process time. Both loops compute their own loss.
 """
 
 import copy
@@ -86,9 +88,9 @@ class Loop:
     ) -> None:
         self.model, self.loss, self.optimizer, self.batches = model, loss, optimizer, cycle(batches)
 
-    def train(self, steps: int) -> float:
+    def train(self, steps: int, clock: Callable[[], float] = time.perf_counter) -> float:
         """Take some steps, and return the seconds of one. The last gradients remain."""
-        start = time.perf_counter()
+        start = clock()
         for batch in islice(self.batches, steps):
             self.optimizer.zero_grad()
             loss = (
@@ -96,7 +98,7 @@ class Loop:
             )
             loss.backward()
             self.optimizer.step()
-        return (time.perf_counter() - start) / steps
+        return (clock() - start) / steps
 
 
 def plain_loss(outputs: Any, targets: Tensor | None = None) -> Tensor:
@@ -113,26 +115,50 @@ def row(case: Case, rounds: int) -> str:
     ours.train(3 * case.steps)
     found = interleave({"plain": partial(plain.train, case.steps), "auto": partial(ours.train, case.steps)}, rounds)
     assert not run.rate_control.recoveries
+    return format_row(case, found)
+
+
+def line_row(case: Case, rounds: int) -> str:
+    torch.manual_seed(0)
+    model, batches = case.model().train(), [case.batch() for _ in range(SNAPSHOT_EVERY)]
+    run = structlearn.prepare(model, methods.auto())
+    loops = {
+        "prepare": Loop(run.model, plain_loss, run.optimizer(), batches),
+        "line": Loop(model, plain_loss, structlearn.optimizer(model), batches),
+    }
+    for loop in loops.values():
+        loop.train(case.steps)
+    # Both take the same steps, so short turns compare like with like.
+    turns = {name: partial(loop.train, min(case.steps, 8), time.process_time) for name, loop in loops.items()}
+    return format_row(case, interleave(turns, rounds))
+
+
+def format_row(case: Case, found: dict[str, list[float]]) -> str:
+    baseline, ours = found.values()
     milliseconds = [format_median([1e3 * each for each in seconds]) for seconds in found.values()]
-    ratio = format_ratio(found["auto"], found["plain"])
+    ratio = format_ratio(ours, baseline)
     return f"| {case.title} | {' | '.join(milliseconds)} | {ratio} |"
 
 
 def main() -> None:
     parser = make_parser(__doc__, 9)
     parser.add_argument("--only", nargs="+", choices=CASES)
+    parser.add_argument("--line", action="store_true")
     given = parser.parse_args()
     pin_to_one_core()
     torch.set_flush_denormal(True)
+    measure, baseline, ours, name = row, "fused AdamW", "auto", "auto-step"
+    if given.line:
+        measure, baseline, ours, name = line_row, "prepare", "structlearn.optimizer", "line-step"
     lines = [
-        "| model | fused AdamW, ms | auto, ms | ratio |",
+        f"| model | {baseline}, ms | {ours}, ms | ratio |",
         "|---|---|---|---|",
-        *(row(CASES[name], given.rounds) for name in given.only or CASES),
+        *(measure(CASES[case], given.rounds) for case in given.only or CASES),
     ]
     if given.only:
         print(*lines, sep="\n")
     else:
-        publish_table("auto-step", "A training step with auto beside one with fused AdamW: median [quartiles]", lines)
+        publish_table(name, f"A training step with {ours} beside one with {baseline}: median [quartiles]", lines)
 
 
 if __name__ == "__main__":

@@ -154,7 +154,8 @@ def save_pruned(
                 f"of prepare or of run.export_model(), which folds it into the weights"
             )
     folder.mkdir(parents=True, exist_ok=True)
-    with TemporaryDirectory(".tmp", ".saving.", folder) as staging:
+    # A model that `auto` trains has its final weights only in evaluation mode.
+    with evaluating(model), TemporaryDirectory(".tmp", ".saving.", folder) as staging:
         is_stock = _write_model(model, example, Path(staging), folder)
         _move_files(Path(staging), folder, earlier)
     for warning in save_preprocessor(model, folder, PreprocessorSource()).warnings:

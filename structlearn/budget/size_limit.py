@@ -18,7 +18,7 @@ from structlearn.interfaces.replicas import Replicas
 from structlearn.rebuild.pruned_shape import restore_uncut
 from structlearn.structure import Plan
 from structlearn.structure.channel_tracing import OUTPUT_REASON
-from structlearn.structure.uncut_sizes import was_cut
+from structlearn.structure.uncut_sizes import knows_uncut_sizes
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed
 from structlearn.torch_utils.example_inputs import place_arguments
 from structlearn.torch_utils.model_copy import copy_model
@@ -97,7 +97,8 @@ class SizeLimit:
         self.shapes = Shapes(structure, uniform=uniform)
         self.measure.full = self._agreed(self.measure.full, ranks)
         whole = self.measure.full
-        if of_uncut and was_cut(structure.model):
+        self._was_pruned = of_uncut and knows_uncut_sizes(structure.model)
+        if self._was_pruned:
             uncut = pruned_copy(Plan())
             restore_uncut(uncut)
             whole = self._agreed(self.measure.size(uncut), ranks)
@@ -156,6 +157,8 @@ class SizeLimit:
         """Say so if the uncut model meets every limit."""
         if self.limits[-1] < self.measure.full:
             return ""
+        if self._was_pruned:
+            return "the model has been pruned to this budget already, so nothing more is cut"
         return (
             f"the budget is {self.describe(self.limits[-1])}, so nothing is cut for it; give a fraction below 1, or a "
             f"smaller amount"

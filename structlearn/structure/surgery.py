@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.uncut_sizes import record_uncut_sizes
+from structlearn.torch_utils.model_copy import detached_attributes
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -101,8 +102,10 @@ def deep_copy(holder: T, model: nn.Module) -> T:
     `deepcopy` refuses non-leaf weights computed by a hook (``nn.utils.spectral_norm``, ``nn.utils.prune``), so these
     are detached.
     """
-    tensors = (each for module in model.modules() for each in vars(module).values() if isinstance(each, torch.Tensor))
-    return deepcopy(holder, {id(each): each.detach().clone() for each in tensors if not each.is_leaf})
+    memo: dict[int, Any] = {}
+    for module in model.modules():
+        memo.update(detached_attributes(module))
+    return deepcopy(holder, memo)
 
 
 @torch.no_grad()

@@ -46,6 +46,11 @@ def was_cut(model: nn.Module) -> bool:
     return any(_ATTRIBUTE in vars(each) for each in model.modules())
 
 
+def knows_uncut_sizes(model: nn.Module) -> bool:
+    """Return whether a model has been cut, and has got no new layer since."""
+    return all(_ATTRIBUTE in vars(module) for module in model.modules() if list(module.parameters(recurse=False)))
+
+
 def record_uncut_sizes(model: nn.Module, places: Iterable[AttributePlace]) -> None:
     """Record the shapes of all tensors and the integers at these places, unless an earlier cut has done so."""
     for module in model.modules():

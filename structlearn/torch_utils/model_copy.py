@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from structlearn.torch_utils.train_eval_modes import eval_modules, set_train_mode
 
 _IMMUTABLE_TYPES: Final = frozenset({bool, int, float, str, type(None)})
+_CONTAINERS: Final = (dict, list, tuple)
 
 
 def copy_model(model: nn.Module, device: str | None = None, *, training: bool = False) -> nn.Module:
@@ -49,15 +50,29 @@ def copy_model(model: nn.Module, device: str | None = None, *, training: bool = 
     return other
 
 
+def detached_attributes(module: nn.Module) -> dict[int, Tensor]:
+    """Return copies, by id, of the non-leaf tensors that `deepcopy` refuses: a masked weight, or a list of losses."""
+    copies = {}
+    waiting = [value for name, value in vars(module).items() if name not in {"_parameters", "_modules"}]
+    visited = set()
+    while waiting:
+        value = waiting.pop()
+        if isinstance(value, _CONTAINERS):
+            if value and id(value) not in visited:
+                visited.add(id(value))
+                waiting += value.values() if isinstance(value, dict) else value
+        elif type(value) not in _IMMUTABLE_TYPES and isinstance(value, Tensor) and not value.is_leaf:
+            copies[id(value)] = value.detach().clone()
+    return copies
+
+
 def _seed_memo(module: nn.Module, device: str | None, memo: dict[int, Any]) -> None:
     """Put into `memo` the attributes that `deepcopy` would refuse, copy slowly, or copy with unwanted values."""
     for value in vars(module).values():
         kind = type(value)
-        if kind is OrderedDict or kind is dict or kind is set:
-            if not value:
-                memo[id(value)] = kind()  # a module has a dozen
-        elif kind not in _IMMUTABLE_TYPES and isinstance(value, Tensor) and not value.is_leaf:
-            memo[id(value)] = value.detach().clone()  # computed by a hook, such as a masked weight
+        if (kind is OrderedDict or kind is dict or kind is set) and not value:
+            memo[id(value)] = kind()  # a module has a dozen
+    memo.update(detached_attributes(module))
     if device is not None:
         for parameter in module._parameters.values():  # noqa: SLF001  parameters(recurse=False) is slow
             if parameter is not None:

@@ -61,10 +61,15 @@ def optimizer(
     - In a torch.distributed group, all ranks call this, and train one model.
     - Methods that replace layers, change the loss, or need data or validation scores are refused. So are `ema` and
       `swa`: `auto` averages the weights itself. They work with :func:`prepare`.
-    - `budget` takes its example from the first training batch, and keeps it in the optimizer's state. It does not
-      distill. If the script calls only parts of the model, their inputs and outputs keep their sizes. A fraction refers
-      to the model as it was built, also when this call is repeated. Copies of the model are not pruned with it.
-      :func:`load_pruned` loads the pruned `state_dict` into a new model.
+
+    With `budget`:
+
+    - The example is a batch of the first step, and stays in the optimizer's state. If it holds objects of your own
+      classes, `torch.load` must be allowed to load these.
+    - There is no distillation. If the script calls only parts of the model, their inputs and outputs keep their sizes.
+    - A fraction refers to the model as it was built, also when this call is repeated, unless it has got new layers.
+    - Copies of the model are not pruned with it. Frozen weights are, so a LoRA adapter alone does not hold the result.
+    - :func:`load_pruned` loads the pruned `state_dict` into a new model.
 
     Args:
         model: The model, a part of one, or a list of modules, which may also hold single parameters.

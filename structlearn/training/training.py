@@ -146,8 +146,7 @@ class Training(TrainingCore):
             self._manage_own_optimizer(optimizer, "all")
         self._optimizer_hooks.is_step_empty = self._loop.lacks_gradients
         self._loop.handover = Handover(self._loop, optimizer, self.finish)
-        if self.awaits_example:
-            self.wrappers.run_eagerly_while(lambda: self.cuts.is_above_size and self._loop.pruned.is_active)
+        self._loop.compiled_calls.attach()
 
     def begin(
         self,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import warnings
 import weakref
-from contextlib import ExitStack
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,8 +28,7 @@ _COMPILED: Final[weakref.WeakSet[nn.Module]] = weakref.WeakSet()
 """All wrappers that were created since the first model was prepared. A module does not know what wraps it."""
 _STALE: Final[weakref.WeakKeyDictionary[nn.Module, RemovableHandle]] = weakref.WeakKeyDictionary()
 """The wrappers whose model was cut, each with the hook that renews it."""
-_EAGER: Final[weakref.WeakSet[ModelWrappers]] = weakref.WeakSet()
-"""Those that suspend the compilation of their model for a while."""
+_COMPILE_WATCHERS: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 
 
 class WrappedModel(nn.Module):
@@ -81,29 +79,9 @@ class ModelWrappers:
         self._model = model
         self._wrapped: list[WrappedModel] = []
         """Strong references: ranks must rebuild the same wrappers, whenever their garbage collectors run."""
-        self._is_cut_soon: Callable[[], bool] = bool
         _watch_new_wrappers()
-
-    def run_eagerly_while(self, is_cut_soon: Callable[[], bool]) -> None:
-        """Let the user's own torch.compile wrappers, present and future, do as :class:`WrappedModel` does."""
-        _find_earlier_wrappers()
-        self._is_cut_soon = is_cut_soon
-        _EAGER.add(self)
-        for wrapper in _COMPILED:
-            self.suspend_compiling(wrapper, wrapper)
-
-    def suspend_compiling(self, wrapper: nn.Module, compiled: nn.Module) -> None:
-        """Register the hooks for that on a wrapper, if what it compiles belongs to the model."""
-        if not self._is_cut_soon() or not _holds_any(compiled, set(map(id, self._model.parameters()))):
-            return
-        stance = ExitStack()
-
-        def before_call(*_: Any) -> None:
-            if not torch.compiler.is_compiling() and self._is_cut_soon():
-                stance.enter_context(torch.compiler.set_stance("force_eager"))
-
-        wrapper.register_forward_pre_hook(EagerHook(before_call))
-        wrapper.register_forward_hook(EagerHook(lambda *_: stance.close()), always_call=True)
+        for module in model.modules():  # parts may have been compiled already
+            unwrap_model(module)
 
     def add(self, build: Callable[[], nn.Module], is_cut_soon: Callable[[], bool]) -> WrappedModel:
         """Return a new :class:`WrappedModel`."""
@@ -156,6 +134,25 @@ class ModelWrappers:
         return in_place or any(_holds_any(each, parameters) for each in _COMPILED)
 
 
+def unwrap_model(model: nn.Module) -> nn.Module:
+    """Return the module inside wrappers for data parallelism and compilation, and take note of these."""
+    for name, inner in model.named_children():
+        if name == "_orig_mod" or isinstance(model, nn.DataParallel | DistributedDataParallel):
+            _note_wrapper(model, name, None)
+            return unwrap_model(inner)
+    return model
+
+
+def compiled_wrappers() -> list[nn.Module]:
+    """Return the known wrappers of torch.compile."""
+    return list(_COMPILED)
+
+
+def watch_compiling(watcher: Any) -> None:
+    """Call ``watcher.note_compiled(wrapper, module)`` for each new one, as long as the watcher exists."""
+    _COMPILE_WATCHERS.add(watcher)
+
+
 @cache
 def _watch_new_wrappers() -> None:
     register_module_module_registration_hook(_note_wrapper)
@@ -165,9 +162,8 @@ def _watch_new_wrappers() -> None:
 def _find_earlier_wrappers() -> None:
     """Note the wrappers from before the first training, such as Lightning's. This visits all objects, once."""
     for found in gc.get_objects():
-        if nn.Module in type(found).__mro__:
-            for name in vars(found).get("_modules", ()):
-                _note_wrapper(found, name, None)
+        if DistributedDataParallel in type(found).__mro__:  # isinstance would wake lazy proxies
+            _DATA_PARALLEL.add(found)
 
 
 def _data_parallel_wrappers() -> list[nn.Module]:
@@ -182,8 +178,8 @@ def _note_wrapper(module: nn.Module, name: str, submodule: nn.Module | None) -> 
     elif name == "_orig_mod":  # the class of a compiled module is private
         _COMPILED.add(module)
         if submodule is not None:
-            for wrappers in _EAGER:
-                wrappers.suspend_compiling(module, submodule)
+            for watcher in _COMPILE_WATCHERS:
+                watcher.note_compiled(module, submodule)
 
 
 def _holds_any(wrapper: nn.Module, parameters: set[int]) -> bool:

@@ -14,7 +14,7 @@ from structlearn.interfaces.averaging_optimizer import BATCH_NORM_SAMPLES
 from structlearn.interfaces.step_hook import StepHook
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
-from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, TrainOverride
+from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, TrainOverride, hookable_modules
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.training.user_loop.recent_inputs import BatchNormInputs
 from structlearn.training.user_loop.weight_swap import WeightSwap
@@ -49,7 +49,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
         super().__init__(average.model)
         self._average, self._swap = average, WeightSwap(average, self._refit)
         self._norms = tracking_batch_norms(self._model)
-        self._inputs = BatchNormInputs(self._model, BATCH_NORM_SAMPLES)
+        self.inputs = BatchNormInputs(self._model, BATCH_NORM_SAMPLES)
         self._evaluated: nn.Module | None = None
         """The model, or the part of it, whose evaluation mode the average is loaded for."""
         self._outermost: nn.Module | None = None
@@ -63,6 +63,10 @@ class AveragedEvaluation(ModelHooks, StepHook):
         """Whether a backward pass has gone through a call in evaluation mode since the last one in training mode."""
         self._trains_in_evaluation = False
         """Whether the gradients of the last step were computed in evaluation mode."""
+        self._has_begun = False
+        """Whether there may be an average. torch.compile would compile again for each new count of steps."""
+        self.has_loaded_weights = False
+        """Whether the user has loaded other weights since the last step, such as those of the best epoch."""
         self.attach()
 
     def _register(self) -> list[Handle]:
@@ -74,8 +78,8 @@ class AveragedEvaluation(ModelHooks, StepHook):
             handles.append(module.register_state_dict_post_hook(after_saving))
         self._watch_parts(enabled=self._watches_parts)
         if self._norms:
-            self._inputs.attach()
-            handles.append(self._inputs)
+            self.inputs.attach()
+            handles.append(self.inputs)
         return handles
 
     def _unregister(self) -> None:
@@ -84,14 +88,16 @@ class AveragedEvaluation(ModelHooks, StepHook):
 
     def _averaged_modules(self) -> list[nn.Module]:
         norms = set(self._norms.values())
-        return [module for module in self._model.modules() if module in norms or any(True for _ in module.parameters())]
+        return [
+            module
+            for module in hookable_modules(self._model)
+            if module in norms or any(True for _ in module.parameters())
+        ]
 
     def _watch_calls(self, modules: list[nn.Module], condition: Callable[[], bool]) -> list[Handle]:
         before, after = EagerHook(self._before_call, condition), EagerHook(self._after_call, self._is_inside)
         handles: list[Handle] = []
         for module in modules:
-            if isinstance(module, torch.jit.ScriptModule):  # it takes no such hooks
-                continue
             handles.append(module.register_forward_pre_hook(before, with_kwargs=True, prepend=True))
             handles.append(module.register_forward_hook(after, always_call=True))
         return handles
@@ -173,9 +179,14 @@ class AveragedEvaluation(ModelHooks, StepHook):
         return result
 
     def _is_needed(self) -> bool:
-        """Return whether to call the hook. In training without BatchNorm, it must not break a compiled graph."""
-        has_work = self._swap.holds_average or bool(self._norms)
-        return has_work or not torch.is_grad_enabled() or not torch.compiler.is_compiling()
+        """Return whether to call the hook. It must not break a compiled graph if the model has the right weights."""
+        if not torch.compiler.is_compiling():
+            return True
+        if self._model.training:
+            return self._swap.holds_average
+        if torch.is_grad_enabled():
+            return self._swap.holds_average and self._trains_in_evaluation
+        return not self._swap.holds_average and self._has_begun
 
     def _is_inside(self) -> bool:
         return self._outermost is not None
@@ -235,7 +246,8 @@ class AveragedEvaluation(ModelHooks, StepHook):
     def before_step(self) -> None:
         """Give the model its training weights, and note in which modes the gradients were computed."""
         self.restore()
-        self._inputs.before_step()
+        self.inputs.before_step()
+        self._has_begun, self.has_loaded_weights = True, False
         self._outermost, self._is_saving = None, False
         self._trains_in_evaluation = self._has_evaluation_gradients or not self._model.training
         self._has_evaluation_gradients = False
@@ -249,6 +261,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
 
     def start_again(self) -> None:
         """Discard the statistics of the old weights."""
+        self.has_loaded_weights = False
         self._swap.forget()
 
     def answer(self, model: nn.Module) -> None:
@@ -259,7 +272,9 @@ class AveragedEvaluation(ModelHooks, StepHook):
     def _fit_statistics(self, model: nn.Module) -> None:
         if not self._average.steps or self._norms.keys() <= set(self._average.frozen):
             return
-        if not (inputs := self._inputs.calls()):
+        if self.has_loaded_weights and not any(lead.any() for lead in self._average.leads().values()):
+            return  # they are their own average, and came with their statistics
+        if not (inputs := self.inputs.calls()):
             warnings.warn(
                 "the BatchNorm statistics are those of the training weights, not of their average, because no module "
                 "around them was called as a whole in training; train with model(inputs)",
@@ -273,18 +288,19 @@ class AveragedEvaluation(ModelHooks, StepHook):
                 if isinstance(norm, nn.SyncBatchNorm):  # one rank may evaluate or save alone
                     stack.callback(vars(norm).pop, "forward")
                     vars(norm)["forward"] = partial(nn.BatchNorm2d.forward, norm)
-            recompute_batch_norm_statistics(model, inputs, frozen=self._average.frozen, forward=self._inputs.replay)
+            recompute_batch_norm_statistics(model, inputs, frozen=self._average.frozen, forward=self.inputs.replay)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the latest training inputs, and whether the loop trains in evaluation mode."""
-        state = self._inputs.state_dict()
+        state = self.inputs.state_dict()
         if self._trains_in_evaluation:
             state["trains_in_evaluation"] = True
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
-        self._inputs.load_state_dict(state)
+        self.inputs.load_state_dict(state)
+        self._has_begun, self.has_loaded_weights = True, False
         self._trains_in_evaluation = bool(state.get("trains_in_evaluation"))
         self._watch_parts(enabled=self._trains_in_evaluation)
         self._swap.forget()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -106,8 +106,16 @@ class FirstBatch:
         assert loop.recorder is not None
         calls = [RecordedCall(*call) for call in state["calls"]]
         self._calls = {call.part: loop.recorder.arguments_for(self._model, call) for call in calls}
-        with torch.autocast(next(self._model.parameters()).device.type, enabled=False):
-            self._core.begin_pruning(_as_example(self._calls))
+        try:
+            with torch.autocast(next(self._model.parameters()).device.type, enabled=False):
+                self._core.begin_pruning(_as_example(self._calls))
+        except ValueError as error:
+            if len(calls) > 1:
+                error.add_note(
+                    f"The script calls {', '.join(self._calls)} one by one, so their inputs and outputs keep their "
+                    f"sizes. To prune these too, call them in one module's forward."
+                )
+            raise
         self.state, loop.sizes = state, SizeModels(self._core)
         loop.record_inputs()
 
@@ -116,19 +124,16 @@ class FirstBatch:
         """Let the model and its copies take the example within the block."""
         attributes = vars(self._model)
         has_parts = "" not in self._calls
-        # The `forward` that accelerate sets for mixed precision would trace and count under autocast.
-        if not self._calls or not (has_parts or "_original_forward" in attributes):
+        with ExitStack() as stack:
+            if self._calls:
+                stack.enter_context(torch.compiler.set_stance("force_eager"))
+            # The `forward` that accelerate sets for mixed precision would trace and count under autocast.
+            if self._calls and "forward" in attributes and (has_parts or "_original_forward" in attributes):
+                stack.callback(attributes.update, forward=attributes.pop("forward"))
+            if self._calls and has_parts:
+                attributes["forward"] = PartsForward(self._model, self._calls)
+                stack.callback(attributes.pop, "forward")
             yield
-            return
-        own = attributes.pop("forward", None)
-        if has_parts:
-            attributes["forward"] = PartsForward(self._model, self._calls)
-        try:
-            yield
-        finally:
-            attributes.pop("forward", None)
-            if own is not None:
-                attributes["forward"] = own
 
 
 def _as_example(calls: Calls) -> tuple[Any, ...]:

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
-from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from structlearn.torch_utils.model_hooks import EagerHook
+from structlearn.training.wrappers import unwrap_model
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -47,10 +47,9 @@ def as_one_model(given: Any) -> nn.Module:
 
 
 def _unwrap(model: nn.Module) -> nn.Module:
-    if isinstance(model, DataParallel | DistributedDataParallel):
-        return _unwrap(model.module)
-    compiled = dict(model.named_children()).get("_orig_mod")  # the class of a compiled module is private
-    return model if compiled is None else _unwrap(compiled)
+    if isinstance(model, torch.jit.ScriptModule):
+        raise TypeError("a scripted model takes no hooks; train the model itself, and call torch.jit.script afterwards")
+    return unwrap_model(model)
 
 
 def call_when_initialized(model: nn.Module, optimizer: Optimizer, begin: Callable[[], None]) -> None:

@@ -19,6 +19,7 @@ from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_unti
 from structlearn.training.compatibility import methods_needing_optimizer
 from structlearn.training.training_inputs import ScoringData
 from structlearn.training.user_loop.averaged_evaluation import AveragedEvaluation
+from structlearn.training.user_loop.compiled_calls import CompiledCalls
 from structlearn.training.user_loop.first_batch import FirstBatch
 from structlearn.training.user_loop.late_parameters import LateParameters
 from structlearn.training.user_loop.leftover_schedule import IgnoredSchedule, check_factor_on_rates
@@ -78,6 +79,7 @@ class UserLoop:
         self.sizes: SizeModels | None = None
         self.handover: Handover | None = None
         self.first_batch = FirstBatch(self)
+        self.compiled_calls = CompiledCalls(self)
         self._plain_copies = PlainCopies(self.model)
         self._prepared_weights: Fingerprint = {}
         """The fingerprint of the weights for which masks and teacher were chosen."""
@@ -166,7 +168,15 @@ class UserLoop:
     def all_hooks(self) -> list[ModelHooks]:
         """Return the hooks that watch the loop."""
         rows = self.core.rate_control.model_hooks
-        possible = [self.pruned, self.loads, rows, self.evaluation, self.recorder, self._plain_copies]
+        possible = [
+            self.pruned,
+            self.loads,
+            rows,
+            self.evaluation,
+            self.recorder,
+            self.compiled_calls,
+            self._plain_copies,
+        ]
         return [hooks for hooks in possible if hooks is not None]
 
     def restore_training_weights(self) -> None:
@@ -300,6 +310,7 @@ class UserLoop:
     def _after_load(self, is_new: bool) -> None:
         if self.evaluation is not None:
             self.evaluation.start_again()
+            self.evaluation.has_loaded_weights = is_new and self.loads.has_stepped
             self.evaluation.load_if_evaluating()
 
     def _cut_to_weights(self, cuts: dict[str, Any], weights: dict[str, Any]) -> None:

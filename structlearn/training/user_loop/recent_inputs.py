@@ -86,7 +86,8 @@ class InputRecorder(TrainingCalls):
     def replay(self, model: nn.Module, call: Any) -> None:
         """Make one of the calls again, on the model or a copy."""
         args, kwargs = self.arguments_for(model, call)
-        model.get_submodule(call.part)(*args, **kwargs)
+        with torch.compiler.set_stance("force_eager"):  # a compiled part would be compiled again for these modes
+            model.get_submodule(call.part)(*args, **kwargs)
 
     def arguments_for(self, model: nn.Module, call: RecordedCall) -> Any:
         """Return a copy of a call's positional and keyword arguments, as the model takes them now."""

@@ -5,14 +5,18 @@ from __future__ import annotations
 import inspect
 import threading
 from abc import abstractmethod
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
 
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, MethodOverride, ModelHooks, hookable_modules
+from structlearn.torch_utils.restore_state import override_attribute
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from torch import nn
 
 _LOCK: Final = threading.Lock()
@@ -33,7 +37,7 @@ class TrainingCalls(ModelHooks):
         self.direct: list[str] = []
         self._entries: set[str] = set()
         self._hooks: dict[nn.Module, Handle] = {}
-        self._was_called = False
+        self._was_called = self._is_seen = False
 
     def __getstate__(self) -> dict[str, Any]:
         return {**super().__getstate__(), "_hooks": {}}
@@ -62,10 +66,21 @@ class TrainingCalls(ModelHooks):
         return list(self._hooks.values())
 
     def _is_training(self, module: nn.Module) -> bool:
-        return torch.is_grad_enabled() and (module.training or self.in_evaluation)
+        return not self._is_seen and torch.is_grad_enabled() and (module.training or self.in_evaluation)
+
+    @contextmanager
+    def seen_from_outside(self, part: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[None]:
+        """Do now what the hook of a part would do when the block calls it."""
+        module = self._model.get_submodule(part)
+        if module in self._hooks and self._is_training(module):
+            self._before_call(part, module, args, kwargs)
+        with override_attribute(self, "_is_seen", value=True):
+            yield
 
     def _before_call(self, name: str, module: nn.Module, args: Any, kwargs: dict[str, Any] | None = None) -> None:
         if kwargs is None or not self.is_active:  # None: an earlier hook of this call has removed this one
+            return
+        if _is_redirected(module):
             return
         with _LOCK:
             self._was_called = True
@@ -103,6 +118,12 @@ class TrainingCalls(ModelHooks):
             self._entries.clear()
             self.attach()
         self._was_called = False
+
+
+def _is_redirected(module: nn.Module) -> bool:
+    """Return whether this call leads to another method, as when Lightning sends `training_step` through DDP."""
+    forward = vars(module).get("forward")
+    return inspect.isfunction(forward) and forward.__module__.startswith(("lightning", "pytorch_lightning"))
 
 
 class _WatchedForward(MethodOverride):

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.interfaces.weight_average import WeightAverage
-from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
+from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, hookable_modules
 from structlearn.training.user_loop.weight_swap import fitted_buffers, training_weight
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ class WeightLoads(ModelHooks):
     def _register(self) -> list[Handle]:
         before, after = EagerHook(self._before_load), EagerHook(self._after_load)
         handles: list[Handle] = []
-        for module in self._model.modules():
+        for module in hookable_modules(self._model):
             if next(module.parameters(), None) is not None:
                 handles.append(module.register_load_state_dict_pre_hook(before))
                 handles.append(module.register_load_state_dict_post_hook(after))

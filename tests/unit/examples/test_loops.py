@@ -65,6 +65,16 @@ def learnt(printed):
     assert int(parameters) < 30_000  # of 34110
 
 
+def on_two_ranks(environment, body, folder):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    # The variables that torchrun sets. Under torchrun itself, three processes would each import torch.
+    world = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": "2"}
+    ranks = [environment | world | {"RANK": rank, "LOCAL_RANK": rank} for rank in "01"]
+    with ThreadPoolExecutor(2) as pool:
+        return "".join(pool.map(lambda env: started(env, body, EXAMPLES, folder), ranks))
+
+
 @pytest.mark.slow
 def test_processes_of_ddp_end_with_the_same_network(tmp_path, environment):
     body = tmp_path / "body.py"
@@ -74,13 +84,7 @@ def test_processes_of_ddp_end_with_the_same_network(tmp_path, environment):
         "run = runpy.run_path(f'{sys.argv[1]}/loop_ddp.py')['run']\n"
         "torch.save(run.plain().state_dict(), f'{sys.argv[2]}/{os.environ[\"RANK\"]}.pt')\n"
     )
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    # The variables that torchrun sets. Under torchrun itself, three processes would each import torch.
-    world = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": "2"}
-    ranks = [environment | world | {"RANK": rank, "LOCAL_RANK": rank} for rank in "01"]
-    with ThreadPoolExecutor(2) as pool:
-        learnt("".join(pool.map(lambda env: started(env, body, EXAMPLES, tmp_path), ranks)))
+    learnt(on_two_ranks(environment, body, tmp_path))
     first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
     assert first.keys() == second.keys()
     assert all(torch.equal(first[name], second[name]) for name in first)
@@ -140,6 +144,9 @@ def test_lightnings_closure_trains_as_a_plain_loop_does(monkeypatch):
         def configure_optimizers(self):
             return self.made
 
+        def training_step(self, batch):
+            return self.run.loss(self.model(batch[0]), batch[1])
+
         def on_train_epoch_end(self):
             pass
 
@@ -151,14 +158,31 @@ def test_lightnings_closure_trains_as_a_plain_loop_does(monkeypatch):
     torch.testing.assert_close(trained.model.state_dict(), by_hand(*methods), **EXACTLY)
 
 
-@needs("lightning")
-@pytest.mark.filterwarnings("ignore")
-def test_pruning_is_refused_where_lightning_has_several_devices(monkeypatch):
-    monkeypatch.syspath_prepend(EXAMPLES)
-    import lightning
-    from loop_lightning import Digits
+LIGHTNING_RANKS = """
+import sys, warnings
+warnings.simplefilter("ignore")
+sys.path.insert(0, sys.argv[1])
+import lightning, torch
+from loop_lightning import DataLoader, Digits, load, network
 
-    digits = Digits(nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 3)), INPUTS[0])
-    digits.trainer = lightning.Trainer(devices=2, accelerator="cpu", logger=False, enable_checkpointing=False)
-    with pytest.raises(ValueError, match="use devices=1"):
-        digits.configure_optimizers()
+path, loader = f"{sys.argv[2]}/last.ckpt", DataLoader(load()[1], batch_size=16)
+for epochs, checkpoint in ((1, None), (2, path)):
+    digits = Digits(network().append(torch.nn.BatchNorm1d(10)))
+    trainer = lightning.Trainer(
+        max_epochs=epochs, devices=2, accelerator="cpu", strategy="ddp", logger=False, enable_checkpointing=False
+    )
+    trainer.fit(digits, loader, loader, ckpt_path=checkpoint)
+    trainer.save_checkpoint(path)
+torch.save(dict(digits.named_parameters()), f"{sys.argv[2]}/{trainer.global_rank}.pt")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.cpu("Lightning would need a GPU for each process")
+@needs("lightning")
+def test_lightning_prunes_and_resumes_on_several_devices(tmp_path, environment):
+    (tmp_path / "body.py").write_text(LIGHTNING_RANKS)
+    on_two_ranks(environment, tmp_path / "body.py", tmp_path)
+    first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
+    assert 15_000 < sum(map(torch.numel, first.values())) < 18_000  # of 34110

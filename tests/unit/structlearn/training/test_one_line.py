@@ -129,7 +129,9 @@ def test_the_arguments_of_a_torch_optimizer_get_a_clear_error():
 
 
 @BOTH
-@pytest.mark.parametrize("habit", ["keywords", "holder", "evaluation first", "empty steps", "moved", "twice"])
+@pytest.mark.parametrize(
+    "habit", ["keywords", "holder", "evaluation first", "empty steps", "moved", "twice", "kept outputs"]
+)
 def test_a_habit_does_not_change_the_result(habit, methods):
     model = call = given = Net()
     if habit == "holder":
@@ -145,6 +147,8 @@ def test_a_habit_does_not_change_the_result(habit, methods):
         with torch.inference_mode():
             model.eval()(batch()[:1])
         model.train()
+    elif habit == "kept outputs":
+        model.outputs = [model.head(batch())]
     elif habit == "empty steps":
         call = lambda x: optimizer.step() or model(x)  # noqa: E731
     elif habit == "moved":
@@ -170,19 +174,17 @@ def test_a_compiled_model_is_compiled_only_for_its_last_shape(is_compiled_first)
         graphs.append(graph)
         return graph.forward
 
-    def build():
-        model = Net()
-        del model.body[1]
-        return model
-
     torch.compiler.reset()
     compile_whole = partial(torch.compile, backend=backend, fullgraph=True)
-    model = build()
+    model = Net()
     given = compile_whole(model) if is_compiled_first else model
     optimizer = structlearn.optimizer(given, BUDGET, steps=STEPS)
-    train(given if is_compiled_first else compile_whole(model), optimizer)
+    compiled = given if is_compiled_first else compile_whole(model)
+    train(compiled, optimizer)
     assert len(graphs) == 1
-    assert_same(model.state_dict(), trained(BUDGET, build=build)[0].state_dict())
+    eager = trained(BUDGET)[0]
+    with torch.no_grad():
+        assert_same(compiled.eval()(batch()), eager.eval()(batch()))
 
 
 @BOTH
@@ -225,6 +227,9 @@ def test_a_state_dict_without_heads_and_blocks_loads_in_every_form(tmp_path):
         structlearn.load_pruned(dict(weights), attention)
     other = structlearn.load_pruned(tmp_path / "weights.safetensors", attention, example=batch())
     assert_same(other(batch()), expected)
+
+    structlearn.save_pruned(model.train(), tmp_path / "folder")
+    assert_same(structlearn.load_pruned(tmp_path / "folder", attention)(batch()), expected)
 
     resumed = structlearn.optimizer(other, budget, steps=STEPS)
     resumed.load_state_dict(through_file(optimizer.state_dict()))
@@ -324,6 +329,14 @@ def test_the_checkpoint_of_the_replaced_optimizer_is_ignored_with_a_warning(capl
     train(model, optimizer)
     assert "another kind of optimizer" in caplog.text
     assert_same(model.state_dict(), trained()[0].state_dict())
+
+
+def test_the_best_weights_are_evaluated_as_they_were_saved():
+    model, optimizer = trained(stop=4)
+    expected, best = model.eval()(batch()), copy.deepcopy(model.state_dict())
+    train(model.train(), optimizer, start=4)
+    model.load_state_dict(best)
+    assert_same(model.eval()(batch()), expected)
 
 
 SCHEDULERS = [
