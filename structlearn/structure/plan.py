@@ -87,7 +87,7 @@ def plan_between(done: Plan, wanted: Plan) -> Plan:
         elif have != want:
             if want is None or have is None or not set(want) <= set(have):
                 raise ValueError(
-                    f"this training has removed units of {name} that the state has; build the network again, as it "
+                    f"this training has removed units of {name} that the state has; prepare the network again, as it "
                     f"was at first (a sparse one with resuming=True), then load the state"
                 )
             keep[name] = tuple(have.index(unit) for unit in want)
