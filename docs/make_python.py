@@ -29,7 +29,16 @@ PACKAGES: Final = {
 """The title of each package that has a page."""
 TOP_LEVEL: Final = {
     "runs": ("train", "load", "evaluate", "predict", "ConfigError", "RunError"),
-    "prepare": ("optimizer", "prepare", "Training", "DistributedTraining", "save_pruned", "load_pruned"),
+    "prepare": (
+        "optimizer",
+        "prepare",
+        "Training",
+        "DistributedTraining",
+        "rank",
+        "world_size",
+        "save_pruned",
+        "load_pruned",
+    ),
     "scripts": ("job", "Job"),
     "extending": ("Callback", "CallbackContext"),
 }

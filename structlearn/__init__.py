@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from structlearn.hpc.callbacks.callback import Callback as Callback
     from structlearn.hpc.callbacks.callback import CallbackContext as CallbackContext
     from structlearn.hpc.own_loop import DistributedTraining as DistributedTraining
+    from structlearn.hpc.own_loop.process_rank import rank as rank
+    from structlearn.hpc.own_loop.process_rank import world_size as world_size
     from structlearn.hpc.runtime.errors import ConfigError as ConfigError
     from structlearn.hpc.runtime.errors import RunError as RunError
     from structlearn.hpc.script.job import Job as Job
@@ -50,8 +52,10 @@ __all__ = [
     "optimizer",
     "predict",
     "prepare",
+    "rank",
     "save_pruned",
     "train",
+    "world_size",
 ]
 
 _LAZY_IMPORTS: Final = {
@@ -62,6 +66,7 @@ _LAZY_IMPORTS: Final = {
     "Job": "hpc.script.job",
     "RunError": "hpc.runtime.errors",
     "Training": "training",
+    "OneLineTraining": "hpc.own_loop.one_line_training",  # not public: for `optimizer`, a layer below it
     "evaluate": "hpc.trained.score_samples",
     "job": "hpc.script.job",
     "load": "hpc.trained.load_model",
@@ -69,8 +74,10 @@ _LAZY_IMPORTS: Final = {
     "optimizer": "training.one_line",
     "predict": "hpc.trained.predictions",
     "prepare": "training",
+    "rank": "hpc.own_loop.process_rank",
     "save_pruned": "hpc.trained.pruned_folder",
     "train": "jobs.ranks.python_api",
+    "world_size": "hpc.own_loop.process_rank",
 }
 """The module that defines each lazily imported name."""
 

@@ -205,6 +205,13 @@ class Communicator(ABC):
         finally:
             self._deadline_s = before
 
+    def extend_deadline(self, seconds: float) -> None:
+        """Wait this long for another rank from now on. The timeout of torch's own groups stays. Not collective."""
+        self._deadline_s = seconds
+
+    def call_before_shutdown(self, function: Callable[[], None]) -> None:
+        """Call a function if the user's script shuts down the library that connects the ranks, while it still works."""
+
     def is_rank_failure(self, error: BaseException) -> bool:
         """Return whether an error means that another rank, or the connection to it, has failed."""
         return isinstance(error, ConnectionLostError)

@@ -24,6 +24,8 @@ from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi, usable_core
 from structlearn.hpc.runtime.errors import ConfigError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import torch
 
     from structlearn.hpc.comm.communicator import Buffer
@@ -234,6 +236,11 @@ class MpiCommunicator(Communicator):
         copy, request = self._comm.Idup()
         self._wait(request, "open a channel")
         return copy
+
+    def call_before_shutdown(self, function: Callable[[], None]) -> None:
+        """Call it in ``MPI.Finalize()``, which first deletes the attributes of COMM_SELF."""
+        key = self._mpi.Comm.Create_keyval(delete_fn=lambda *_: function())
+        self._mpi.COMM_SELF.Set_attr(key, None)
 
     def is_rank_failure(self, error: BaseException) -> bool:
         """Return whether an error means that another rank has failed.

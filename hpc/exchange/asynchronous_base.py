@@ -60,6 +60,11 @@ class AsynchronousExchange(Exchange):
         self._wait_at_step = 1
         """The local step at which this rank waits for the next sum."""
 
+    @property
+    def transport(self) -> Transport | None:
+        """What carries the messages; None before the first :meth:`resume`, and on a single rank."""
+        return self._transport
+
     @abstractmethod
     def _open_transport(self, options: TransportOptions) -> Transport:
         """Create the transport. Called before the first step, after a checkpoint has been loaded. Collective."""

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, replace
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import nn
@@ -53,6 +53,7 @@ class DistributedTraining(Training):
     rank that has called :meth:`finish` is no longer waited for.
 
     - A rank that reaches such a call early keeps exchanging without training, as under DDP's `Join`.
+    - The first step waits for all ranks, and warns if their batches are identical.
     - Put your own collectives inside :meth:`consensus`. Between steps they can block a rank that the exchange needs.
     - `export_model` returns the consensus inside :meth:`consensus` and after :meth:`finish`, else this rank's model.
     - With `auto`, each rank chooses its own rate. If one diverges, all return to the mean of their last good states.
@@ -67,10 +68,20 @@ class DistributedTraining(Training):
       script ends without :meth:`finish` says so and leaves. When a rank leaves, ``peers="matrix"`` becomes uniform.
     - DistributedDataParallel and transformers' Trainer are refused.
 
+    With :func:`~structlearn.optimizer` there are no such calls:
+
+    - Step number `steps` waits for all ranks whose scripts have not ended, and gives them the consensus. Training may
+      continue. Steps that a GradScaler skips do not count.
+    - A rank that trains waits at most 30 minutes for another. One whose script has ended, also by ``sys.exit(1)``,
+      leaves, and waits for the others to end: under torchrun for an hour after their last step.
+    - Several optimizers with an exchange need the same numbers of steps on all ranks. With `gossip`, they can block
+      each other when they prune or recover.
+
     The arguments are those of :class:`~structlearn.Training`, and ``deadline_s`` of :func:`~structlearn.prepare`.
     """
 
     exchanges_weights = True
+    default_deadline_s: ClassVar[float] = Compute().deadline_s
     _loop: Replica
 
     def __init__(
@@ -84,10 +95,10 @@ class DistributedTraining(Training):
         deadline_s: float | None = None,
     ) -> None:
         (method,) = (method for method in methods if isinstance(method, ExchangeMethod))
-        compute = Compute() if deadline_s is None else Compute(deadline_s=deadline_s)
+        compute = Compute(deadline_s=self.default_deadline_s if deadline_s is None else deadline_s)
         self._config = Config(exchange=method, compute=compute)
         self._world = connect_ranks(self._config.compute.deadline_s)
-        self._guard = ExitGuard(self._world)
+        self._guard = ExitGuard(self._world, has_run=setting.has_run)
         self._guard.arm()
         check_exchange_options(self._config, methods, self._world.size)
         check_transport(self._config, self._world)
@@ -149,13 +160,16 @@ class DistributedTraining(Training):
             seed = self.replicas.to("hear the seed of rank 0").agree(own_seed)
             self._loop.config = replace(self._loop.config, seed=seed)
             self._loop.group = group = RankGroup(self._world, self._loop, self._config.compute.deadline_s, self._guard)
-            self._agree_on_schedule()
-            group.open()
-            group.resume()
-        self._guard.finish = self.finish
+            self._start(group)
         optimizer.register_step_pre_hook(self._before_step)
-        optimizer.register_step_post_hook(lambda *_: group.after_step())
+        optimizer.register_step_post_hook(self._after_step)
         return optimizer
+
+    def _start(self, group: RankGroup) -> None:
+        self._agree_on_schedule()
+        group.open()
+        group.resume()
+        self._guard.finish = self.finish
 
     def _take_first_model(self) -> None:
         with self._guard.communicating():
@@ -189,6 +203,10 @@ class DistributedTraining(Training):
             self._has_stepped = True
         self._group.before_step()
 
+    def _after_step(self, *_: Any) -> None:
+        assert self._group is not None
+        self._group.after_step()
+
     def wrap(self, wrapper: Callable[..., nn.Module], /, *arguments: Any, **options: Any) -> WrappedModel:
         """Return the model in a wrapper such as torch.compile; DistributedDataParallel is refused."""
         self._refuse_data_parallel(is_asked_for=wrapper is nn.parallel.DistributedDataParallel)
@@ -200,7 +218,8 @@ class DistributedTraining(Training):
         if is_asked_for or self.wrappers.is_data_parallel():
             raise ValueError(
                 f"DistributedDataParallel averages the gradients in every step, which leaves nothing for "
-                f"{type(self._config.exchange).__name__} to do; train run.model itself, or leave the method out"
+                f"{type(self._config.exchange).__name__} to do; train the model without that wrapper, or leave the "
+                f"method out"
             )
 
     def next_level(self, batches: Batches = ()) -> bool:

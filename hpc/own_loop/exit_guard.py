@@ -17,14 +17,15 @@ class ExitGuard:
 
     Args:
         comm: all ranks.
+        has_run: whether the script has the result of `prepare`, and so should finish the training itself.
 
     Attributes:
         finish: finishes the training; None while it has not begun.
         device: the model's, once the training has begun.
     """
 
-    def __init__(self, comm: Communicator) -> None:
-        self._comm = comm
+    def __init__(self, comm: Communicator, *, has_run: bool = True) -> None:
+        self._comm, self._has_run, self._is_armed = comm, has_run, False
         self.finish: Callable[[], None] | None = None
         self.device = torch.device("cpu")
         self._error: BaseException | None = None
@@ -34,11 +35,13 @@ class ExitGuard:
         """Act at exit, before the handlers that are registered so far: those of process groups close them."""
         self.disarm()
         if self._comm.size > 1:
-            atexit.register(self._at_exit)
+            atexit.register(self.end_script)
+            self._is_armed = True
 
     def disarm(self) -> None:
         """Do nothing at exit."""
-        atexit.unregister(self._at_exit)
+        atexit.unregister(self.end_script)
+        self._is_armed = False
 
     @contextmanager
     def communicating(self) -> Iterator[None]:
@@ -53,22 +56,29 @@ class ExitGuard:
         except BaseException as error:
             if isinstance(error, RankTimeoutError):
                 error.deadline_option = "deadline_s of prepare"
+                if not self._has_run:
+                    error.deadline_s = None  # so that the message names no option
             self._error = error
             raise
 
-    def _at_exit(self) -> None:
+    def end_script(self) -> None:
+        """Do what is due at exit, unless that has been done."""
+        if not self._is_armed:
+            return
         error = self._error if _uncaught_error() is self._earlier_error else _uncaught_error()
         if error is None and self.finish is not None:
-            self._say(
-                "has ended without run.finish(), so a model that it has saved is its own and not the consensus; call "
-                "run.finish() on all ranks after the loop. Ranks that still train continue without this one"
-            )
+            if self._has_run:
+                self._say(
+                    "has ended without run.finish(), so a model that it has saved is its own and not the consensus; "
+                    "call run.finish() on all ranks after the loop. Ranks that still train continue without this one"
+                )
             try:
                 self.finish()
             except BaseException as failure:  # noqa: BLE001 - whatever it is, the other ranks must not wait
                 error = failure
         if error is not None:
-            self._say(f"has failed before run.finish(), which ends all ranks: {type(error).__name__}: {error}")
+            when = " before run.finish()" if self._has_run else ""
+            self._say(f"has failed{when}, which ends all ranks: {type(error).__name__}: {error}")
             self._comm.abort(1)
 
     def _say(self, text: str) -> None:

@@ -17,6 +17,9 @@ Ranks that have left only take part in step 2. The others pause ten times in a d
 Ranks of a synchronous strategy also vote in each step on whether any of them has trained. Only a waiting rank needs
 the result at once. If all have stopped at the same step they meet right there, and the meeting changes no result.
 
+The exchange may be *suspended*, from the start or in a meeting. Each member's next step or call then begins with
+steps 2 and 3.
+
 Rejected: keeping a finished rank in the exchange. Every strategy would need a correction for its stale weights.
 """
 
@@ -24,20 +27,24 @@ import logging
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any, Final, Protocol
 
 from structlearn.hpc.comm.communicator import Communicator, PendingMax
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
-from structlearn.hpc.exchange.messages.progress_thread import POLL_S
+from structlearn.hpc.exchange.messages.progress_thread import POLL_S, Transport
 from structlearn.hpc.exchange.strategy import ExchangeCounters
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.training.user_loop.identical_batches import BatchSketch, identical_batches_warning
 
 FINISH: Final = "finish"
 UPDATE: Final = "update"
+LAST_STEP: Final = "last step"
+LOAD: Final = "load"
+_CALLS_WITHOUT_RUN: Final = {LAST_STEP: "its last optimizer.step()", LOAD: "optimizer.load_state_dict()"}
 MAX_OPEN_VOTES: Final = 8
 """Steps by which a rank that trains may be ahead of the slowest one between two exchanges."""
 _PAUSES_PER_DEADLINE: Final = 10
@@ -71,6 +78,10 @@ class Participant(Protocol):
 
     def idling(self) -> AbstractContextManager[None]:
         """Return a context in which the model takes part in the exchange as it did in its last step."""
+        ...
+
+    def exchanging(self) -> AbstractContextManager[None]:
+        """Return the context in which the exchange changes the weights after an optimizer step."""
         ...
 
     def wants_pause(self) -> bool:
@@ -118,6 +129,7 @@ class RankGroup:
         self._call, self._announced, self._paused = "", False, True
         self._resumed_at = self._stepped_at = time.monotonic()
         self._step_s = POLL_S
+        self.is_suspended = self._has_compared_batches = False
 
     @property
     def exchange(self) -> Exchange:
@@ -158,22 +170,67 @@ class RankGroup:
         self._paused, self._resumed_at = False, time.monotonic()
         self._guard.arm()
 
+    def suspend(self) -> None:
+        """Shut the exchange down in a meeting, until the next step or call. Collective."""
+        self.close()
+        self.is_suspended = True
+
+    def _rejoin(self) -> None:
+        """End a suspension, among the members that do not finish."""
+        staying = [rank for rank, call in enumerate(self._hear_calls()) if call != FINISH]
+        if not staying:
+            return
+        if staying != self.members:
+            self._keep_members(staying)
+        if self.is_member:
+            self.is_suspended = False
+            self.steps = max(self.comm.all_gather(self.steps, "count steps"))  # each may have loaded a state
+            self.open()
+
+    def extend_deadline(self, seconds: float) -> None:
+        """Wait this long for another rank from now on."""
+        for waiter in (self._world, self.comm, self._transport):
+            if waiter is not None:
+                waiter.extend_deadline(seconds)
+
+    @property
+    def _transport(self) -> Transport | None:
+        return self._exchange.transport if isinstance(self._exchange, AsynchronousExchange) else None
+
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's state, in a meeting."""
         return {"steps": self.steps, "idle_steps": self._idle_steps, "strategy": self.exchange.state_dict()}
 
     # --- steps -----------------------------------------------------------------------------------------
 
+    def wake(self) -> None:
+        """Let the exchange run, if it is suspended or the script has caught an exception in a meeting. Collective."""
+        if self.is_suspended:
+            self._rejoin()
+        if self._paused and not self.is_suspended:
+            self.resume()
+
     def before_step(self) -> None:
         """Call it when the gradients of an optimizer step are ready."""
         with self._guard.communicating():
-            if self._paused:  # the script has caught an exception in a meeting
-                self.resume()
+            self.wake()
             self._participant.before_step()
             self.exchange.after_backward()
 
+    def compare_batches(self, sketch: BatchSketch | None) -> None:
+        """Warn if the first batches are identical. Ranks may take no step, so earlier meetings take part, with None."""
+        if self._has_compared_batches or self.comm.size == 1:
+            return
+        with self._guard.communicating(), nullcontext() if self._transport is None else self._transport.held():
+            calls, sketches = zip(*self.comm.all_gather([self._call, sketch], "take its first step"), strict=True)
+        self._has_compared_batches = "" in calls or len(set(calls)) > 1
+        warning = identical_batches_warning(sketches)
+        if warning and self.comm.rank == 0:
+            logging.getLogger("structlearn").warning("%s", warning)
+
     def after_step(self) -> None:
         """Call it after an optimizer step."""
+        self.compare_batches(None)  # if the step has not shown its batch
         with self._guard.communicating():
             if self._is_lockstep:
                 self._start_vote(trained=True)
@@ -183,7 +240,8 @@ class RankGroup:
             now = time.monotonic()
             self._step_s, self._stepped_at = now - self._stepped_at, now
             self.steps += 1
-            self.exchange.after_step(self.steps + self._idle_steps)
+            with self._participant.exchanging():
+                self.exchange.after_step(self.steps + self._idle_steps)
             if self._is_pause_due():
                 self._pause()
                 self.resume()
@@ -201,7 +259,7 @@ class RankGroup:
         return self.exchange.comm is self.comm
 
     def _start_vote(self, *, trained: bool) -> None:
-        self._votes.append(self.comm.start_max(int(trained), "take a step or call a method of run"))
+        self._votes.append(self.comm.start_max(int(trained), "take a step or join this one"))
 
     def _is_pause_due(self) -> bool:
         # A pause has a deadline, so it also shows a waiting rank that an asynchronous one hangs.
@@ -217,8 +275,9 @@ class RankGroup:
         """Wait until all members make this call, and run the block with no message in flight."""
         self._wait_for_members(call)
         yield
-        with self._guard.communicating():
-            self.resume()
+        if not self.is_suspended:
+            with self._guard.communicating():
+                self.resume()
 
     def update(self) -> None:
         """Wait for the next pause, in which all members call :meth:`Participant.update`."""
@@ -236,8 +295,10 @@ class RankGroup:
     def _wait_for_members(self, call: str) -> None:
         self._call, self._announced = call, False
         with self._guard.communicating():
-            if self._paused:
-                self.resume()
+            self.wake()
+            if self.is_suspended:  # this rank finishes
+                return
+            self.compare_batches(None)
             arrived_at = self.exchange.global_step(self.steps)
             usual_steps = max(_MIN_SUSPICIOUS_STEPS, arrived_at - self._met_at)
             while True:
@@ -249,10 +310,10 @@ class RankGroup:
         if call == FINISH:
             return
         self._call, self._met_at = "", self.exchange.global_step(self.steps)
-        if self._met_at - arrived_at > usual_steps:
+        if call not in {LAST_STEP, UPDATE} and self._met_at - arrived_at > usual_steps:
             logging.getLogger("structlearn").warning(
-                "rank %d has waited in run.%s() while the others took %d steps; all ranks must make this call",
-                self._world.rank, call, self._met_at - arrived_at,
+                "rank %d has waited in %s while the others took %d steps; all ranks must make this call",
+                self._world.rank, _describe(call), self._met_at - arrived_at,
             )  # fmt: skip
 
     def _idle_until_pause(self) -> None:
@@ -300,7 +361,7 @@ class RankGroup:
             return True
         if all(staying.values()) and len(set(staying.values())) > 1:
             first_ranks = {call: rank for rank, call in reversed(staying.items())}
-            found = " and ".join(f"rank {rank} is in run.{call}()" for call, rank in sorted(first_ranks.items()))
+            found = " and ".join(f"rank {rank} is in {_describe(call)}" for call, rank in sorted(first_ranks.items()))
             raise RunError(f"{found}; all ranks must make these calls, in the same order")
         return all(staying.values())
 
@@ -310,8 +371,16 @@ class RankGroup:
     def _continue_with(self, members: list[int]) -> None:
         self._participant.merge()
         self.close()
+        self._keep_members(members)
+        if self.is_member:
+            self.open()
+
+    def _keep_members(self, members: list[int]) -> None:
         self._participant.close_backend()
         self.members = members
         if self.is_member:
             self.comm = self._world.subgroup(members)
-            self.open()
+
+
+def _describe(call: str) -> str:
+    return _CALLS_WITHOUT_RUN.get(call, f"run.{call}()")

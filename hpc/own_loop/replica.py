@@ -4,7 +4,7 @@ Broadcasts give all ranks the weights, or the whole state, of one.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -23,7 +23,7 @@ from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_state
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
-from structlearn.hpc.own_loop.rank_group import FINISH, RankGroup
+from structlearn.hpc.own_loop.rank_group import FINISH, LOAD, RankGroup
 from structlearn.methods.exchange import ExchangeMethod, gossip
 from structlearn.methods.sparsity import Sparsity
 from structlearn.torch_utils.averaging_rules import averaged_tensors
@@ -33,6 +33,7 @@ from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.training.bypass_guard import reserve_for_optimizer
 from structlearn.training.core import TrainingCore
 from structlearn.training.task_losses import Criterion
+from structlearn.training.user_loop.identical_batches import BatchSketch
 from structlearn.training.user_loop.loop import UserLoop
 
 
@@ -94,6 +95,8 @@ class Replica(UserLoop):
 
     def check_is_training(self, call: str) -> None:
         """Raise RuntimeError unless the model holds this rank's own weights."""
+        if self.is_finished and not self.core.setting.has_run:
+            raise RuntimeError(f"{call} came after this optimizer was replaced, or MPI was shut down")
         if self.is_finished:
             raise RuntimeError(f"{call} came after run.finish(); to continue, prepare the model again and load a state")
         if self.core.holds_result:
@@ -146,6 +149,10 @@ class Replica(UserLoop):
                 stack.enter_context(override_attribute(norm, "training", is_training))
             yield
 
+    def exchanging(self) -> AbstractContextManager[None]:
+        """Return an empty context."""
+        return nullcontext()
+
     def next_pause(self) -> int | None:
         """Return the step of the next cut or rewind point, or the last step of a size."""
         if not self._makes_cuts:
@@ -172,6 +179,14 @@ class Replica(UserLoop):
         self.core.merge_replicas()
 
     # --- changes by the user ---------------------------------------------------------------------------
+
+    @property
+    def _compares_batches(self) -> bool:
+        return self._world.size > 1
+
+    def _compare_batches(self, sketch: BatchSketch) -> None:
+        assert self.group is not None
+        self.group.compare_batches(sketch)
 
     def _catch_up(self) -> None:
         self.check_is_training("optimizer.step()")
@@ -233,12 +248,12 @@ class Replica(UserLoop):
     def loading_optimizer(self, steps: int | None = None) -> Iterator[None]:
         """Load a part of the optimizer's state dict between two exchanges. Collective."""
         group = self.group
-        if group is None or self.is_finished:
+        if group is None or group.is_suspended or self.is_finished:
             with self.training_weights():
                 yield
             return
         self.check_is_training("optimizer.load_state_dict()")
-        with self.meeting("optimizer.load_state_dict"), self.training_weights(), self._guard.communicating():
+        with self.meeting(LOAD), self.training_weights(), self._guard.communicating():
             group.close()
             yield
             if steps is not None:

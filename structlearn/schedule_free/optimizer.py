@@ -7,6 +7,7 @@ weights. The lead follows cuts and exchanges like momentum, and evaluation needs
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
@@ -19,7 +20,7 @@ from structlearn.interfaces.averaging_optimizer import LEAD, AveragingOptimizer,
 from structlearn.torch_utils.averaging_rules import real_view
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
 
 class ScheduleFreeAdamW(AveragingOptimizer):
@@ -120,6 +121,25 @@ class ScheduleFreeAdamW(AveragingOptimizer):
         weight = group["steps"] ** group["r"] * group["lr_max"] ** 2
         group["weight_sum"] += weight
         return lr, weight / group["weight_sum"]
+
+    @contextmanager
+    def amending_step(self) -> Iterator[None]:
+        """Count changes of the parameters within the block as part of the last step of z. Otherwise x moves as far."""
+        self._add_parameters_to_leads(-1.0)
+        yield
+        self._add_parameters_to_leads(1.0)
+
+    @torch.no_grad()
+    def _add_parameters_to_leads(self, sign: float) -> None:
+        for group in self.param_groups:
+            parameters = [parameter for parameter in group["params"] if self.lead(parameter) is not None]
+            if not parameters or not group["weight_sum"]:
+                continue
+            # A step of z moves x by `newest` times its length, the lead by `to_lead` times, and y by their sum.
+            newest = group["steps"] ** group["r"] * group["lr_max"] ** 2 / group["weight_sum"]
+            to_lead = (1 - newest) * group.get("lead_share", 1 - group["betas"][0])
+            leads = [self.state[parameter][LEAD] for parameter in parameters]
+            torch._foreach_add_(leads, parameters, alpha=sign * to_lead / (to_lead + newest))
 
     def _operands(self, parameter: Tensor, gradient: Tensor) -> tuple[Tensor, ...]:
         """Return a parameter, its lead, its gradient, its squared gradients and its step count, as real tensors."""

@@ -59,6 +59,7 @@ def optimizer(
     - The model may be wrapped, compiled, moved or cast, before or after this call.
     - When another optimizer takes over, from this function or from torch, it begins at the final weights.
     - In a torch.distributed group, all ranks call this, and train one model.
+    - With `gossip` or `local_sgd`, the ranks hold one model after `steps`; see :class:`DistributedTraining`.
     - Methods that replace layers, change the loss, or need data or validation scores are refused. So are `ema` and
       `swa`: `auto` averages the weights itself. They work with :func:`prepare`.
 
@@ -144,9 +145,9 @@ def _needs_prepare(name: str, reason: str) -> ValueError:
 
 def _begin(model: nn.Module, methods: Sequence[Method], setting: Setting, optimizer: Optimizer) -> None:
     """Create the training. The hooks on the model and the optimizer keep it alive."""
-    create = Training
+    create: Callable[..., Training] = Training
     if any(isinstance(method, ExchangeMethod) for method in methods):
-        create = structlearn.DistributedTraining  # imported on first use
+        create = structlearn.OneLineTraining  # imported on first use
     training = create(model, methods, setting)
     undeclared = regularizers_needing_loss(training.regularizers)
     if undeclared:

@@ -1,4 +1,4 @@
-"""`prepare` with `local_sgd` and `gossip` on real ranks."""
+"""`prepare` and `structlearn.optimizer` with `local_sgd` and `gossip` on real ranks."""
 
 import re
 import socket
@@ -13,6 +13,7 @@ import pytest
 pytestmark = pytest.mark.parallel
 PROGRAMS, EXAMPLES = Path(__file__).parent / "programs", Path(__file__).parents[2] / "examples"
 BODIES, FAILURES = PROGRAMS / "own_loop_bodies.py", PROGRAMS / "own_loop_failures.py"
+LINE_BODIES, LINE_ENDS = PROGRAMS / "one_line_bodies.py", PROGRAMS / "one_line_ends.py"
 NAMES = re.findall(r"^def (body_\w+)", BODIES.read_text(), re.MULTILINE)
 
 
@@ -90,3 +91,30 @@ def test_a_failure_ends_all_ranks_and_is_named(method, mistake, message, ranks):
     assert done.returncode != 0
     assert message in done.stderr
     assert "has finished" not in done.stdout
+
+
+@pytest.mark.slow
+def test_one_line_on_two_ranks_of_mpi(ranks, tmp_path):
+    done = ranks(2, str(LINE_BODIES), str(tmp_path))
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.count("passed body_") == 2 * LINE_BODIES.read_text().count("def body_")
+
+
+@pytest.mark.parametrize("end", ["finalizes", pytest.param("lingers", marks=pytest.mark.slow)])
+def test_a_script_with_one_line_ends_quietly(end, ranks):
+    done = ranks(2, str(LINE_ENDS), "gossip", end)
+    assert (done.returncode, done.stdout) == (0, "ended\n" * 2), done.stderr
+    assert "rank" not in done.stderr
+
+
+def test_a_script_with_one_line_ends_quietly_under_torchrun(without_mpi):
+    for done in without_mpi(2, LINE_ENDS, "local_sgd", "returns"):
+        assert (done.returncode, done.stdout) == (0, "ended\n"), done.stderr
+        assert "structlearn: rank" not in done.stderr
+
+
+def test_a_failure_in_a_script_with_one_line_ends_all_ranks(ranks):
+    done = ranks(2, str(LINE_ENDS), "gossip", "raises")
+    assert done.returncode != 0
+    assert "rank 1 has failed, which ends all ranks: KeyError: 'a bad" in done.stderr
+    assert "ended" not in done.stdout

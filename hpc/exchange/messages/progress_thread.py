@@ -15,7 +15,8 @@ only between the steps of both sides.
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
@@ -110,11 +111,25 @@ class Transport(ABC):
     def start(self) -> None:
         """Start making progress, or resume after a pause."""
         self.agreement.resume()
+        self._start_thread()
+
+    def _start_thread(self) -> None:
         self._halt = False
         if self._threaded and self._thread is None:
             device = torch.cuda.current_device() if torch.cuda.is_initialized() else None
             self._thread = threading.Thread(target=self._progress_loop, args=(device,), name="exchange", daemon=True)
             self._thread.start()
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Stop the thread within the block: an MPI library may allow calls from only one thread at a time."""
+        self._stop_thread()
+        yield
+        self._start_thread()
+
+    def extend_deadline(self, seconds: float) -> None:
+        """Wait this long for another rank from now on."""
+        self._deadline_s = seconds
 
     @abstractmethod
     def drain(self, apply_received: Callable[[], None]) -> None:

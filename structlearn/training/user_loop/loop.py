@@ -21,6 +21,7 @@ from structlearn.training.training_inputs import ScoringData
 from structlearn.training.user_loop.averaged_evaluation import AveragedEvaluation
 from structlearn.training.user_loop.compiled_calls import CompiledCalls
 from structlearn.training.user_loop.first_batch import FirstBatch
+from structlearn.training.user_loop.identical_batches import BatchSketch, BatchSketcher, identical_batches_warning
 from structlearn.training.user_loop.late_parameters import LateParameters
 from structlearn.training.user_loop.leftover_schedule import IgnoredSchedule, check_factor_on_rates
 from structlearn.training.user_loop.plain_copies import PlainCopies
@@ -71,6 +72,7 @@ class UserLoop:
         self.manual_updates = ManualUpdateDetector(self.model, "")
         self.pruned = PrunedWeights(self.model, self._describe_cuts, self._cut_to_weights)
         self.loads = WeightLoads(self.model, core.step_hooks, self.restore_training_weights, self._after_load)
+        self._sketcher = BatchSketcher(self.model)
         # These need the optimizer.
         self.late: LateParameters | None = None
         self.schedule: IgnoredSchedule | None = None
@@ -121,6 +123,8 @@ class UserLoop:
             self.schedule = IgnoredSchedule(optimizer, core.warn)
             optimizer.register_step_post_hook(self.schedule.after_step)
         core.rate_control.watch_first_step()
+        if self._compares_batches:
+            self._sketcher.attach()
 
     def evaluate_with_average(self, optimizer: Optimizer) -> None:
         """Let `eval()` and `state_dict()` of the model use the average, if the optimizer holds one."""
@@ -175,6 +179,7 @@ class UserLoop:
             self.evaluation,
             self.recorder,
             self.compiled_calls,
+            self._sketcher,
             self._plain_copies,
         ]
         return [hooks for hooks in possible if hooks is not None]
@@ -228,6 +233,8 @@ class UserLoop:
         # First: all that follows needs the training weights.
         if self.evaluation is not None:
             self.evaluation.before_step()
+        if self._sketcher.is_active:
+            self._compare_batches(self._sketcher.finish())
         self._catch_up()
         if self.core.awaits_example:
             self.first_batch.before_step()
@@ -238,6 +245,18 @@ class UserLoop:
             self.late.average_gradients()
         if self.schedule is not None:
             self.schedule.before_step()
+
+    @property
+    def _compares_batches(self) -> bool:
+        """Whether the ranks meet in :meth:`before_first_step` anyway. Otherwise a collective could hang a script."""
+        return self.core.replicas.size > 1 and (self.schedule is not None or self.core.structure is not None)
+
+    def _compare_batches(self, sketch: BatchSketch) -> None:
+        if self.loads.has_stepped:  # resumed ranks do not meet
+            return
+        warning = identical_batches_warning(self.core.replicas.gather(sketch))
+        if warning and self.core.wrappers.is_data_parallel():
+            self.core.warn(warning)
 
     def _catch_up(self) -> None:
         """Follow what the user has changed since the last step."""

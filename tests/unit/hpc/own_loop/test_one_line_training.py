@@ -1,0 +1,25 @@
+"""`structlearn.optimizer` with an exchange, in a script that no launcher has started."""
+
+import pytest
+import torch
+from torch import nn
+
+import structlearn
+from structlearn import methods as m
+
+
+def trained(*methods):
+    torch.manual_seed(0)
+    model, inputs = nn.Sequential(nn.Linear(6, 24), nn.ReLU(), nn.Linear(24, 3)), torch.randn(22, 16, 6)
+    optimizer = structlearn.optimizer(model, m.budget(flops=0.5), *methods, steps=20)
+    for x in inputs:
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(x), x[:, :3].argmax(1)).backward()
+        optimizer.step()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("exchange", [m.gossip(), m.local_sgd()], ids=["gossip", "local_sgd"])
+def test_a_script_alone_trains_as_without_an_exchange(exchange):
+    assert (structlearn.rank(), structlearn.world_size()) == (0, 1)
+    torch.testing.assert_close(trained(exchange), trained(), rtol=0, atol=0)
