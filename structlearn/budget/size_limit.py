@@ -15,10 +15,8 @@ from structlearn.budget.latency import Latency
 from structlearn.budget.measures import Flops, Measure, Parameters
 from structlearn.budget.shapes import Shapes, ShapeSearch
 from structlearn.interfaces.replicas import Replicas
-from structlearn.rebuild.pruned_shape import restore_uncut
 from structlearn.structure import Plan
 from structlearn.structure.channel_tracing import OUTPUT_REASON
-from structlearn.structure.uncut_sizes import knows_uncut_sizes
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed
 from structlearn.torch_utils.example_inputs import place_arguments
 from structlearn.torch_utils.model_copy import copy_model
@@ -61,7 +59,7 @@ class SizeLimit:
         pruned_copy: Makes the models that are measured, if the exported model differs from the one that is trained.
         uniform: Whether all layers keep one shape (:class:`~structlearn.budget.shapes.Shapes`).
         ranks: The ranks that create it together; by default those of torch.distributed.
-        of_uncut: Whether fractions refer to the model as it was built, even if it has been pruned before.
+        restore_uncut: Gives a copy of a model that was pruned before its first sizes. Fractions then refer to these.
 
     Attributes:
         limits: The sizes in the measure's unit.
@@ -81,7 +79,7 @@ class SizeLimit:
         pruned_copy: PrunedCopy | None = None,
         uniform: bool = False,
         ranks: Collectives | None = None,
-        of_uncut: bool = False,
+        restore_uncut: Callable[[nn.Module], None] | None = None,
     ) -> None:
         ranks = ranks or Replicas(structure.model)
         self.structure, self.sizes, self._multiple = structure, list(sizes), multiple
@@ -97,8 +95,8 @@ class SizeLimit:
         self.shapes = Shapes(structure, uniform=uniform)
         self.measure.full = self._agreed(self.measure.full, ranks)
         whole = self.measure.full
-        self._was_pruned = of_uncut and knows_uncut_sizes(structure.model)
-        if self._was_pruned:
+        self._was_pruned = restore_uncut is not None
+        if restore_uncut is not None:
             uncut = pruned_copy(Plan())
             restore_uncut(uncut)
             whole = self._agreed(self.measure.size(uncut), ranks)

@@ -83,6 +83,8 @@ class Setting:
     """For a pruner or a step hook: the ranks that create it together; None: those of torch.distributed."""
     has_run: bool = True
     """False under `structlearn.optimizer`, whose user holds only the model and the optimizer."""
+    restore_uncut: "Callable[[nn.Module], None] | None" = None
+    """For a pruner whose fractions refer to the sizes before an earlier pruning: gives a copy of the model these."""
 
     @property
     def example(self) -> "Example":

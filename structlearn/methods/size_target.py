@@ -120,6 +120,6 @@ class SizeTarget:
             pruned_copy=setting.pruned_copy,
             uniform=uniform,
             ranks=setting.ranks,
-            of_uncut=not setting.has_run,  # the model is pruned in place, and the line may run again
+            restore_uncut=setting.restore_uncut,
         )
         return limit, schedule

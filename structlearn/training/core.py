@@ -36,11 +36,13 @@ from structlearn.methods.sparsity import Sparsity
 from structlearn.methods.unit_pruning import UnitPruning, UnitRemoval
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision
+from structlearn.rebuild.pruned_shape import restore_uncut
 from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.regularizers.self_distillation import find_self_distillation
 from structlearn.sparse.sparsifier import reset_optimizer_state
 from structlearn.structure import Plan, Structure
 from structlearn.structure.plan import plan_between
+from structlearn.structure.uncut_sizes import knows_uncut_sizes
 from structlearn.torch_utils.averaging_rules import averaged_tensors, real_view
 from structlearn.torch_utils.example_inputs import Example, example_arguments, place_arguments
 from structlearn.torch_utils.model_traits import model_traits
@@ -230,6 +232,8 @@ class TrainingCore:
         assert self._optimizer is not None
         trained = looks_pretrained(self.model, MAX_FIRST_BATCHES)
         self.setting = replace(self.setting, inputs=example, trained=trained)
+        if knows_uncut_sizes(self.model):  # the model is pruned in place, and the script's line has run again
+            self.setting = replace(self.setting, restore_uncut=restore_uncut)
         with self._copyable(), preserve_rng_state(self.model):
             self._exporter = ModelExporter(self.model, self.regularizers, self._copyable)  # for the present `forward`
             self._create_pruner(self.unit_removal, self._optimizer, self.warn)

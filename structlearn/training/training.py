@@ -145,8 +145,8 @@ class Training(TrainingCore):
         if any(method.has_own_optimizer for method in self.methods):
             self._manage_own_optimizer(optimizer, "all")
         self._optimizer_hooks.is_step_empty = self._loop.lacks_gradients
-        self._loop.handover = Handover(self._loop, optimizer, self.finish)
-        self._loop.compiled_calls.attach()
+        Handover(self._loop, optimizer, self.finish)  # its hook on the optimizer keeps it alive
+        self._loop.watch_compiled_calls()
 
     def begin(
         self,

@@ -13,15 +13,16 @@ from structlearn.training.wrappers import compiled_wrappers, unwrap_model, watch
 if TYPE_CHECKING:
     from torch import nn
 
-    from structlearn.training.user_loop.loop import UserLoop
+    from structlearn.training.core import TrainingCore
+    from structlearn.training.user_loop.averaged_evaluation import AveragedEvaluation
 
 
 class CompiledCalls(ModelHooks):
     """Runs the model eagerly while cuts follow each other closely, and records its inputs without a graph break."""
 
-    def __init__(self, loop: UserLoop) -> None:
-        super().__init__(loop.model)
-        self._loop = loop
+    def __init__(self, core: TrainingCore, evaluation: AveragedEvaluation | None) -> None:
+        super().__init__(core.model)
+        self._core, self._evaluation = core, evaluation
         watch_compiling(self)
 
     def _register(self) -> list[Handle]:
@@ -40,10 +41,10 @@ class CompiledCalls(ModelHooks):
 
         def before_call(_wrapper: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
             contexts.close()  # after a KeyboardInterrupt, torch does not call the forward hook
-            if self._loop.core.cuts.is_above_size:
+            if self._core.cuts.is_above_size:
                 contexts.enter_context(torch.compiler.set_stance("force_eager"))
-            elif part is not None and self._loop.evaluation is not None:
-                contexts.enter_context(self._loop.evaluation.inputs.seen_from_outside(part, args, kwargs))
+            elif part is not None and self._evaluation is not None:
+                contexts.enter_context(self._evaluation.inputs.seen_from_outside(part, args, kwargs))
 
         return [
             wrapper.register_forward_pre_hook(EagerHook(before_call, _is_eager), with_kwargs=True),

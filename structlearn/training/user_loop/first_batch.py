@@ -2,26 +2,27 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import asdict
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import torch
 
+from structlearn.budget import StepPruner
 from structlearn.rebuild.pruned_shape import PrunedShape, all_tensors, describe_shape, placeholder_tensors
 from structlearn.rebuild.pruned_state import resize_model
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.example_inputs import KeywordArguments
-from structlearn.training.user_loop.recent_inputs import RecordedCall
-from structlearn.training.user_loop.size_models import SizeModels
+from structlearn.training.user_loop.recent_inputs import InputRecorder, RecordedCall
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from torch import nn
 
-    from structlearn.training.user_loop.loop import UserLoop
+    from structlearn.training.core import TrainingCore
+    from structlearn.training.user_loop.pruned_weights import PrunedWeights
 
 Calls = dict[str, list[Any]]
 """The positional and the keyword arguments of one call of each part, by name; that of the model itself is empty."""
@@ -31,19 +32,30 @@ class FirstBatch:
     """Begins the pruning in the first step, or when a state is loaded.
 
     Rejected: beginning in the forward pass, which may be compiled, under autocast, or an evaluation on one rank.
+
+    Args:
+        core: The model with its methods.
+        pruned: Holds weights back until the model has their shapes.
+        copyable: Returns a context in which the model has none of the loop's hooks.
+        after_begin: Called once the core has its pruner.
     """
 
-    def __init__(self, loop: UserLoop) -> None:
-        self._loop, self._core, self._model = loop, loop.core, loop.model
+    def __init__(
+        self,
+        core: TrainingCore,
+        pruned: PrunedWeights,
+        copyable: Callable[[], AbstractContextManager[None]],
+        after_begin: Callable[[], None],
+    ) -> None:
+        self._core, self._model, self._pruned = core, core.model, pruned
+        self._copyable, self._after_begin = copyable, after_begin
         self._calls: Calls = {}
         self._missed_steps = 0
         self.state: dict[str, Any] = {}
         """The calls, and the shape that the model had then; empty until pruning has begun."""
 
-    def before_step(self) -> None:
+    def before_step(self, recorder: InputRecorder) -> None:
         """Begin with the calls of this step. Only those of a first step may have gone unseen."""
-        recorder = self._loop.recorder
-        assert recorder is not None
         calls = recorder.latest_calls()
         if not self._missed_steps and (not calls or not {call.part for call in calls}.issuperset(recorder.direct)):
             self._missed_steps = 1
@@ -54,11 +66,10 @@ class FirstBatch:
                 "with model(inputs)"
             )
         recorder.in_evaluation = not any(self._model.get_submodule(call.part).training for call in calls)
-        self._begin(
-            {"calls": list(map(list, calls)), "shape": asdict(describe_shape(self._model)), "sizes": self._sizes()}
-        )
-        assert self._loop.sizes is not None
-        pruner = self._loop.sizes.pruner
+        shape = asdict(describe_shape(self._model))
+        self._begin({"calls": list(map(list, calls)), "shape": shape, "sizes": self._sizes()}, recorder)
+        pruner = self._core.pruner
+        assert isinstance(pruner, StepPruner)
         pruner.steps = self._missed_steps
         if (
             pruner.merges
@@ -70,13 +81,13 @@ class FirstBatch:
                 "structlearn.prepare; with distill=False there is no such warning"
             )
 
-    def resume(self, state: dict[str, Any]) -> None:
+    def resume(self, state: dict[str, Any], recorder: InputRecorder) -> None:
         """Begin as a saved training did. A model that has its pruned weights already gets them again after the cuts."""
         if was_cut(self._model) or state["shape"]["uncut_shapes"]:
             tensors = {name: tensor.detach() for name, tensor in all_tensors(self._model).items()}
-            self._loop.pruned.hold(tensors)
+            self._pruned.hold(tensors)
             self._resize(state["shape"], placeholder_tensors(self._model, state["sizes"]))
-        self._begin(state)
+        self._begin(state, recorder)
 
     def resize_for(self, cuts: dict[str, Any], weights: dict[str, Any]) -> None:
         """Give the model the shape of pruned weights that are used without the optimizer's state."""
@@ -95,17 +106,15 @@ class FirstBatch:
     @contextmanager
     def resizing(self) -> Iterator[None]:
         """Let the methods and wrappers follow a model that gets other sizes within the block, before its first step."""
-        with self._loop.copyable():
+        with self._copyable():
             yield
             for hook in self._core.acting:
                 hook.inspect_weights()
         self._core.wrappers.invalidate(set(map(id, self._model.parameters())))
 
-    def _begin(self, state: dict[str, Any]) -> None:
-        loop = self._loop
-        assert loop.recorder is not None
+    def _begin(self, state: dict[str, Any], recorder: InputRecorder) -> None:
         calls = [RecordedCall(*call) for call in state["calls"]]
-        self._calls = {call.part: loop.recorder.arguments_for(self._model, call) for call in calls}
+        self._calls = {call.part: recorder.arguments_for(self._model, call) for call in calls}
         try:
             with torch.autocast(next(self._model.parameters()).device.type, enabled=False):
                 self._core.begin_pruning(_as_example(self._calls))
@@ -116,8 +125,8 @@ class FirstBatch:
                     f"sizes. To prune these too, call them in one module's forward."
                 )
             raise
-        self.state, loop.sizes = state, SizeModels(self._core)
-        loop.record_inputs()
+        self.state = state
+        self._after_begin()
 
     @contextmanager
     def taking_example(self) -> Iterator[None]:

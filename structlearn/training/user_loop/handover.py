@@ -37,14 +37,11 @@ class Handover:
         loop: The training's hooks.
         optimizer: Its optimizer.
         finish: Ends its exchange with other ranks.
-
-    Attributes:
-        takes_turns: Whether the optimizer has been used again after another one.
     """
 
     def __init__(self, loop: UserLoop, optimizer: Optimizer, finish: Callable[[], None]) -> None:
         self._loop, self.optimizer, self._finish = loop, optimizer, finish
-        self.takes_turns = self._has_stepped = self._is_outdated = False
+        self._has_stepped = self._is_outdated = False
         self._removed: list[ModelHooks] = []
         self._unrelated: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         optimizer.register_load_state_dict_pre_hook(self._take_back, prepend=True)
@@ -56,7 +53,7 @@ class Handover:
         if optimizer.param_groups is self.optimizer.param_groups:  # also a wrapper, such as Lookahead
             self._take_back()
             self._has_stepped = True
-        elif self._has_stepped and not (self._removed or self.takes_turns or optimizer in self._unrelated):
+        elif self._has_stepped and not (self._removed or self._loop.takes_turns or optimizer in self._unrelated):
             if self._holds_any(held_parameters(optimizer)):
                 self._hand_over()
             else:
@@ -106,7 +103,7 @@ class Handover:
             raise RuntimeError("load_pruned has given the model other sizes; call structlearn.optimizer again")
         while self._removed:
             self._removed.pop(0).attach()
-            self.takes_turns = self._has_stepped
+            self._loop.takes_turns = self._has_stepped
 
 
 def end_earlier_trainings(model: nn.Module) -> None:

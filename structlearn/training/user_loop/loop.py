@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from structlearn.sparse.weight_scores import Criterion
     from structlearn.torch_utils.model_hooks import ModelHooks
     from structlearn.training.core import TrainingCore
-    from structlearn.training.user_loop.handover import Handover
 
 METHODS_KEY: Final = "structlearn"
 """The entry of an optimizer's state dict that holds the methods' state."""
@@ -79,9 +78,10 @@ class UserLoop:
         self.evaluation: AveragedEvaluation | None = None
         self.recorder: InputRecorder | None = None
         self.sizes: SizeModels | None = None
-        self.handover: Handover | None = None
-        self.first_batch = FirstBatch(self)
-        self.compiled_calls = CompiledCalls(self)
+        self.takes_turns = False
+        """Whether the optimizer has been used again after another one had taken over its parameters."""
+        self.first_batch = FirstBatch(core, self.pruned, self.copyable, self._after_pruner)
+        self._compiled_calls: CompiledCalls | None = None
         self._plain_copies = PlainCopies(self.model)
         self._prepared_weights: Fingerprint = {}
         """The fingerprint of the weights for which masks and teacher were chosen."""
@@ -125,6 +125,15 @@ class UserLoop:
         core.rate_control.watch_first_step()
         if self._compares_batches:
             self._sketcher.attach()
+
+    def watch_compiled_calls(self) -> None:
+        """Register hooks on the script's own torch.compile wrappers, now and later."""
+        self._compiled_calls = CompiledCalls(self.core, self.evaluation)
+        self._compiled_calls.attach()
+
+    def _after_pruner(self) -> None:
+        self.sizes = SizeModels(self.core)
+        self.record_inputs()
 
     def evaluate_with_average(self, optimizer: Optimizer) -> None:
         """Let `eval()` and `state_dict()` of the model use the average, if the optimizer holds one."""
@@ -178,7 +187,7 @@ class UserLoop:
             rows,
             self.evaluation,
             self.recorder,
-            self.compiled_calls,
+            self._compiled_calls,
             self._sketcher,
             self._plain_copies,
         ]
@@ -236,8 +245,8 @@ class UserLoop:
         if self._sketcher.is_active:
             self._compare_batches(self._sketcher.finish())
         self._catch_up()
-        if self.core.awaits_example:
-            self.first_batch.before_step()
+        if self.recorder is not None and self.core.awaits_example:
+            self.first_batch.before_step(self.recorder)
         if self.recorder is not None:
             self.recorder.before_step()
         self.loads.before_step()

@@ -60,7 +60,7 @@ class SavedState:
             "sizes": loop.sizes and loop.sizes.state_dict(),
             "step_cuts": loop.recorder and loop.recorder.state_dict(),
             "first_batch": loop.first_batch.state,
-            "takes_turns": loop.handover and loop.handover.takes_turns,
+            "takes_turns": loop.takes_turns,
             "parameters": loop.late and loop.late.names(),
         }
         return state | {key: value for key, value in optional.items() if value}
@@ -88,7 +88,8 @@ class SavedState:
     def _load_shape(self, state: dict[str, Any]) -> None:
         """Cut the model as the saved one was."""
         if self._core.awaits_example and "first_batch" in state:
-            self._loop.first_batch.resume(state["first_batch"])
+            assert self._loop.recorder is not None
+            self._loop.first_batch.resume(state["first_batch"], self._loop.recorder)
         elif self._core.awaits_example and state["pruner"]:
             raise ValueError("this state is from structlearn.prepare, and lacks the example; resume with prepare")
         self._loop.restore_options(state)
@@ -111,8 +112,7 @@ class SavedState:
         loop.epochs, loop.best_score = int(state["epochs"]), float(state.get("best", -inf))
         loop.loads.has_stepped = bool(state.get("has_stepped", True))
         loop.lacks_state = False
-        if loop.handover is not None:
-            loop.handover.takes_turns = state.get("takes_turns", False)
+        loop.takes_turns = state.get("takes_turns", False)
 
     # --- inside the optimizer's state dict -------------------------------------------------------------
 
