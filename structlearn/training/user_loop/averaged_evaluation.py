@@ -166,6 +166,8 @@ class AveragedEvaluation(ModelHooks, StepHook):
             return switch()
         # A model's own train() may merge an adapter into its weights, so it always finds the average.
         if not training and module is self._model:
+            if hasattr(module, "training_step"):  # Lightning resets the flags without train(), and may call only parts
+                self._watch_parts(enabled=True)
             self._load_average(module)
         elif not training and self._evaluated is not self._model:
             self._switched_parts.add(module)

@@ -149,5 +149,5 @@ def _assign(parameter: Tensor, values: Tensor, memory: Tensor) -> None:
     """Give a parameter these values; in its earlier memory, unless it has been moved, cast or given another layout."""
     is_alike = (memory.device, memory.dtype, memory.stride()) == (parameter.device, parameter.dtype, parameter.stride())
     if not is_alike:
-        memory = parameter.data
+        memory = torch.empty_like(parameter.data)  # a state dict may hold the average's
     parameter.data = memory.copy_(values)

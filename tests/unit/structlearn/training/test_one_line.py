@@ -46,7 +46,7 @@ class Block(nn.Module):
 
 def attention(seed=0):
     torch.manual_seed(seed)
-    return nn.Sequential(Block(), Block(), Block(), nn.Linear(8, 3))
+    return nn.Sequential(Block(), Block(), Block(), nn.Linear(8, 3)).to(DEVICE)
 
 
 def batch(step=99):
@@ -337,6 +337,14 @@ def test_the_best_weights_are_evaluated_as_they_were_saved():
     train(model.train(), optimizer, start=4)
     model.load_state_dict(best)
     assert_same(model.eval()(batch()), expected)
+
+
+def test_the_state_dict_of_a_model_that_was_cast_in_evaluation_keeps_the_final_weights():
+    model, optimizer = trained(stop=4)
+    weights = model.eval().double().state_dict()
+    final = copy.deepcopy(weights)
+    optimizer.state_dict()
+    assert_same(weights, final)
 
 
 SCHEDULERS = [

@@ -74,8 +74,8 @@ def test_lightning_trains_as_a_plain_loop_resumes_and_fits_again(methods, tmp_pa
     assert_same(Module.load_from_checkpoint(path).state_dict(), first.state_dict())
     fit(first, 2)
     assert (first.net[0].out_features < 30) == bool(methods)
-    for module in (Module(seed=1), first):
-        fit(module, 2, ckpt_path=path)
+    for module, checkpoint in ((Module(), None), (Module(seed=1), path), (first, path)):
+        fit(module, 2, ckpt_path=checkpoint)
         assert_same(module.to(DEVICE).net.state_dict(), in_a_plain_loop(methods))
 
 
