@@ -29,6 +29,9 @@ class RateControl:
     def watch_first_step(self) -> None:
         """Observe the coming forward and backward passes, unless those of a step have been seen."""
 
+    def meet_opponent(self) -> None:
+        """Take note that another optimizer trains against this one."""
+
     def connect(self, replicas: Replicas, report: Callable[[int, str], object]) -> None:
         """Receive the ranks, and the function that takes a level of `logging` and a message for the user."""
 

@@ -63,11 +63,11 @@ class auto(ScheduleFreeMethod):
 
     **Rate.** Let w be the median root mean square of the initial matrices, and d their typical shorter side.
 
-    - From scratch, the rate is the lowest of w, 0.125 / sqrt(d) and 0.015.
-    - A pretrained model gets 0.003 w (with BatchNorms: 0.03 w), and its untrained linear layers 30 times that; neither
+    - From scratch, the rate is the lowest of w, 0.2 / sqrt(d) and 0.015.
+    - A pretrained model gets 0.003 w (with BatchNorms: 0.012 w), and its untrained linear layers 30 times that; neither
       more than from scratch.
     - It warms up over 200 rate / w steps, at least 10, and is divided by sqrt(1 + step / 1000).
-    - While successive gradients oppose each other, as with very large batches, Schedule-Free's beta rises from 0.9.
+    - While successive gradients oppose each other, as with very large batches, Schedule-Free's beta rises from 0.8.
       The default weight decay falls with 1 - beta, and the rate with its root. That decay also fades while successive
       gradients agree.
 
@@ -83,6 +83,8 @@ class auto(ScheduleFreeMethod):
       it (INFO) and each recovery (WARNING).
     - A scheduler, or an `lr` that the script sets, is ignored with one warning. But 0 freezes a parameter group, and a
       group whose `lr` is more than a hundredth of the highest one gets that fraction of the rate.
+    - Two optimizers train against each other if the backward pass of one goes through the other's model, which takes no
+      step from it: a GAN, or an actor and its critic. Beta is then 0.1, the rate a tenth, and a warning says so.
     - Any loss will do, and so will your own clipping.
     - Warm-up and average start again when unfrozen or added parameters more than double the trained weights.
     - The ranks of DistributedDataParallel must have the same kind of device, or rounding lets their weights drift.

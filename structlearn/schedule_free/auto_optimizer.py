@@ -20,8 +20,8 @@ from structlearn.torch_utils.reductions import accumulation_dtype
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-FULL_SHARE: Final = 0.1
-"""The highest, and first, value of 1 - beta."""
+FULL_SHARE: Final = 0.2
+"""The first value of 1 - beta, and without an opponent the highest."""
 DEFAULT_DECAY: Final = 0.1
 MAX_SPIKE: Final = 2.0
 """A gradient is clipped at this many times the peak norm: the highest recent one, after clipping."""

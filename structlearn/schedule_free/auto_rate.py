@@ -19,7 +19,7 @@ from structlearn.schedule_free.auto_optimizer import AutoOptimizer
 from structlearn.schedule_free.last_good_state import LastGoodState
 from structlearn.schedule_free.rate_probe import MAX_RATE, NEW_LAYER_FACTOR, PROBE_STEPS, RateProbe
 from structlearn.schedule_free.rate_rule import choose_rates, choose_warmup
-from structlearn.schedule_free.step_control import StepControl
+from structlearn.schedule_free.step_control import OPPONENT_SHARE, StepControl
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.delayed_read import DelayedRead
 
@@ -189,7 +189,20 @@ class AutoRate(LastGoodState, RateControl):
         rate = self.probe.rate(self.steps)
         return rate, min(NEW_LAYER_FACTOR, MAX_RATE / rate)
 
+    def meet_opponent(self) -> None:
+        """Lower beta and the learning rate for good."""
+        if self._control is not None and not self.probe.has_opponent:
+            self.probe.has_opponent = True
+            self._set_rate()
+            self.report(
+                logging.WARNING,
+                f"auto: this model and another train against each other, as in a GAN; it continues with little "
+                f"momentum and the learning rate {self.rate:.2g}",
+            )
+
     def _set_rate(self) -> None:
+        if self._control is not None and self.probe.has_opponent:
+            self._control.optimizer.lead_share = OPPONENT_SHARE
         self.optimizer.scale = self.rate
         if self._control is not None:
             for group in self.optimizer.param_groups:

@@ -78,6 +78,8 @@ class RateProbe:
     """Whether `loss` is final, because the rate is being chosen a second time in the same training."""
     width: int = 1
     """The shorter side of the matrix that holds the median weight."""
+    has_opponent: bool = False
+    """Whether another optimizer trains against this one, as in a GAN."""
 
     @classmethod
     @torch.no_grad()

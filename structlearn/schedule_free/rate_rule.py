@@ -2,6 +2,8 @@
 
 A step moves each weight by about the rate, whatever the scale of the loss. So the rate is at most the typical
 weight. A whitened step changes a layer's outputs by the rate times the root of its width, which bounds it too.
+
+Rejected: a rate for each matrix from its own weights, which is worse for MLPs and no better for CNNs.
 """
 
 from __future__ import annotations
@@ -11,12 +13,14 @@ from typing import Final
 
 from structlearn.schedule_free.rate_probe import NEW_LAYER_FACTOR, RateProbe
 
-WIDTH_RATE: Final = 0.125
+WIDTH_RATE: Final = 0.2
 HIGHEST_RATE: Final = 0.015
 PRETRAINED_RATE: Final = 0.003
 """The rate of a pretrained model, relative to the typical weight."""
-BATCH_NORM_FACTOR: Final = 10.0
+BATCH_NORM_FACTOR: Final = 4.0
 """A pretrained model with BatchNorm bears a higher rate, because that undoes what a step does to the activations."""
+OPPONENT_FACTOR: Final = 0.1
+"""Against an opponent beta is low, so the training weights take nearly the whole of each step."""
 WARMUP_SPAN: Final = 200
 """The warm-up would take so many steps to reach the typical weight. A steeper one harms attention for good."""
 MIN_WARMUP: Final = 10
@@ -27,6 +31,8 @@ DECAY_STEPS: Final = 1000
 def choose_rates(probe: RateProbe, step: int) -> tuple[float, float]:
     """Return the rate after `step` steps, without the warm-up, and the factor for a pretrained model's new layers."""
     from_scratch = min(probe.weight_scale, WIDTH_RATE / math.sqrt(probe.width), HIGHEST_RATE)
+    if probe.has_opponent:
+        from_scratch *= OPPONENT_FACTOR
     rate = from_scratch
     if probe.pretrained:
         factor = BATCH_NORM_FACTOR if probe.is_batch_normalized else 1.0

@@ -31,6 +31,8 @@ GAIN: Final = 0.03
 """The change of log(1 - beta) in a step, for each unit by which the cosine misses its target."""
 FLOOR: Final = 0.3
 """1 - beta stays above this over the number of steps."""
+OPPONENT_SHARE: Final = 0.9
+"""1 - beta against an opponent. Weights that lag behind, at their average, cannot answer its moves: a GAN collapses."""
 FULL_DRIFT: Final = 0.1
 """The mean cosine at which the default weight decay has faded to zero."""
 DRIFT_SMOOTHING: Final = 0.1
@@ -81,7 +83,7 @@ class StepControl:
     @property
     def rate_factor(self) -> float:
         """The factor by which the learning rate follows a higher beta."""
-        return math.sqrt(self.optimizer.lead_share / FULL_SHARE)
+        return math.sqrt(min(self.optimizer.lead_share / FULL_SHARE, 1.0))
 
     def remember_gradient(self, norm: Tensor) -> None:
         """Keep what :meth:`compare_gradient` needs in the next step."""

@@ -24,6 +24,7 @@ from structlearn.training.user_loop.first_batch import FirstBatch
 from structlearn.training.user_loop.identical_batches import BatchSketch, BatchSketcher, identical_batches_warning
 from structlearn.training.user_loop.late_parameters import LateParameters
 from structlearn.training.user_loop.leftover_schedule import IgnoredSchedule, check_factor_on_rates
+from structlearn.training.user_loop.opponents import watch_for_opponents
 from structlearn.training.user_loop.plain_copies import PlainCopies
 from structlearn.training.user_loop.pruned_weights import PrunedWeights
 from structlearn.training.user_loop.recent_inputs import InputRecorder
@@ -122,6 +123,7 @@ class UserLoop:
         if core.rate_control.chooses_lr:
             self.schedule = IgnoredSchedule(optimizer, core.warn)
             optimizer.register_step_post_hook(self.schedule.after_step)
+            watch_for_opponents(optimizer, core.rate_control)
         core.rate_control.watch_first_step()
         if self._compares_batches:
             self._sketcher.attach()

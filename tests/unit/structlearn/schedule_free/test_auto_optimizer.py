@@ -91,7 +91,7 @@ def test_beta_rises_only_in_a_fit_without_noise_which_then_gets_precise():
         losses.append(mse_loss(run.export_model()(INPUTS[0]), INPUTS[1, :, :3]))
     assert run.active_optimizer.lead_share < 0.02
     assert losses[1] < losses[0] / 10
-    assert train(started(), range(100)).active_optimizer.lead_share == pytest.approx(0.1, rel=0.1)
+    assert train(started(), range(100)).active_optimizer.lead_share == pytest.approx(0.2, rel=0.1)
 
 
 def test_a_class_that_one_batch_in_thirty_has_is_not_clipped_away():

@@ -1,0 +1,102 @@
+"""Finds optimizers that train against each other, as those of a GAN do, or of an actor and its critic.
+
+A generator's backward pass goes through the discriminator, which takes no step with those gradients. Other optimizers
+rarely do that: an encoder and its decoder both step after their pass, and unrelated models have passes of their own.
+Some loops freeze the discriminator for the generator's step, which counts as such a pass.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from structlearn.training.user_loop.late_parameters import held_parameters
+
+if TYPE_CHECKING:
+    from torch import Tensor
+    from torch.optim import Optimizer
+
+    from structlearn.interfaces.rate_control import RateControl
+
+MIN_ROUNDS: Final = 4
+MAX_ROUND_STEPS: Final = 12
+"""It must happen so often, at most so many steps apart. Otherwise it is a skipped step, or a new stage."""
+
+_CONTROLS: Final[weakref.WeakKeyDictionary[Optimizer, weakref.ref[RateControl]]] = weakref.WeakKeyDictionary()
+_PLAYERS: Final[weakref.WeakKeyDictionary[Optimizer, _Player]] = weakref.WeakKeyDictionary()
+"""All optimizers that have taken a step while one of `_CONTROLS` existed."""
+
+
+class _Player:
+    """An optimizer, and the backward passes through its largest weight."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        parameters = held_parameters(optimizer)
+        self._held = set(map(id, parameters))
+        self.control = _CONTROLS.get(optimizer, lambda: None)
+        matrices = [weight for weight in parameters if weight.dim() > 1 and weight.grad is not None]
+        self._weight = weakref.ref(max(matrices, key=torch.numel)) if matrices else lambda: None
+        self._is_hooked = self._is_passed = False
+        self._users: set[_Player] = set()
+        """The others that have stepped right after the last pass."""
+        self._served: set[_Player] = set()
+        """Those that did so after an earlier pass since the last own step."""
+        self._rounds: Counter[_Player] = Counter()
+        self._idle_steps = 0
+
+    def _after_backward(self, _weight: Tensor) -> None:
+        self._served |= self._users
+        self._users, self._is_passed = set(), True
+
+    def after_step_of(self, other: _Player) -> None:
+        """Follow a step of another optimizer. Until there is one, no backward pass has a hook."""
+        weight = self._weight()
+        if weight is None or other._weight() is None or not self._held.isdisjoint(other._held):
+            return
+        is_trained = weight.requires_grad
+        if not self._is_hooked:
+            weight.requires_grad_().register_post_accumulate_grad_hook(self._after_backward)
+            weight.requires_grad_(is_trained)
+            self._is_hooked = True
+        if self._is_passed or not is_trained:
+            self._users.add(other)
+
+    def after_own_step(self) -> None:
+        """Tell both sides if this optimizer has served another one often enough."""
+        self._idle_steps = 0 if self._served else self._idle_steps + 1
+        if self._idle_steps == MAX_ROUND_STEPS:
+            self._rounds.clear()
+        self._rounds.update(self._served)
+        for other in self._served:
+            if self._rounds[other] >= MIN_ROUNDS:
+                for control in filter(None, (self.control(), other.control())):
+                    control.meet_opponent()
+        self._users, self._served, self._is_passed = set(), set(), False
+
+
+def watch_for_opponents(optimizer: Optimizer, control: RateControl) -> None:
+    """Call `control.meet_opponent` once the optimizer turns out to have one, which may be any torch optimizer."""
+    _CONTROLS[optimizer] = weakref.ref(control)
+    _watch_steps()
+
+
+@cache
+def _watch_steps() -> None:
+    register_optimizer_step_post_hook(_after_step)
+
+
+def _after_step(optimizer: Optimizer, *_: Any) -> None:
+    if torch.compiler.is_compiling() or not _CONTROLS:
+        return
+    if optimizer not in _PLAYERS:
+        _PLAYERS[optimizer] = _Player(optimizer)
+    stepping = _PLAYERS[optimizer]
+    stepping.after_own_step()
+    for player in list(_PLAYERS.values()):
+        if player is not stepping:
+            player.after_step_of(stepping)
