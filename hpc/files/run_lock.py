@@ -20,10 +20,11 @@ _tokens: Final[dict[Path, str]] = {}
 
 
 @contextmanager
-def lock_run_dir(run_dir: Path, comm: Communicator) -> Iterator[None]:
+def lock_run_dir(run_dir: Path, comm: Communicator, *, owns_process: bool = True) -> Iterator[None]:
     """Lock the run folder: two runs in one folder would overwrite each other's checkpoints.
 
-    If the run is suspended and another takes over the folder, each rank exits before its next write.
+    If the run is suspended and another takes over the folder, each rank exits before its next write. Without
+    `owns_process`, as in a notebook, that write and all later ones raise RunError instead.
     """
     with ExitStack() as stack:
         lease, folder = None, run_dir.absolute()
@@ -35,7 +36,7 @@ def lock_run_dir(run_dir: Path, comm: Communicator) -> Iterator[None]:
         if run_dir not in _tokens:
             _tokens[run_dir] = token
             stack.callback(_tokens.pop, run_dir, None)
-        stack.enter_context(write_fence(lambda: _exit_if_replaced(folder, token, lease)))
+        stack.enter_context(write_fence(lambda: _end_if_replaced(folder, token, lease, owns_process)))
         try:
             yield
         except BaseException:
@@ -82,14 +83,17 @@ def _write_new_token(descriptor: int) -> str:
     return token
 
 
-def _exit_if_replaced(run_dir: Path, token: str, lease: Lease | None) -> None:
-    """Exit if this run has lost the folder. Raising would run cleanup code that deletes the other run's files."""
+def _end_if_replaced(run_dir: Path, token: str, lease: Lease | None, owns_process: bool) -> None:
+    """End a run that has lost the folder. Exiting is safer than raising, which runs the cleanup code of callbacks."""
     found = _read_token(run_dir)
     if found and (found != token or (lease is not None and not lease.is_still_held())):
-        print_notice(
+        message = (
             f"{run_dir}: another process has taken this folder while this run was suspended or cut off; "
             f"this one ends and writes nothing more. structlearn status says how the other is doing"
         )
+        if not owns_process:
+            raise RunError(message)
+        print_notice(message)
         os._exit(1)
 
 

@@ -18,6 +18,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.in_process.object_config import ObjectRun, resolve_objects
+from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.methods.model_object import save_model_object
 from structlearn.hpc.recovery.abort import abort_all_ranks
 from structlearn.hpc.recovery.stack_sampler import sampling_stack
@@ -62,7 +63,7 @@ def train_objects(values: dict[str, Any], progress: str, check_start: Callable[[
 
 def _train(run: ObjectRun, stop: StopRequest, progress: str) -> None:
     config, comm, run_dir = run.config, SingleProcess(), Path(run.config.run_dir)
-    with lock_run_dir(run_dir, comm), sampling_stack(run_dir, comm, config.compute.deadline_s):
+    with lock_run_dir(run_dir, comm, owns_process=False), sampling_stack(run_dir, comm, config.compute.deadline_s):
         try:
             if run.model is not None and not is_resumable(run_dir):
                 will_be_pruned = config.pruning.name != "none" or config.sparsity is not None
@@ -74,6 +75,7 @@ def _train(run: ObjectRun, stop: StopRequest, progress: str) -> None:
             abort_all_ranks(stopped, config, comm, holding=True)
             raise
         except Exception as error:
+            confirm_ownership()  # before the error is written into the folder
             abort_all_ranks(error, config, comm, holding=True)  # with one rank, this only reports the error
             if isinstance(error, RunError):
                 raise

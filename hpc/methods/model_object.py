@@ -21,16 +21,16 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.rebuild.layer_description import build_layers, describe_layers, named_tensors
 from structlearn.structure.surgery import deep_copy
 from structlearn.torch_utils.restore_state import restore_modes
+from structlearn.training.wrappers import unwrap_model
 
 
 def check_model_object(model: object) -> nn.Module:
-    """Return a model without the wrapper of torch.compile. Raises ConfigError if a run cannot copy it."""
-    model = getattr(model, "_orig_mod", model)
+    """Return a model without its wrappers. Raises ConfigError if a run cannot copy it."""
     if not isinstance(model, nn.Module) or isinstance(model, jit.ScriptModule):
         raise ConfigError(f"model: got {type(model).__name__}; give an ordinary torch.nn.Module, such as Net()")
     if any(map(nn.parameter.is_lazy, model.parameters())):
         raise ConfigError("model: its lazy layers have no weights yet; call it on a batch first")
-    return model
+    return unwrap_model(model)
 
 
 def architecture_checksum(model: nn.Module) -> str:
@@ -52,7 +52,8 @@ def save_model_object(model: nn.Module, run_dir: Path, *, will_be_pruned: bool) 
         about["layers"] = describe_layers(deep_copy(model, model), will_be_pruned=will_be_pruned)
     except ValueError as error:
         about["needs_code"] = str(error)
-    tensors, metadata = to_flat_state({name: tensor.cpu() for name, tensor in named_tensors(model).items()})
+    final = deep_copy(model, model)  # under structlearn.optimizer, the model itself may hold the training weights
+    tensors, metadata = to_flat_state({name: tensor.cpu() for name, tensor in named_tensors(final).items()})
     write_atomically(run_dir / MODEL_OBJECT_FILE, save(tensors, metadata | {"model": json.dumps(about)}))
 
 
@@ -73,7 +74,7 @@ def model_builder(run_dir: Path, model: nn.Module | None) -> Callable[..., nn.Mo
                 tensors[name] = nn.Parameter(tensors[name], requires_grad)
             if template is None and "layers" in about:
                 return build_layers(about["layers"], tensors)
-        except (OSError, SafetensorError, KeyError, ValueError) as error:
+        except (OSError, SafetensorError, KeyError, TypeError, ValueError) as error:
             raise RunError(f"{path} cannot be read ({error}); restore it, or train in a new run_dir") from None
         if template is None:
             raise needs_model_error(run_dir, about["needs_code"])

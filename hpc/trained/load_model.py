@@ -29,10 +29,12 @@ def load(run_dir: str | Path, model: nn.Module | None = None, *, size: float | s
     `(x - model.input_mean) / model.input_std`. If it has numbered the classes, output `i` is `model.class_labels[i]`.
     :func:`predict` does all that itself.
 
-    Nothing is unpickled. A function that the configuration names is imported. A model that was given as an object has
-    its own class in the process that trained it. Other processes rebuild it from the folder if it consists of layers
-    of torch.nn, and of modules whose `forward(x)` applies common tensor operations without branching on the data.
-    These modules lose their class and their other methods.
+    Nothing is unpickled. But any `module:function` that the run's `config.yaml` names may be imported and called with
+    its options, so **read that file before you load a stranger's run**.
+
+    A model that was given as an object has its own class in the process that trained it. Other processes rebuild it
+    from the folder if it consists of layers of torch.nn, and of modules whose `forward(x)` applies common tensor
+    operations without branching on the data. These modules lose their class and their other methods.
 
     Args:
         run_dir: the run's folder; it is not modified.

@@ -111,7 +111,10 @@ def build_layers(description: Mapping[str, Any], tensors: Mapping[str, Tensor]) 
     tables = {"module": modules, "tensor": tensors, "function": _FUNCTIONS}
     for name, (_, state) in description.items():
         nn.Module.__init__(modules[name])  # a newer torch may have more attributes
-        modules[name].__setstate__(_decode(state, tables))
+        attributes, kind = _decode(state, tables), type(modules[name])
+        if not isinstance(attributes, dict) or any(callable(getattr(kind, key, None)) for key in attributes):
+            raise ValueError(f"the attributes of {name!r} are not those of a {kind.__name__}")
+        modules[name].__setstate__(attributes)
     return modules[""]
 
 
@@ -177,6 +180,8 @@ def _encode(value: Any, known: Mapping[int, Any]) -> Any:
 
 def _decode(value: Any, tables: Mapping[str, Any]) -> Any:
     """Undo :func:`_encode`. `tables` has the known objects of each kind."""
+    if isinstance(value, dict):  # its names would escape the check below
+        raise ValueError("it has a dict that is not encoded")  # noqa: TRY004  an invalid file
     if not isinstance(value, list):
         return value
     kind, content = value

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from abc import ABC, abstractmethod
 from contextlib import contextmanager
 from functools import partial
@@ -160,8 +161,18 @@ class TrainOverride(MethodOverride):
         super().__init__(module, "train")
         self._switch = switch
 
-    def __call__(self, mode: bool = True) -> Any:
-        """Set the module's mode, as `nn.Module.train` does."""
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the module's `train`. Some classes give it more arguments, or use the name for their training loop."""
         if torch.compiler.is_compiling():
-            return self.original(mode)
-        return self._switch(self._module, mode, partial(self.original, mode))
+            return self.original(*args, **kwargs)
+        mode = args[0] if args else self._mode_among(kwargs)
+        if not isinstance(mode, bool):
+            return self.original(*args, **kwargs)
+        return self._switch(self._module, mode, partial(self.original, *args, **kwargs))
+
+    def _mode_among(self, kwargs: dict[str, Any]) -> Any:
+        """Return the value of the first argument after `self`; None if there is none."""
+        parameters = list(inspect.signature(type(self._module).train).parameters.values())
+        if any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters[:2]):
+            return kwargs.get("mode", True)
+        return kwargs.get(parameters[1].name, parameters[1].default) if len(parameters) > 1 else None

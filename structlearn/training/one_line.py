@@ -56,6 +56,9 @@ def optimizer(
     The rest of the script stays as it is. After ``model.eval()``, and in ``model.state_dict()``, the model has its
     final weights. That and the optimizer's `state_dict` resume the training.
 
+    - Copies and pickles of the model have the final weights too. Call ``model.eval()`` before you script or trace it.
+    - The final weights of `auto` are an average, which does not obey a clamp or a mask that the script applies to the
+      weights in training mode. Apply it again after ``model.eval()``.
     - The model may be wrapped, compiled, moved or cast, before or after this call.
     - When another optimizer takes over, from this function or from torch, it begins at the final weights.
     - In a torch.distributed group, all ranks call this, and train one model.
@@ -154,3 +157,13 @@ def _begin(model: nn.Module, methods: Sequence[Method], setting: Setting, optimi
         training.regularizers.remove()
         raise _needs_prepare(undeclared[0], "changes the loss")
     training._begin_without_run(optimizer)  # noqa: SLF001  not a call for users
+    if training.unit_removal is not None and _has_lightnings_own_loading(model):
+        training.warn(
+            "Lightning loads a checkpoint before it asks for the optimizer, so a pruned one needs this in your module: "
+            'def on_load_checkpoint(self, checkpoint): structlearn.load_pruned(checkpoint["state_dict"], self)'
+        )
+
+
+def _has_lightnings_own_loading(model: nn.Module) -> bool:
+    hook = getattr(model, "on_load_checkpoint", None)
+    return getattr(hook, "__module__", "").startswith(("lightning.", "pytorch_lightning."))

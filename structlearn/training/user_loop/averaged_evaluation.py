@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import traceback
 import warnings
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 
 _SAVING: Final[list[AveragedEvaluation]] = []
 """Those that have loaded their averages for a `state_dict`. If two share parameters, the later one must end first."""
+_COPYING: Final[list[AveragedEvaluation]] = []
+"""Likewise for a copy or a pickle."""
 
 
 class AveragedEvaluation(ModelHooks, StepHook):
@@ -54,7 +58,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
         """The model, or the part of it, whose evaluation mode the average is loaded for."""
         self._outermost: nn.Module | None = None
         """The module whose `forward`, `train` or `state_dict` the user has called, until that returns."""
-        self._is_saving = self._watches_parts = False
+        self._is_calling = self._is_saving = self._is_copying = self._watches_parts = False
         self._switched_parts: set[nn.Module] = set()
         """The parts on which the user has called `eval()`. Those in `_trained_parts` stayed so in the last step."""
         self._trained_parts: set[nn.Module] = set()
@@ -142,7 +146,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
         if self._average.steps:
             if not self._swap.holds_average:
                 self._swap.load_average()
-            self._evaluated = evaluated
+            self._evaluated, self._is_copying = evaluated, False
 
     def keep_average(self) -> None:
         """Make the average, with its statistics, the training weights."""
@@ -157,12 +161,18 @@ class AveragedEvaluation(ModelHooks, StepHook):
     def restore(self, *_: Any) -> None:
         """Give the model its training weights, until it is evaluated again."""
         self._swap.restore()
-        self._evaluated = None
+        self._evaluated, self._is_copying = None, False
 
     # --- the model's hooks -----------------------------------------------------------------------------
 
+    def _is_users_call(self) -> bool:
+        """Return whether a hook is to act, because no `forward`, `train` or `state_dict` is running around it."""
+        if self._is_calling and not _is_running(self._outermost):  # a KeyboardInterrupt has skipped the forward hook
+            self._outermost, self._is_calling = None, False
+        return self.is_active and self._outermost is None
+
     def _switch_mode(self, module: nn.Module, training: bool, switch: Callable[[], Any]) -> Any:
-        if self._outermost is not None or not self.is_active:
+        if not self._is_users_call():
             return switch()
         # A model's own train() may merge an adapter into its weights, so it always finds the average.
         if not training and module is self._model:
@@ -199,7 +209,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
         # The model itself always counts as outermost: after a KeyboardInterrupt, torch does not call the forward hook.
         if not self.is_active or (self._outermost is not None and module is not self._model):
             return
-        self._outermost = module
+        self._outermost, self._is_calling = module, True
         if not torch.is_grad_enabled():
             if module is self._model and module.training:
                 self.restore()
@@ -214,7 +224,9 @@ class AveragedEvaluation(ModelHooks, StepHook):
     def _after_call(self, module: nn.Module, _args: Any, outputs: Any) -> None:
         if module is not self._outermost or not self.is_active:
             return
-        self._outermost = None
+        self._outermost, self._is_calling = None, False
+        if outputs is None and sys.exception() is not None:
+            self.inputs.drop_failed_call(module)
         if torch.is_grad_enabled():
             hook = partial(self._before_backward, self._swap.holds_average, self._model.training)
             for output in find_tensors(outputs):
@@ -226,9 +238,11 @@ class AveragedEvaluation(ModelHooks, StepHook):
             self.restore()
         self._has_evaluation_gradients |= not was_training
 
+    def _lacks_average(self) -> bool:
+        return self._is_users_call() and self._average.steps > 0 and not self._swap.holds_average
+
     def _before_saving(self, module: nn.Module, _prefix: str, keep_vars: bool) -> None:
-        is_outermost = self.is_active and self._outermost is None
-        if is_outermost and self._average.steps and not self._swap.holds_average and not keep_vars:
+        if not keep_vars and self._lacks_average():
             self._swap.load_average()
             self._outermost, self._is_saving = module, True
             _SAVING.append(self)
@@ -243,6 +257,20 @@ class AveragedEvaluation(ModelHooks, StepHook):
             self._swap.hand_over(state)
             self._outermost, self._is_saving = None, False
 
+    def before_copying(self) -> bool:
+        """Give the model the average until :func:`end_copying`, and return whether it had other weights."""
+        if not self._lacks_average():
+            return False
+        self._swap.load_average()
+        self._is_copying = True
+        _COPYING.append(self)
+        return True
+
+    def after_copying(self) -> None:
+        """Give the model its training weights back, unless it has been trained or evaluated meanwhile."""
+        if self._is_copying:
+            self.restore()
+
     # --- as a step hook --------------------------------------------------------------------------------
 
     def before_step(self) -> None:
@@ -250,7 +278,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
         self.restore()
         self.inputs.before_step()
         self._has_begun, self.has_loaded_weights = True, False
-        self._outermost, self._is_saving = None, False
+        self._outermost, self._is_calling, self._is_saving = None, False, False
         self._trains_in_evaluation = self._has_evaluation_gradients or not self._model.training
         self._has_evaluation_gradients = False
         self._trained_parts = {part for part in self._switched_parts if not part.training}
@@ -283,6 +311,10 @@ class AveragedEvaluation(ModelHooks, StepHook):
                 stacklevel=2,
             )
         with ExitStack() as stack:
+            for module in model.modules():
+                for value in vars(module).values():
+                    if type(value) is list:  # a forward pass may collect its outputs, as a policy does
+                        stack.callback(value.__setitem__, slice(None), list(value))
             for name, norm in tracking_batch_norms(model).items():
                 if inputs and name not in self._average.frozen:
                     norm.running_mean.nan_to_num_()
@@ -306,3 +338,14 @@ class AveragedEvaluation(ModelHooks, StepHook):
         self._trains_in_evaluation = bool(state.get("trains_in_evaluation"))
         self._watch_parts(enabled=self._trains_in_evaluation)
         self._swap.forget()
+
+
+def end_copying() -> None:
+    """Give all models that were copied or pickled their training weights back."""
+    while _COPYING:
+        _COPYING.pop().after_copying()
+
+
+def _is_running(module: nn.Module | None) -> bool:
+    frames = (frame for frame, _ in traceback.walk_stack(None) if frame.f_code is nn.Module.__call__.__code__)
+    return any(frame.f_locals.get("self") is module for frame in frames)

@@ -61,8 +61,10 @@ class Handover:
 
     def before_training_of(self, model: nn.Module) -> None:
         """Make way for a new training. Optimizers for different modules may be created together, to take turns."""
-        is_same = set(model.parameters()) == set(self._loop.model.parameters())
-        if is_same or (self._loop.loads.has_stepped and self._holds_any(model.parameters())):
+        new, own = set(model.parameters()), set(self._loop.model.parameters())
+        is_same = new == own
+        # Frozen parameters count: the hooks on a shared backbone would keep all earlier heads alive.
+        if is_same or (self._loop.loads.has_stepped and (new & own or self._holds_any(new))):
             self._hand_over()
         if is_same:
             self._loop.core.regularizers.remove()

@@ -1,7 +1,8 @@
 """Detects ranks that train on identical batches, as those of a script with one seed and no sampler do.
 
 Ranks begin with the same weights, so identical batches give the same first gradients. Random numbers, as in dropout,
-can hide that. Only then do the inputs decide: they do not show the targets, and are not visible in a compiled model.
+can hide that. Only then do the inputs decide, with the class labels that the outputs' gradients show. Other targets
+are not visible, and nor are the inputs of a compiled model.
 """
 
 from __future__ import annotations
@@ -76,9 +77,18 @@ class BatchSketcher(ModelHooks):
             self._generator = self._generator_checksum()
         self._inputs += [_sketch(tensor) for tensor in find_tensors(arguments) if tensor.grad_fn is None]
 
-    def _after_call(self, module: nn.Module, *_: Any) -> None:
+    def _after_call(self, module: nn.Module, _args: Any, outputs: Any) -> None:
         if module is self._outermost:
             self._outermost = None
+            for output in find_tensors(outputs):
+                if output.grad_fn is not None and output.dim() > 1 and output.is_floating_point():
+                    output.register_hook(self._keep_labels)
+
+    def _keep_labels(self, gradient: Tensor | None) -> None:
+        """Count class labels as inputs. Under cross-entropy, only a label's logit has a negative gradient."""
+        if gradient is not None and _is_dense(gradient) and gradient.shape[-1] > 1:
+            is_label = gradient < 0
+            self._inputs.append(_sketch(is_label & (is_label.sum(-1) <= 1).all()))
 
     def _keep_gradient(self, index: int, gradient: Tensor | None) -> None:
         if gradient is not None:  # only the latest counts: a GradScaler may have skipped infinite ones
@@ -114,20 +124,24 @@ def identical_batches_warning(sketches: Sequence[BatchSketch | None]) -> str:
         is_same = (
             bool(size and other["gradients"]) and math.dist(first["gradients"], other["gradients"]) < TOLERANCE * size
         )
-        if first["generator"] != other["generator"] and any(first["inputs"]):
-            is_same |= first["inputs"] == other["inputs"]
-        if is_same:
+        is_random = first["generator"] != other["generator"]
+        if is_same or (is_random and any(first["inputs"]) and first["inputs"] == other["inputs"]):
+            doubt = "" if is_same else " (unless these differ in something that the model is not given)"
             return (
-                f"ranks 0 and {rank} had identical batches in their first step, so they only repeat each other's work; "
-                f"give each rank its own samples, by DistributedSampler(dataset, structlearn.world_size(), "
-                f"structlearn.rank()), or add structlearn.rank() to the seed that draws them"
+                f"ranks 0 and {rank} had identical batches in their first step{doubt}, so they only repeat each "
+                f"other's work; give each rank its own samples, by DistributedSampler(dataset, "
+                f"structlearn.world_size(), structlearn.rank()), or add structlearn.rank() to the seed that draws them"
             )
     return ""
 
 
+def _is_dense(tensor: Tensor) -> bool:
+    return tensor.layout == torch.strided and not (tensor.is_nested or tensor.is_quantized or tensor.is_meta)
+
+
 def _sketch(tensor: Tensor) -> Tensor:
     """Return fixed projections of a tensor's finite entries; zeros unless it is an ordinary dense one."""
-    if tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized or tensor.is_meta:
+    if not _is_dense(tensor):
         return torch.zeros(PROJECTIONS, device="cpu")
     values = tensor.detach().real.flatten()[:: tensor.numel() // MAX_SKETCHED | 1].float().nan_to_num(0, 0, 0)
     positions = torch.arange(1, len(values) + 1, dtype=torch.float32, device=values.device)

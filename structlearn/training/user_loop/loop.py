@@ -145,6 +145,8 @@ class UserLoop:
             self.evaluation = AveragedEvaluation(self.core.average)
             self.core.acting.append(self.evaluation)
             optimizer.register_step_pre_hook(self.evaluation.restore)  # before a closure computes the gradients
+            if not self.core.setting.has_run:  # copies of run.model keep the training weights, as released
+                self._plain_copies.before_copying = self.evaluation.before_copying
 
     @property
     def _can_be_cut(self) -> bool:

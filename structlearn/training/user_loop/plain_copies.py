@@ -5,32 +5,56 @@ So a pickle names only the model's own classes, which is what ``torch.load(weigh
 
 from __future__ import annotations
 
+import weakref
 from collections import OrderedDict
 from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, MethodOverride, ModelHooks, hookable_modules
+from structlearn.training.user_loop.averaged_evaluation import end_copying
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from torch import nn
 
 
 class PlainCopies(ModelHooks):
-    """Overrides the methods by which pickle, copy and torch.jit.script read a module."""
+    """Overrides the methods by which pickle, copy and torch.jit.script read a module.
+
+    Attributes:
+        before_copying: May give the model other weights until :func:`end_copying`, and returns whether it did.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__(model)
+        self.before_copying: Callable[[], bool] = lambda: False
 
     def _register(self) -> list[Handle]:
         handles: list[Handle] = []
         for module in hookable_modules(self._model):
-            handles.append(_PlainState(module, "__getstate__"))
+            handles.append(_PlainState(module, self))
             handles.append(_PlainModule(module, "__prepare_scriptable__"))
         return handles
 
 
 class _PlainState(MethodOverride):
+    def __init__(self, module: nn.Module, copies: PlainCopies) -> None:
+        super().__init__(module, "__getstate__")
+        self._copies = copies
+
     def __call__(self) -> Any:
         state = self.original()
-        return _without_hooks(state) if isinstance(state, dict) else state
+        if not isinstance(state, dict):
+            return state
+        if not isinstance(self.replaced, _PlainState):  # otherwise another training may watch this very object
+            state = OrderedDict(_without_hooks(state))  # a dict takes no weak reference
+        # Neither pickle nor deepcopy says when it is done, but both keep the state until then. Rejected: putting
+        # averaged copies into the state, which would part them from an optimizer that is copied with the model.
+        if self._copies.before_copying():
+            weakref.finalize(state, end_copying)
+        return state
 
 
 class _PlainModule(MethodOverride):

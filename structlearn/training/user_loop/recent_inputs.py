@@ -68,6 +68,11 @@ class InputRecorder(TrainingCalls):
         ):
             calls.popleft()
 
+    def drop_failed_call(self, module: nn.Module) -> None:
+        """Forget the call of the model that has just raised an error: it would do so again in every replay."""
+        if module is self._model and self._is_training(module) and self._calls.get(""):
+            self._calls[""].pop()
+
     def _all_calls(self) -> list[RecordedCall]:
         return [call for calls in self._calls.values() for call in calls]
 

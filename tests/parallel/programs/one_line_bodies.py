@@ -172,7 +172,13 @@ def body_identical_batches_are_warned_of_once():
     def other_targets(step):
         return same_batch(step)[0], batch(step)[1]
 
-    cases = [(same_batch, 0.0, 1), (same_batch, 0.5, 1), (batch, 0.5, 0), (other_targets, 0.0, 0)]
+    cases = [
+        (same_batch, 0.0, 1),
+        (same_batch, 0.5, 1),
+        (batch, 0.5, 0),
+        (other_targets, 0.0, 0),
+        (other_targets, 0.5, 0),
+    ]
     for exchange in EXCHANGES:
         for data, dropout, warnings in cases:
             for has_run in (False, True):

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 import structlearn
 from structlearn import ConfigError, RunError, methods
 from structlearn.hpc.config.frozen_config import load_frozen_config
-from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.run_folder import LOCK_FILE, read_status
 from structlearn.hpc.trained.export_model import export_run
 
 pytestmark = pytest.mark.cpu
@@ -195,6 +195,28 @@ def test_in_a_notebook_the_log_gets_its_own_table(monkeypatch):
     monkeypatch.setattr("rich.console._is_jupyter", lambda: True)
     train()
     assert "test accuracy" in Path("r/logs/output.log").read_text()
+
+
+def test_a_run_that_loses_its_folder_raises_and_leaves_it_to_the_other():
+    class Takeover(structlearn.Callback):
+        def on_epoch_end(self, context):
+            Path("r", LOCK_FILE).write_text("another token")
+
+    with pytest.raises(RunError, match="another process has taken this folder"):
+        train(callbacks=[Takeover()])
+    assert read_status(Path("r"))["state"] == "running"
+    assert not list(Path("r").glob("checkpoints/step-*"))
+    assert train()["state"] == "done"
+
+
+def test_a_run_begins_at_the_final_weights_of_an_earlier_loop():
+    net = Net()
+    optimizer = structlearn.optimizer(net)
+    for _ in range(3):
+        functional.cross_entropy(net(X), Y).backward()
+        optimizer.step()
+    train(model=net, lr=0.0, epochs=1)
+    assert torch.equal(structlearn.load("r")(X), net.eval()(X))
 
 
 def test_it_works_off_the_main_thread():

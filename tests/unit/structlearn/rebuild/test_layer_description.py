@@ -66,3 +66,17 @@ def test_a_description_with_other_names_is_refused(name, other):
     description = json.loads(as_json(model).replace(f'"{name}"', f'"{other}"'))
     with pytest.raises((KeyError, ValueError)):
         build_layers(description, named_tensors(model))(torch.randn(3, 1, 4, 4))
+
+
+@pytest.mark.parametrize(
+    "state",
+    [
+        {"a()": 1},
+        ["list", [["tuple", ["a()", 1]]]],
+        ["dict", [["tuple", ["_buffers", {"a()": None}]]]],
+        ["dict", [["tuple", ["forward", ["function", "torch.abs"]]]]],
+    ],
+)
+def test_attributes_cannot_avoid_the_check_of_names_or_replace_methods(state):
+    with pytest.raises(ValueError, match=r"not encoded|not those of a ReLU"):
+        build_layers({"": ["ReLU", state]}, {})

@@ -282,6 +282,7 @@ def test_several_optimizers_save_what_they_evaluate_and_keep_their_training_weig
     before, other = copy.deepcopy(list(model.parameters())), Net(seed=1)
     other.load_state_dict(model.state_dict())
     assert not other.body[0].weight.equal(before[0])
+    torch.testing.assert_close(list(copy.deepcopy(model).parameters()), list(other.parameters()))
     torch.testing.assert_close(model.eval()(batch()), other.eval()(batch()))
     torch.testing.assert_close(list(model.train().parameters()), before)
 
@@ -318,6 +319,74 @@ def test_copies_pickles_and_exports_are_plain_models(methods):
     train(model.train(), optimizer, stop=2)
     for other in copies:
         assert_same(other.train().eval()(batch()), expected)
+
+
+@BOTH
+def test_copies_in_training_mode_have_the_final_weights_and_leave_the_training_alone(methods):
+    model, optimizer = trained(*methods, stop=4)
+    before = copy.deepcopy(list(model.parameters()))
+    with torch.serialization.safe_globals([type(module) for module in model.modules()]):
+        for duplicate in (copy.deepcopy, through_file, copy.copy):
+            other = duplicate(model)
+            assert_same(list(model.parameters()), before)
+            assert_same(other.state_dict(), model.state_dict())
+    other, its_optimizer = copy.deepcopy((model, optimizer))
+    assert set(its_optimizer.state) == set(other.parameters())
+    train(model, optimizer, start=4)
+    assert_same(model.state_dict(), trained(*methods)[0].state_dict())
+
+
+def test_the_final_weights_are_saved_after_an_interrupted_forward_pass():
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    model, _ = trained(stop=4)
+    final = model.state_dict()["head.0.weight"]
+    for read in (lambda: model.state_dict()["head.0.weight"], lambda: model.eval().head[0].weight):
+        with model.head.register_forward_hook(interrupt), pytest.raises(KeyboardInterrupt):
+            model(batch())
+        assert_same(read(), final)
+
+
+def test_a_call_that_has_failed_is_not_repeated_for_the_statistics():
+    model, _ = trained(stop=4)
+    with pytest.raises(RuntimeError):
+        model(batch()[:, :2])
+    assert_same(model.state_dict(), trained(stop=4)[0].state_dict())
+
+
+def test_fitting_the_statistics_adds_nothing_to_a_models_lists():
+    model, _ = trained(stop=4)
+    model.outputs = []
+    model.register_forward_hook(lambda module, _, output: module.outputs.append(output))
+    model.state_dict()
+    assert not model.outputs
+
+
+def test_a_models_own_train_may_take_other_arguments_or_be_its_loop():
+    class Options(Net):
+        def train(self, on=True, verbose=False):
+            return super().train(on)
+
+    class Agent(Net):
+        def train(self, stop=4):
+            train(self, optimizer, stop=stop)
+
+    model, _ = trained(build=Options, stop=4)
+    final = copy.deepcopy(model.state_dict())
+    assert model.train(on=False, verbose=True).head[0].weight.equal(final["head.0.weight"])
+    assert not model.train(verbose=True).head[0].weight.equal(final["head.0.weight"])
+    agent = Agent()
+    optimizer = structlearn.optimizer(agent)
+    agent.train()
+    assert_same(agent.state_dict(), final)
+
+
+def test_a_frozen_backbone_does_not_keep_earlier_heads_alive():
+    backbone = Net().requires_grad_(False)
+    models = [weakref.ref(trained(build=lambda: nn.Sequential(backbone, nn.Linear(3, 3)), stop=2)[0]) for _ in range(2)]
+    gc.collect()
+    assert models[0]() is None
 
 
 def test_the_checkpoint_of_the_replaced_optimizer_is_ignored_with_a_warning(caplog):

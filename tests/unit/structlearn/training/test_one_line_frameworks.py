@@ -41,7 +41,7 @@ def in_a_plain_loop(methods):
 
 
 @pytest.mark.filterwarnings("ignore:::lightning", "ignore:::torch.utils._pytree")
-def test_lightning_trains_as_a_plain_loop_resumes_and_fits_again(methods, tmp_path):
+def test_lightning_trains_as_a_plain_loop_resumes_and_fits_again(methods, tmp_path, caplog):
     lightning = pytest.importorskip("lightning")
 
     class Module(lightning.LightningModule):
@@ -77,6 +77,10 @@ def test_lightning_trains_as_a_plain_loop_resumes_and_fits_again(methods, tmp_pa
     for module, checkpoint in ((Module(), None), (Module(seed=1), path), (first, path)):
         fit(module, 2, ckpt_path=checkpoint)
         assert_same(module.to(DEVICE).net.state_dict(), in_a_plain_loop(methods))
+    assert "on_load_checkpoint" not in caplog.text
+    del Module.on_load_checkpoint
+    Module().configure_optimizers()
+    assert ("on_load_checkpoint" in caplog.text) == bool(methods)
 
 
 def test_accelerate_trains_as_a_plain_loop_and_resumes(methods, tmp_path):
