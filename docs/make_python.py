@@ -95,8 +95,8 @@ def pages() -> dict[str, list[str]]:
     unlisted = set(structlearn.__all__).difference(*TOP_LEVEL.values(), ["methods"])
     assert not unlisted, f"give {unlisted} a page in TOP_LEVEL"
     found = {
-        "runs": ("Train and use a run", "`train`, `evaluate`, `predict`", [*_top_level("runs")]),
-        "prepare": ("Your own loop", "`prepare`, `save_pruned`, `load_pruned`", [*_top_level("prepare")]),
+        "runs": ("Train and use a run", "`train`, `load`, `evaluate`, `predict`", [*_top_level("runs")]),
+        "prepare": ("Your own loop", "`optimizer`, `prepare`, `save_pruned`, `load_pruned`", [*_top_level("prepare")]),
         "methods": ("Methods", "`structlearn.methods`", [*_methods()]),
         "scripts": ("Scripts and frameworks", "`job`, Lightning, Hugging Face", [*_scripts()]),
         "extending": ("Custom code", "tasks, metrics, callbacks, methods", [*_extending()]),

@@ -56,6 +56,7 @@ class DistributedTraining(Training):
     - The first step waits for all ranks, and warns if their batches are identical.
     - Put your own collectives inside :meth:`consensus`. Between steps they can block a rank that the exchange needs.
     - `export_model` returns the consensus inside :meth:`consensus` and after :meth:`finish`, else this rank's model.
+      With `auto` and `compress`, that is noisier than the consensus, as are its `eval()` and `state_dict()`.
     - With `auto`, each rank chooses its own rate. If one diverges, all return to the mean of their last good states.
     - With `budget` or a `target`, the ranks prune together, by their mean step count and the largest `steps` given.
       Other pruning methods cut in :meth:`end_epoch`, which must then be outside :meth:`consensus`.

@@ -88,7 +88,8 @@ class BatchSketcher(ModelHooks):
         """Count class labels as inputs. Under cross-entropy, only a label's logit has a negative gradient."""
         if gradient is not None and _is_dense(gradient) and gradient.shape[-1] > 1:
             is_label = gradient < 0
-            self._inputs.append(_sketch(is_label & (is_label.sum(-1) <= 1).all()))
+            are_logits = (is_label.sum(-1) == gradient.any(-1)).all()  # a row of padding has no gradient
+            self._inputs.append(_sketch(is_label & are_logits))
 
     def _keep_gradient(self, index: int, gradient: Tensor | None) -> None:
         if gradient is not None:  # only the latest counts: a GradScaler may have skipped infinite ones

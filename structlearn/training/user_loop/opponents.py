@@ -72,6 +72,10 @@ class _Player:
         if self._idle_steps == MAX_ROUND_STEPS:
             self._rounds.clear()
         self._rounds.update(self._served)
+        # Those that share a pass are partners, also if one of them accumulates its gradients for longer.
+        if self._is_passed:
+            for other in self._users:
+                self._rounds[other] = other._rounds[self] = 0  # noqa: SLF001  of this class
         for other in self._served:
             if self._rounds[other] >= MIN_ROUNDS:
                 for control in filter(None, (self.control(), other.control())):

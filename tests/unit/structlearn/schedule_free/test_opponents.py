@@ -86,3 +86,15 @@ def test_other_pairs_of_optimizers_are_no_opponents(loop):
             skips = loop == "skipped steps" and number % 15 == 0
             step(second(first(inputs)).square(), *(optimizers[:1] if skips else optimizers))
     assert all(optimizer.lead_share < OPPONENT_SHARE for optimizer in optimizers)
+
+
+@pytest.mark.parametrize("periods", [(1, 2), (2, 1)])
+def test_an_optimizer_that_accumulates_for_longer_is_no_opponent(periods):
+    (first, second), optimizers = pair()
+    for number in range(1, 17):
+        second(first(torch.randn(8, 2))).square().mean().backward()
+        for optimizer, period in zip(optimizers, periods, strict=True):
+            if number % period == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+    assert all(optimizer.lead_share < OPPONENT_SHARE for optimizer in optimizers)
