@@ -29,7 +29,7 @@ class PlainCopies(ModelHooks):
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__(model)
-        self.before_copying: Callable[[], bool] = lambda: False
+        self.before_copying: Callable[[], bool] | None = None
 
     def _register(self) -> list[Handle]:
         handles: list[Handle] = []
@@ -52,7 +52,7 @@ class _PlainState(MethodOverride):
             state = OrderedDict(_without_hooks(state))  # a dict takes no weak reference
         # Neither pickle nor deepcopy says when it is done, but both keep the state until then. Rejected: putting
         # averaged copies into the state, which would part them from an optimizer that is copied with the model.
-        if self._copies.before_copying():
+        if self._copies.before_copying is not None and self._copies.before_copying():
             weakref.finalize(state, end_copying)
         return state
 
