@@ -31,6 +31,7 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "lottery_tickets",
         "noise_scale",
         "own_script",
+        "public_scripts",
         "small_methods",
         "smoothness",
         "sparse_start",
