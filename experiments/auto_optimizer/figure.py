@@ -207,8 +207,8 @@ def draw_task(axes: Axes, name: str, sides: dict[str, Result]) -> None:
 
 def figure(results: Results) -> Figure:
     with figure_style():
-        made = Figure(figsize=(1.2 * PAGE_WIDTH, 5.4), layout="constrained")
-        for axes, (name, sides) in zip(made.subplots(3, 4).flat, results.items(), strict=True):
+        made = Figure(figsize=(1.45 * PAGE_WIDTH, 5.4), layout="constrained")
+        for axes, (name, sides) in zip(made.subplots(3, 5).flat, results.items(), strict=True):
             draw_task(axes, name, sides)
         lines = [Line2D([], [], color=COLORS[side], linewidth=line_width(side), label=TITLES[side]) for side in TITLES]
         target = Line2D([], [], color=GREY, linestyle="--", linewidth=0.7, label="the recipe's final score")

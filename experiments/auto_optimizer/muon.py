@@ -13,18 +13,32 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 MOMENTUM: Final = 0.95
+ITERATIONS: Final = 5
+
+
+def _factor(gram: Tensor) -> Tensor:
+    polynomial = torch.baddbmm(gram, gram, gram, beta=-4.775, alpha=2.0315)
+    polynomial.diagonal(dim1=1, dim2=2).add_(3.4445)
+    return polynomial
 
 
 def orthogonalize(matrices: Tensor) -> Tensor:
-    """Bring the singular values of (count, rows, columns) near 1, by five Newton-Schulz iterations."""
+    """Bring the singular values of (count, rows, columns) near 1, by Newton-Schulz iterations."""
     if matrices.shape[1] > matrices.shape[2]:
         return orthogonalize(matrices.mT).mT
     matrices = matrices / matrices.norm(dim=(1, 2), keepdim=True).clamp(min=1e-20)
-    for _ in range(5):
-        gram = matrices @ matrices.mT
-        polynomial = torch.baddbmm(gram, gram, gram, beta=-4.775, alpha=2.0315)
-        matrices = torch.baddbmm(matrices, polynomial, matrices, beta=3.4445)
-    return matrices
+    if matrices.shape[2] < 2 * matrices.shape[1]:
+        for _ in range(ITERATIONS):
+            matrices = _factor(matrices @ matrices.mT) @ matrices
+        return matrices
+    # The same iterations on the smaller Gram matrix.
+    gram = matrices @ matrices.mT
+    product = factor = _factor(gram)
+    for _ in range(ITERATIONS - 1):
+        gram = factor @ gram @ factor
+        factor = _factor(gram)
+        product = factor @ product
+    return product @ matrices
 
 
 class Muon(torch.optim.Optimizer):

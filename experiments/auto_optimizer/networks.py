@@ -61,6 +61,27 @@ class Gpt(nn.Module):
         return cast("Tensor", self.head(self.norm(self.hidden(embedded))))
 
 
+class CharacterLstm(nn.Module):
+    """One LSTM layer that predicts the next character."""
+
+    def __init__(self, width: int = 96, characters: int = 65) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(characters, 32)
+        self.hidden, self.head = nn.LSTM(32, width, batch_first=True), nn.Linear(width, characters)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        """Return the logits of each next character."""
+        return cast("Tensor", self.head(self.hidden(self.embedding(tokens))[0]))
+
+
+def lenet() -> nn.Module:
+    """Return LeNet-5 with ReLU, and with strides in place of pooling, for rows of 784 pixels."""
+    convolutions = [nn.Conv2d(1, 6, 5, 2, 2), nn.ReLU(), nn.Conv2d(6, 16, 5, 2), nn.ReLU()]
+    stem = nn.Sequential(nn.Unflatten(1, (1, 28, 28)), *convolutions, nn.Flatten())
+    hidden = nn.Sequential(nn.Linear(400, 120), nn.ReLU(), nn.Linear(120, 84), nn.ReLU())
+    return nn.Sequential(OrderedDict(stem=stem, hidden=hidden, head=nn.Linear(84, 10)))
+
+
 class Gcn(nn.Module):
     """Two graph convolutions on Cora (Kipf and Welling 2017), with sparse features."""
 

@@ -108,6 +108,20 @@ def fashion(folder: str) -> Splits:
     return _select(pixels, torch.cat([images.targets, images.test_targets]), train=train, valid=valid, test=test)
 
 
+@cache
+def imagenette(folder: str) -> Splits:
+    """Return photographs of 64 x 64 pixels, standardized by channel: 640 to train, 200 to validate, 600 to test."""
+    paths = []
+    for split, count in (("train", 840), ("val", 600)):
+        available = sorted(Path(folder, "imagenette", split).glob("*/*.JPEG"))
+        paths += [available[index] for index in _permutation(len(available))[:count]]
+    pixels = np.stack([np.asarray(Image.open(path).convert("RGB").resize((64, 64))) for path in paths])
+    images = torch.tensor((pixels - pixels.mean((0, 1, 2))) / pixels.std((0, 1, 2))).float().permute(0, 3, 1, 2)
+    _, classes = np.unique([path.parent.name for path in paths], return_inverse=True)
+    train, valid, test = torch.arange(len(paths)).tensor_split([640, 840])
+    return _select(images.contiguous(), torch.tensor(classes), train=train, valid=valid, test=test)
+
+
 def noisy_function() -> Splits:
     """Return a smooth function of eight inputs, with noise that depends on the first.
 

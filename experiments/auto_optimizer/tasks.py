@@ -1,4 +1,4 @@
-"""The twelve tasks: what all sides share, each task's recipe, and where its tuning starts."""
+"""The tasks: what all sides share, each task's recipe, and where its tuning starts."""
 
 from __future__ import annotations
 
@@ -172,8 +172,6 @@ DEVELOPMENT: Final = {
         is_costly=True,
         muon_lr=6e-3,
     ),
-}
-UNSEEN: Final = {
     "vae": Task(
         title="VAE, batch 1,024",
         metric="loss",
@@ -187,7 +185,7 @@ UNSEEN: Final = {
         matrices=("encoder", "decoder.stem", "decoder.hidden"),
     ),
     "resnet18": Task(
-        title="Fine-tuning ResNet-18",
+        title="ResNet-18, CIFAR-10",
         metric="accuracy",
         model={"name": "networks:pretrained_resnet"},
         data={"name": "splits:cifar", **DATA_FOLDER, "sizes": [4000, 500, 1500], "batch_size": 32},
@@ -222,6 +220,8 @@ UNSEEN: Final = {
         muon_lr=4e-3,
         matrix_ndim=3,
     ),
+}
+UNSEEN: Final = {
     "adult": Task(
         title="Adult MLP",
         metric="accuracy",
@@ -238,6 +238,46 @@ UNSEEN: Final = {
         decays=(0.0795, 1.0),
         is_costly=True,
         muon_lr=5e-4,
+    ),
+    "lstm": Task(
+        title="Character LSTM",
+        metric="loss",
+        model={"name": "networks:CharacterLstm"},
+        data={"name": "splits:shakespeare", **DATA_FOLDER, "batch_size": 8, "validation": 0},
+        steps=800,
+        evaluations=10,
+        evaluation_batch=128,
+        start=Setting(0.02, 0.1),
+        is_costly=True,
+        muon_lr=0.02,
+    ),
+    "lenet": Task(
+        title="LeNet",
+        metric="accuracy",
+        model={"name": "networks:lenet"},
+        data={"name": "splits:fashion", **DATA_FOLDER, "batch_size": 32},
+        steps=1500,
+        evaluations=10,
+        evaluation_batch=250,
+        start=Setting(8e-3, 0.1),
+        is_costly=True,
+        muon_lr=8e-3,
+    ),
+    "imagenette": Task(
+        title="ResNet-18, Imagenette",
+        metric="accuracy",
+        model={"name": "networks:pretrained_resnet"},
+        data={"name": "splits:imagenette", **DATA_FOLDER, "batch_size": 16},
+        steps=40,
+        evaluations=2,
+        evaluation_batch=100,
+        head_factor=10,
+        start=Setting(1e-3, 0.01),
+        decays=(0.01, 1.0),
+        is_costly=True,
+        muon_lr=2e-3,
+        matrices=("*",),
+        matrix_ndim=4,
     ),
 }
 TASKS: Final = DEVELOPMENT | UNSEEN
