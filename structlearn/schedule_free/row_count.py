@@ -58,7 +58,8 @@ class RowCounter(ModelHooks):
             output = output[0]
         if not isinstance(output, Tensor) or not output.requires_grad or output.is_nested or not output.dim():
             return
-        if all(weight.grad is None for weight in _applied_matrices(layer)):  # earlier gradients were discarded
+        leaves = [weight for weight in _applied_matrices(layer) if weight.is_leaf]  # functional_call gives it others
+        if leaves and all(weight.grad is None for weight in leaves):  # earlier gradients were discarded
             del self._rows[layer]
         width = getattr(layer, "out_channels", output.shape[-1])
         if isinstance(width, int) and width > 0:
