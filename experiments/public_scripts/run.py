@@ -201,7 +201,7 @@ def main() -> None:
     parser.add_argument("--scratch", type=Path, required=True, help="for the copies, their data and their logs")
     parser.add_argument("--scripts", nargs="+", help="default: all")
     parser.add_argument("--sides", nargs="+", default=["unchanged", "edited"], choices=["unchanged", "edited"])
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3], help="1 also tries inference and resume")
+    parser.add_argument("--seeds", nargs="+", type=int, help="default: all; 1 also tries inference and resume")
     options = parser.parse_args()
     torch.set_num_threads(1)
     folders = Folders(options.checkouts.resolve(), options.data.resolve(), options.scratch.resolve(), options.results)
@@ -210,7 +210,7 @@ def main() -> None:
     rows = ResumableCsv(folders.results / "runs.csv", [*KEY, *MEASURED], KEY)
     for name in options.scripts or settings:
         script = Script(**settings[name])
-        for seed in sorted(set(options.seeds) & set(script.seeds)):
+        for seed in sorted(set(options.seeds or script.seeds) & set(script.seeds)):
             for side in options.sides:
                 if not rows.has(name, side, seed):
                     measured = Run(name, script, side, seed, folders).measure(checks=seed == 1)

@@ -73,6 +73,7 @@ gcn:
 reinforce:
   repository: pytorch/examples
   file: reinforcement_learning/reinforce.py
+  seeds: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]
   models: [policy]
   options: --seed={seed} --log-interval=1
   metric: episodes to a reward of 195
@@ -81,7 +82,6 @@ reinforce:
 reinforce_solved:
   repository: pytorch/examples
   file: reinforcement_learning/reinforce.py
-  seeds: [2]
   models: [policy]
   options: --seed={seed} --log-interval=1
   metric: episodes until solved
