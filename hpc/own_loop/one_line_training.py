@@ -24,8 +24,8 @@ from structlearn.hpc.own_loop.rank_group import FINISH, LAST_STEP, RankGroup
 from structlearn.hpc.own_loop.replica import Replica, broadcast_state, broadcast_tensors
 from structlearn.interfaces.process_group import is_distributed
 from structlearn.methods.exchange import ExchangeMethod
-from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
 from structlearn.torch_utils.example_inputs import Example
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.training.user_loop.late_parameters import held_parameters
 
 EXIT_DEADLINE_S: Final = 7 * 86400.0
@@ -86,8 +86,8 @@ class OneLineReplica(Replica):
         """
         method, optimizer = self.config.exchange, self.core.active_optimizer
         assert isinstance(method, ExchangeMethod)
-        if method.compress != "none" and self.core.replicas.size > 1 and isinstance(optimizer, ScheduleFreeAdamW):
-            return optimizer.amending_step()
+        if method.compress != "none" and self.core.replicas.size > 1 and optimizer is not None:
+            return optimizer_traits(optimizer).amending_step()
         return nullcontext()
 
     def at_pause(self, step: int, calls: set[str]) -> None:

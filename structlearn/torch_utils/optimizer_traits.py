@@ -1,5 +1,6 @@
 """What training needs to know about an optimizer, beyond torch's interface."""
 
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
 from torch import Tensor, optim
@@ -31,6 +32,10 @@ class OptimizerTraits:
     def gradient_unit(self) -> float:
         """Return what the gradients are divided by before they enter the state. This may wait for the device."""
         return 1.0
+
+    def amending_step(self) -> AbstractContextManager[None]:
+        """Return a context in which changes of the parameters count as part of the last step."""
+        return nullcontext()
 
     def inspect_weights(self) -> None:
         """Treat the current weights as the initial ones, because they were loaded or rewound."""
