@@ -60,7 +60,7 @@ def load_features(data: Path, stored: Path) -> nn.Module:
             "accuracy of the classifier:", (classifier(real.test_inputs).argmax(1) == real.test_targets).float().mean()
         )
         torch.save(features.state_dict(), stored)
-    features.load_state_dict(torch.load(stored))
+    features.load_state_dict(torch.load(stored, weights_only=True))
     return features
 
 

@@ -183,7 +183,7 @@ class Run:
                 return "fails"
             loaded = set(json.loads(record.read_text()))
         else:
-            state = load_file(saved) if saved.suffix == ".safetensors" else torch.load(saved)
+            state = load_file(saved) if saved.suffix == ".safetensors" else torch.load(saved, weights_only=True)
             loaded = {watch.checksum(tensor) for tensor in state.get("state_dict", state).values()}
         return f"{len(loaded & evaluated)} of {len(loaded)} tensors"
 
