@@ -250,7 +250,7 @@ def load_pruned(
         model: The model as it was built before pruning, or a class or function that builds it without arguments. It is
             pruned in place; for a folder that ``from_pretrained`` loads, a new model of its class is returned.
             A class of transformers needs none.
-        example: A batch. A state dict that went through safetensors or was built anew needs one if the model has sizes
+        example: A batch. A state dict that went through safetensors or was rebuilt needs one if the model has sizes
             that its weights do not show, such as a number of heads. A model of transformers needs none.
 
     Raises:

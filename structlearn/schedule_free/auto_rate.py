@@ -140,7 +140,7 @@ class AutoRate(LastGoodState, RateControl):
         self._set_rate()
 
     def follow_move(self) -> None:
-        """Allocate the state anew, beside the model's weights."""
+        """Allocate the state again, beside the model's weights."""
         state = self.state_dict()
         self._device = next(self.model.parameters()).device
         self._losses = self._losses.to(self._device)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from structlearn.structure import Cut
 
 _SAVING: Final[list[AveragedEvaluation]] = []
-"""Those that have loaded their averages for a `state_dict`. If two share parameters, the later one must end first."""
+"""The hooks that hold an average for a `state_dict`. If two share parameters, the later one must end first."""
 _COPYING: Final[list[AveragedEvaluation]] = []
 """Likewise for a copy or a pickle."""
 

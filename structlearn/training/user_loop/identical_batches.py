@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 PROJECTIONS: Final = 4
 MAX_SKETCHED: Final = 2**20
-"""Of a larger tensor, about this many evenly spread entries count."""
+"""The approximate number of evenly spread entries that are taken from a larger tensor."""
 TOLERANCE: Final = 1e-4
 """For sums whose order a GPU does not fix."""
 

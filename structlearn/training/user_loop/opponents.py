@@ -45,7 +45,7 @@ class _Player:
         self._users: set[_Player] = set()
         """The others that have stepped right after the last pass."""
         self._served: set[_Player] = set()
-        """Those that did so after an earlier pass since the last own step."""
+        """The optimizers that stepped after an earlier pass since the last own step."""
         self._rounds: Counter[_Player] = Counter()
         self._idle_steps = 0
 

@@ -143,7 +143,7 @@ class SavedState:
         if state is None and self._is_of_another_optimizer(saved, optimizer):
             self._core.warn(
                 "the state_dict that was loaded is that of another kind of optimizer, so it is ignored, and the "
-                "training begins anew from the model's weights"
+                "training begins again from the model's weights"
             )
             with override_attribute(self, "_is_optimizer_plain", value=True):
                 saved.update(optimizer.state_dict())  # torch has given this hook a shallow copy
