@@ -3,8 +3,10 @@
 mpiexec -n 2 python transports.py     prints the library, and bytes over the loopback device for each byte sent
 """
 
+import time
 from pathlib import Path
 
+ROUNDS = 20
 TRANSPORTS: dict[str, dict[str, str]] = {
     "shm": {},  # what the library takes among ranks of one machine
     # MPICH leaves its shared memory only if it is told that no rank is near. Its UCX, then the default, loses messages
@@ -29,16 +31,21 @@ def main() -> None:
     from mpi4py import MPI
 
     comm, message = MPI.COMM_WORLD, np.zeros(40_000_000, np.uint8)
-    comm.Barrier()
-    before = loopback()
-    if comm.rank == 0:
-        comm.Send(message, 1)
-    elif comm.rank == 1:
-        comm.Recv(message, 0)
-    comm.Barrier()
+    # The counter includes other processes' traffic. That can only add to it, so the quietest round counts.
+    counts = []
+    for _ in range(ROUNDS):
+        before = loopback()
+        comm.Barrier()
+        if comm.rank == 0:
+            comm.Send(message, 1)
+        elif comm.rank == 1:
+            comm.Recv(message, 0)
+        comm.Barrier()
+        counts.append(loopback() - before)
+        time.sleep(0.05)
     if comm.rank == 0:
         library = "openmpi" if "Open MPI" in MPI.Get_library_version() else "mpich"
-        print(library, (loopback() - before) / message.size, flush=True)
+        print(library, min(counts) / message.size, flush=True)
 
 
 if __name__ == "__main__":
