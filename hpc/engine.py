@@ -43,20 +43,25 @@ class Engine:
         self._keep_eval = eval_modules(components.model)
         set_train_mode(components.model, self._keep_eval)
         self._narrow_convolutions = NarrowConvolutionGuard(components.model)
-        self._compiled: ForwardFn = self._compile_model()
+        self._compiled: ForwardFn | None = None
+        """None while the model runs eagerly, and from a change of the model until training continues."""
         components.connect_training(self.reporter.log)
 
-    def _compile_model(self) -> ForwardFn:
-        if not self.components.config.compute.compile:
-            return self.components.model
-        torch.compiler.reset()  # code compiled before pruning is invalid after it
-        return torch.compile(self.components.model)
+    def _compile_if_due(self) -> None:
+        """Choose how the model runs until the next pause.
+
+        A training step must be the first compiled call, as in a resumed run. After an evaluation with another batch
+        size, torch would compile it for dynamic shapes.
+        """
+        if self.components.training.cuts.is_cut_soon or self._narrow_convolutions.is_needed:
+            self._compiled = None
+        elif self.components.config.compute.compile and self._compiled is None:
+            torch.compiler.reset()  # graphs of earlier shapes hold memory, and count towards torch's limit of eight
+            self._compiled = torch.compile(self.components.model)
 
     @property
     def _forward(self) -> ForwardFn:
-        """The function that runs the model. Compilation waits until the cuts towards a size are over."""
-        is_eager = self.components.training.cuts.is_above_size or self._narrow_convolutions.is_needed
-        return self.components.model if is_eager else self._compiled
+        return self.components.model if self._compiled is None else self._compiled
 
     def _guard_narrow_convolutions(self) -> None:
         compute, guard = self.components.config.compute, self._narrow_convolutions
@@ -73,7 +78,7 @@ class Engine:
     def replace_components(self, components: Components) -> None:
         """Continue with new components that hold the same model, built for fewer ranks."""
         self.components = self.reporter.components = components
-        self._compiled = self._compile_model()  # the model may have been pruned, now or when the loss was noticed
+        self._compiled = None  # the model may have been pruned, now or when the loss was noticed
         self._timer.enter("")
         self.state.progress.seconds = self.reporter.seconds()
 
@@ -133,6 +138,7 @@ class Engine:
             if self.prepare_to_train():
                 self.reporter.show_level()
             self._guard_narrow_convolutions()
+            self._compile_if_due()
             callbacks.before_epoch(progress.epoch + 1, self.state.local_steps)
             exchange.pause_schedule.next_cut = self.components.training.next_pause
             exchange.resume(progress.epoch, self.state.local_steps)
@@ -182,7 +188,7 @@ class Engine:
             self._after_cut()
 
     def _after_cut(self) -> None:
-        self._compiled = self._compile_model()
+        self._compiled = None
         self.state.recurrent_state.reset()  # it has pruned cells; an asynchronous rank may be in mid-text
 
     def prepare_to_train(self) -> bool:
@@ -192,7 +198,7 @@ class Engine:
         if begins:
             self.reporter.pruning.record_level(state.record)  # first: the state reads its level from the record
             state.start_level(components)
-            self._compiled = self._compile_model()
+            self._compiled = None
         state.schedule_swa(components)
         return begins
 
@@ -310,7 +316,7 @@ class Engine:
         self.reporter.pruning.record(state.record)
         if decision := components.callbacks.decision():
             training.follow(decision)
-            self._compiled = self._compile_model()
+            self._compiled = None
         self.reporter.record_exchange()
         self.reporter.record_measured()
         state.record["profile"].append(**self._timer.take())
@@ -372,9 +378,11 @@ class Engine:
         batches = components.loader.evaluation_batches(
             part, whole=whole, batch_size=components.config.evaluation.batch_size
         )
+        # The few evaluations between two cuts do not pay for graphs of their own.
+        forward = components.model if components.training.cuts.is_above_size else self._forward
         if alone:
-            return evaluate_model(self._forward, batches, components.task, SingleProcess(), part)
-        return evaluate_model(self._forward, batches, components.task, components.comm, part, components.metrics)
+            return evaluate_model(forward, batches, components.task, SingleProcess(), part)
+        return evaluate_model(forward, batches, components.task, components.comm, part, components.metrics)
 
     def _evaluate_each_rank(self) -> None:
         """Evaluate each rank's own final model, in addition to the consensus model."""

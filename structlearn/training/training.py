@@ -146,7 +146,6 @@ class Training(TrainingCore):
             self._manage_own_optimizer(optimizer, "all")
         self._optimizer_hooks.is_step_empty = self._loop.lacks_gradients
         Handover(self._loop, optimizer, self.finish)  # its hook on the optimizer keeps it alive
-        self._loop.watch_compiled_calls()
 
     def begin(
         self,
@@ -192,21 +191,18 @@ class Training(TrainingCore):
             model = run.wrap(torch.compile)
             model = run.wrap(lambda model: torch.compile(DistributedDataParallel(model)))
 
-        On the way to a size, cuts are only a few steps apart, so a compiled model runs eagerly until it has that size.
-
         A plain DistributedDataParallel wrapper follows cuts too, unless it has its own process group or a communication
-        hook. A plain ``torch.compile(run.model)`` compiles again after each cut, because a cut clears torch's compiler
-        caches. A compiled function of your own is compiled again up to torch's limit of eight times.
+        hook. So does a plain ``torch.compile(run.model)``.
+
+        On the way to a size, each cut clears torch's compiler caches. A compiled model runs eagerly between cuts that
+        are fewer than 500 steps apart. ``model.compile()`` and compiled functions compile again after every cut.
 
         Args:
             wrapper: A class or function that takes the model and returns a module.
             *arguments: Its arguments after the model.
             **options: Its arguments by name.
         """
-        return self.wrappers.add(
-            partial(wrapper, self.model, *arguments, **options),
-            lambda: self.pruner is not None and self.pruner.phase == "pruning" and self.cuts.final_fraction is not None,
-        )
+        return self.wrappers.add(partial(wrapper, self.model, *arguments, **options), lambda: self.cuts.is_cut_soon)
 
     def add_copy(self, other: nn.Module) -> None:
         """Register a copy of :attr:`model`, such as torch's AveragedModel, to be pruned whenever the model is.

@@ -55,7 +55,8 @@ class Compute:
     channels_last: Flag = False
     """Use the channels-last memory format for images and convolutions."""
     compile: Flag = False
-    """Compile the model with torch.compile. A model that is pruned to a size is compiled once it has that size."""
+    """Compile the model with torch.compile. On the way to a size, it runs eagerly between cuts that are fewer than 500
+    steps apart, as those of `budget` are in a run of under 30,000 steps."""
     deterministic: Flag = False
     """Use deterministic algorithms only (CPU runs are deterministic without it)."""
     threads: Count | None = None

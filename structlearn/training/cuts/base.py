@@ -58,8 +58,13 @@ class Cuts:
 
     @property
     def is_above_size(self) -> bool:
-        """Whether the model is on its way to a size, so that cuts follow each other closely."""
+        """Whether the model is on its way to a size."""
         return False
+
+    @property
+    def is_cut_soon(self) -> bool:
+        """Whether the model keeps its present shape for too few steps to be compiled. The same on all ranks."""
+        return self.is_above_size
 
     @property
     def needs_inputs(self) -> bool:

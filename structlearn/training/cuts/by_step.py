@@ -23,6 +23,11 @@ if TYPE_CHECKING:
     from structlearn.training.training_inputs import TrainingInputs
 
 MAX_SHOWN_WIDTHS: Final = 12
+MIN_COMPILED_STEPS: Final = 500
+"""The shortest stretch between two cuts that is compiled: half a minute of compiling pays if it saves 60 ms a step.
+
+Rejected: timing both. Ranks would disagree, and a resumed run would round differently.
+"""
 
 
 class AwaitedCuts(Cuts):
@@ -91,6 +96,12 @@ class StepCuts(Cuts):
     def is_above_size(self) -> bool:
         """Whether the model has not reached the size of the current level."""
         return self.pruner.progress.reached < self.levels
+
+    @property
+    def is_cut_soon(self) -> bool:
+        """Whether the stretch from the last cut to the next one is short."""
+        next_cut = self.next_pause
+        return next_cut is not None and next_cut - self.pruner.progress.last_cut < MIN_COMPILED_STEPS
 
     @property
     def needs_inputs(self) -> bool:

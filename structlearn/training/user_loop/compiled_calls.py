@@ -11,18 +11,20 @@ from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
 from structlearn.training.wrappers import compiled_wrappers, unwrap_model, watch_compiling
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from torch import nn
 
     from structlearn.training.core import TrainingCore
-    from structlearn.training.user_loop.averaged_evaluation import AveragedEvaluation
+    from structlearn.training.user_loop.recent_inputs import InputRecorder
 
 
 class CompiledCalls(ModelHooks):
     """Runs the model eagerly while cuts follow each other closely, and records its inputs without a graph break."""
 
-    def __init__(self, core: TrainingCore, evaluation: AveragedEvaluation | None) -> None:
+    def __init__(self, core: TrainingCore, recorders: Callable[[], list[InputRecorder]]) -> None:
         super().__init__(core.model)
-        self._core, self._evaluation = core, evaluation
+        self._core, self._recorders = core, recorders
         watch_compiling(self)
 
     def _register(self) -> list[Handle]:
@@ -41,10 +43,13 @@ class CompiledCalls(ModelHooks):
 
         def before_call(_wrapper: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
             contexts.close()  # after a KeyboardInterrupt, torch does not call the forward hook
-            if self._core.cuts.is_above_size:
+            cuts = self._core.cuts
+            # A module of the script's around the model hides the model's inputs, and recording them breaks its graph.
+            if cuts.is_cut_soon or (part is None and cuts.is_above_size and cuts.needs_inputs):
                 contexts.enter_context(torch.compiler.set_stance("force_eager"))
-            elif part is not None and self._evaluation is not None:
-                contexts.enter_context(self._evaluation.inputs.seen_from_outside(part, args, kwargs))
+            elif part is not None:
+                for recorder in self._recorders():
+                    contexts.enter_context(recorder.seen_from_outside(part, args, kwargs))
 
         return [
             wrapper.register_forward_pre_hook(EagerHook(before_call, _is_eager), with_kwargs=True),

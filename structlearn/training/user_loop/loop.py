@@ -82,7 +82,7 @@ class UserLoop:
         self.takes_turns = False
         """Whether the optimizer has been used again after another one had taken over its parameters."""
         self.first_batch = FirstBatch(core, self.pruned, self.copyable, self._after_pruner)
-        self._compiled_calls: CompiledCalls | None = None
+        self._compiled_calls = CompiledCalls(core, self._recorders)
         self._plain_copies = PlainCopies(self.model)
         self._prepared_weights: Fingerprint = {}
         """The fingerprint of the weights for which masks and teacher were chosen."""
@@ -127,11 +127,12 @@ class UserLoop:
         core.rate_control.watch_first_step()
         if self._compares_batches:
             self._sketcher.attach()
+        if self.sizes is not None or not core.setting.has_run:
+            self._compiled_calls.attach()
 
-    def watch_compiled_calls(self) -> None:
-        """Register hooks on the script's own torch.compile wrappers, now and later."""
-        self._compiled_calls = CompiledCalls(self.core, self.evaluation)
-        self._compiled_calls.attach()
+    def _recorders(self) -> list[InputRecorder]:
+        possible = [self.recorder, None if self.evaluation is None else self.evaluation.inputs]
+        return [recorder for recorder in possible if recorder is not None]
 
     def _after_pruner(self) -> None:
         self.sizes = SizeModels(self.core)
@@ -336,6 +337,8 @@ class UserLoop:
             with self.training_weights():
                 self.core.prune_after_step(step)
             self.record_inputs()
+            # Even without a cut, the model has new hooks. And a compiled function of the script's is no known wrapper.
+            torch.compiler.reset()
 
     # --- loads -----------------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 import importlib
 import math
 import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.export_model import load_exportable
 from structlearn.methods.method import Setting
+from structlearn.training.cuts import by_step
 
 SHARE = 0.3
 UNCUT = 64 * 32 + 32 + 32 * 24 + 24 + 24 * 10 + 10
@@ -256,6 +258,27 @@ def test_the_model_is_compiled_only_at_its_final_size(runs, tmp_path, monkeypatc
     monkeypatch.setattr(torch.compiler, "reset", lambda: None)
     run = runs.BudgetRun(tmp_path, epochs=1, compute={"compile": True, "threads": 1}).train()
     assert sizes == {runs.count_parameters(run.answer)}
+
+
+def test_long_stretches_between_cuts_are_compiled_also_after_a_resume(runs, tmp_path, monkeypatch):
+    graphs = []
+
+    def backend(graph, inputs):
+        if not torch.is_grad_enabled():
+            return graph
+        assert not any(isinstance(value, torch.SymInt) for value in inputs)
+        return lambda *arguments: graphs.append(graph) or graph(*arguments)
+
+    monkeypatch.setattr(by_step, "MIN_COMPILED_STEPS", 4)
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
+    # The cuts follow the steps 2, 7 and 12, which ends the first epoch.
+    sections = {"data": {"train_size": 192}, "pruning": {"until_step": 12}, "compute": {"compile": True, "threads": 1}}
+    whole = runs.BudgetRun(tmp_path / "whole", **sections).train()
+    assert (len(graphs), len(set(graphs))) == (22, 3)
+    graphs.clear()
+    runs.BudgetRun(tmp_path / "resumed", **sections).train(stop_after=6)
+    runs.BudgetRun(tmp_path / "resumed", **sections).train().assert_same_bits(whole)
+    assert len(graphs) == 22
 
 
 @pytest.mark.parametrize("compiles", [False, True])

@@ -9,9 +9,11 @@ import torch
 from budget_loops import prepared, problem, train
 from torch import nn
 
+import structlearn
 from structlearn import methods as m
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
+from structlearn.training.cuts import by_step
 
 PROGRAM = """
 import sys
@@ -111,7 +113,7 @@ def test_two_ranks_equal_one_across_cuts_and_a_stale_wrapper_is_an_error(tmp_pat
 
 @pytest.mark.parametrize("way", ["wrap", "torch.compile", "in place"])
 def test_a_compiled_model_is_compiled_for_its_last_shape_and_trains_the_same(way):
-    """With `wrap` only for that one. Otherwise for each, of which torch allows only a few."""
+    """A wrapper only for that one. In place for each, of which torch allows only a few."""
     task, shapes = problem(), []
 
     class Model(nn.Sequential):  # torch does not compile its own modules in place
@@ -132,10 +134,41 @@ def test_a_compiled_model_is_compiled_for_its_last_shape_and_trains_the_same(way
         model = run.wrap(torch.compile, **options) if way == "wrap" else torch.compile(run.model, **options)
     with torch._dynamo.config.patch(cache_size_limit=1):
         train(run, optimizer, task, model=model)
-    assert len(shapes) == (1 if way == "wrap" else 1 + run.structure.version)
+    assert len(shapes) == (1 + run.structure.version if way == "in place" else 1)
     assert run.model[2].weight.shape in shapes[-1]
     train(eager, eager.optimizer(), task)
     torch.testing.assert_close(run.export_model().state_dict(), eager.export_model().state_dict())
+
+
+@pytest.mark.parametrize("way", ["wrap", "prepare", "one line", "function"])
+def test_long_stretches_between_cuts_run_compiled_in_one_graph_each(way, monkeypatch):
+    """The LayerNorm makes the training record its inputs. The layer is so narrow that some cuts remove nothing."""
+    monkeypatch.setattr(by_step, "MIN_COMPILED_STEPS", 4)
+    model = nn.Sequential(nn.Linear(8, 16), nn.LayerNorm(16), nn.Linear(16, 3))
+    inputs, budget, graphs = torch.randn(4, 8), m.budget(flops=0.5, until_step=20), []
+
+    def backend(graph, _inputs):
+        return lambda *arguments: graphs.append(graph) or graph(*arguments)
+
+    torch.compiler.reset()
+    if way == "one line":
+        optimizer = structlearn.optimizer(model, budget, steps=24)
+    else:
+        run = structlearn.prepare(model, budget, example=inputs, steps=24, inplace=True)
+        optimizer = run.optimizer()
+    if way == "wrap":
+        compiled = run.wrap(torch.compile, backend=backend, fullgraph=True)
+    elif way == "function":
+        compiled = torch.compile(lambda x: model(x), backend=backend)  # noqa: PLW0108
+    else:
+        compiled = torch.compile(model, backend=backend, fullgraph=True)
+    with torch._dynamo.config.patch(cache_size_limit=1):
+        for _ in range(24):
+            compiled(inputs).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    assert len(graphs) == (23 if way == "one line" else 24)  # its first step gives the example
+    assert len(set(graphs)) == 6
 
 
 @pytest.mark.parametrize("form", ["plain", "channels_last", "compiled"])
