@@ -233,9 +233,8 @@ def narrow_model(model: nn.Module, inputs: Any, widths: Mapping[str, int]) -> No
 
 
 def apply_saved_plan(structure: Structure, plan: Plan) -> None:
-    """Prune a new model as a training did. That may have fixed some sets of a block, which its plan does not name."""
-    removed = [name for name, block in structure.blocks.items() if any(plan.keep.get(one) == () for one in block.sets)]
-    structure.apply(Plan({**plan.keep, **structure.without_blocks(removed).keep}))
+    """Prune a new model as a training did."""
+    structure.apply(structure.with_whole_blocks(plan))
 
 
 def init_weights(config: Config, network: nn.Module, dataset: DataSet, loader: BatchLoader, comm: Communicator) -> None:

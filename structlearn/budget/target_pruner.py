@@ -229,7 +229,8 @@ class TargetPruner(StepPruner):
         if reached:
             plan, remaining = self.limit.plan(importance, limit), min(1.0, excess)
         else:
-            if self.reading is not None:
+            # The reading of an earlier release may have fewer sets.
+            if self.reading is not None and len(self.reading.totals) == len(reading.totals):
                 strength *= strength_factor(self.reading, reading, self.schedule)
             strength = min(strength, self._highest_strength(statistics))
             multiples = self.limit.shapes.multiples(self._multiple)

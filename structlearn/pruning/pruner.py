@@ -16,6 +16,7 @@ from structlearn.pruning.phase_schedule import Phase, PhaseSchedule
 from structlearn.pruning.rescale_after_cut import rescale_cut_layers, scaled_layers
 from structlearn.scala.scaled_layers import check_optimizer_state
 from structlearn.structure import Plan
+from structlearn.structure.channel_tracing import OUTPUT_REASON
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -45,10 +46,11 @@ class Judgement(NamedTuple):
 
 def check_has_units(structure: Structure) -> None:
     """Raise ValueError if a model has no prunable unit."""
-    if not structure.sets:
-        raise ValueError(
-            "this network has no unit that can be cut (structure.fixed says why); give one with a hidden layer"
-        )
+    if structure.sets:
+        return
+    hidden = [f"{name}: {reason}" for name, reason in structure.reasons.items() if reason.text != OUTPUT_REASON]
+    why = "; ".join(hidden[:3]) or "All its layers make its outputs; give one with a hidden layer"
+    raise ValueError(f"this network has no unit that can be cut. {why}")
 
 
 class BasePruner(StepHook, ABC):

@@ -7,7 +7,7 @@ storing the plan and tracing again, which needs an example and depends on how a 
 from __future__ import annotations
 
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
@@ -16,6 +16,7 @@ from torch.nn.modules.conv import _ConvNd
 
 from structlearn.rebuild.block_deletion import CONTAINERS, delete_other_entries, entries_of, only_entries
 from structlearn.structure.layer_sizes import set_sizes
+from structlearn.structure.recurrent_state.state_hook import StateArgument, set_state_arguments, state_arguments
 from structlearn.structure.residual_blocks import Skip, is_removed
 from structlearn.structure.size_attributes import AttributePlace, integer_attributes, unshare_holders
 from structlearn.structure.surgery import replace_data
@@ -44,6 +45,9 @@ class PrunedShape:
     """The containers from which blocks were deleted, each with the keys that the remaining entries had."""
     tied: dict[str, str]
     """Further names of tensors, each with the first one."""
+    states: list[tuple[str, int | None, str, int, list[list[int]]]] = field(default_factory=list)
+    """The recurrent states that were cut: module, position and name of the argument, number of the tensor in it, and
+    the units at first and after each cut."""
 
 
 def all_tensors(model: nn.Module) -> dict[str, Tensor]:
@@ -82,6 +86,7 @@ def describe_shape(model: nn.Module) -> PrunedShape:
             shape.skipped[name] = skip.outputs
         if sizes.entries is not None:
             shape.entries[name] = sizes.entries
+        shape.states.extend((name, *astuple(state)) for state in state_arguments(module))
     return shape
 
 
@@ -125,6 +130,8 @@ def restore_pruned(model: nn.Module, shape: PrunedShape, state: Mapping[str, Any
     for place, value in places.items():
         place.write(model, value)
     resize_attention(model)
+    for entry in shape.states:
+        set_state_arguments(modules[entry[0]], [StateArgument(*entry[1:])])
     if extra := {name: state[name] for name in state.keys() - all_tensors(model).keys()}:
         model.load_state_dict(extra, strict=False)
 
@@ -141,6 +148,8 @@ def restore_uncut(model: nn.Module) -> None:
         set_sizes(module, depthwise=isinstance(module, _ConvNd) and 1 < module.groups == module.in_channels)
     for name, path, first, _ in reversed(shape.attributes):
         AttributePlace(name, tuple(path)).write(model, first)
+    for module in model.modules():
+        set_state_arguments(module, [replace(state, units=state.units[:1]) for state in state_arguments(module)])
     resize_attention(model)
 
 
@@ -181,6 +190,9 @@ def _check_modules(model: nn.Module, shape: PrunedShape) -> None:
     for name, outputs in shape.skipped.items():
         if name not in modules or not 0 <= outputs <= MAX_BLOCK_OUTPUTS:
             raise ValueError(f"it has no block {name} with {outputs} outputs")
+    for name, *_, units in shape.states:
+        if name not in modules or not units:
+            raise ValueError(f"it has no layer {name} with a state")
     for name in shape.groups:
         if not isinstance(modules.get(name), _ConvNd):
             raise ValueError(f"it has no convolution {name}")  # noqa: TRY004

@@ -16,6 +16,7 @@ from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_positive
 from structlearn.regularizers.distillation_loss import TASKS, DistillationLoss
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
+from structlearn.structure.recurrent_state.state_hook import with_uncut_states
 from structlearn.torch_utils.example_inputs import (
     LABEL_KEYS,
     call_on_copy,
@@ -259,7 +260,7 @@ class _LastCall:
     def before(self, model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Keep copies of the arguments: the student may change them in place."""
         if model.training:
-            args, kwargs = _cloned((args, kwargs))
+            args, kwargs = _cloned(with_uncut_states(model, args, kwargs))
             self._call, self._prediction = _Call(args, kwargs, None), None
 
     def after(self, model: nn.Module, _args: Any, output: Any) -> None:

@@ -40,6 +40,8 @@ from structlearn.structure.operator_rules.pointwise_ops import pointwise_rule, s
 from structlearn.structure.operator_rules.rule_lookup import rule_of
 from structlearn.structure.operator_rules.rule_registry import INDIRECT_OPERATORS
 from structlearn.structure.operator_rules.shape_ops import resolve_products
+from structlearn.structure.reasons import Reason, running_line
+from structlearn.structure.recurrent_state.state_tracing import StateLabels, TracedState
 from structlearn.torch_utils.attention import use_prunable_attention
 from structlearn.torch_utils.example_inputs import (
     Example,
@@ -77,14 +79,17 @@ class TraceResult:
         needs_training: Whether some parameters or buffers are unused in evaluation mode.
         reached: The parameters and buffers that an operator has got, in either mode.
         unreached: The others, if they have floating-point entries that could belong to units.
+        lines: For each of the reached tensors, the file and the line of the model's code that first uses it.
+        states: The recurrent states among the arguments.
+        state_outputs: The numbers of the outputs that are their next values.
     """
 
     labels: dict[str, dict[int, Labels]] = field(default_factory=dict)
     roles: Mapping[tuple[str, int], Role] = field(default_factory=dict)
     same: LabelUnionFind = field(default_factory=LabelUnionFind)
-    why: list[str] = field(default_factory=list)
+    why: list[Reason] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)
-    positional: list[Labels] = field(default_factory=list)
+    positional: list[tuple[Labels, Reason]] = field(default_factory=list)
     calls: list[ModuleCall] = field(default_factory=list)
     norms: dict[str, int] = field(default_factory=dict)
     residual: dict[str, int] = field(default_factory=dict)
@@ -93,8 +98,11 @@ class TraceResult:
     needs_training: bool = False
     reached: list[str] = field(default_factory=list)
     unreached: list[str] = field(default_factory=list)
+    lines: dict[str, tuple[str, int]] = field(default_factory=dict)
+    states: list[TracedState] = field(default_factory=list)
+    state_outputs: list[int] = field(default_factory=list)
 
-    def fix(self, labels: Labels, why: str) -> None:
+    def fix(self, labels: Labels, why: Reason) -> None:
         """Fix labels after the pass, so that they are never pruned."""
         if why not in self.why:
             self.why.append(why)
@@ -110,6 +118,8 @@ class LabelingMode(TorchDispatchMode):
         self.flow = DataFlow()
         self.made: list[Tensor] = []
         """The results of the operators, for a recorder to take."""
+        self.lines: dict[int, tuple[str, int]] = {}
+        """By a tensor's id, the line of the model's code that has made it, or else first used it."""
         self._results = OperatorRunner()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -121,6 +131,7 @@ class LabelingMode(TorchDispatchMode):
         tracker, name, results = self.tracker, str(func.overloadpacket), find_tensors(output)
         if not results:
             return output
+        tracker.line = running_line()
         changed = args[0] if args and isinstance(args[0], Tensor) and results[0] is args[0] else None
         if changed is not None and name != "aten.index_put_":  # its axes do not align as in broadcasting
             track_inplace_write(tracker, name, changed, find_tensors(args[1:], kwargs))
@@ -137,6 +148,8 @@ class LabelingMode(TorchDispatchMode):
             tracker.put(result, axes)
             follow_summaries(tracker, summaries, result, is_pointwise=is_pointwise)
         self.made += results
+        for tensor in (*tensors, *results):
+            self.lines.setdefault(id(tensor), tracker.line)
         self.flow.operator(name, tensors, results, keeps_places=is_pointwise or "norm" in name or "view" in name)
         return output
 
@@ -146,7 +159,7 @@ class _CallRecorder:
 
     def __init__(self, mode: LabelingMode, traced: TraceResult) -> None:
         self._tracker, self._flow, self._traced = mode.tracker, mode.flow, traced
-        self._made = mode.made
+        self._made, self._lines = mode.made, mode.lines
         self._running: list[ModuleCall] = []
         self._normalized: dict[str, Labels | None] = {}
 
@@ -173,9 +186,9 @@ class _CallRecorder:
     def _collect(self) -> None:
         tracker = self._tracker
         for call in self._running[-1:]:
-            call.splits += [
-                list(zip(each.shape, tracker.get(each).labels, strict=True)) for each in tracker.split_results
-            ]
+            for tensor in tracker.split_results:
+                shape = list(zip(tensor.shape, tracker.get(tensor).labels, strict=True))
+                call.splits.append((shape, self._lines[id(tensor)]))
             for each, axis in tracker.normalized:
                 self._traced.norms[call.name] = axis % each.dim() - each.dim()
                 self._normalized[call.name] = tracker.get(each).labels[axis]
@@ -228,22 +241,25 @@ def _trace_model(model: nn.Module, arguments: tuple[Any, ...]) -> TraceResult:
     for each in find_tensors(*arguments):
         tracker.put(each, TensorAxes([None] * each.dim(), data=True))
     mode = LabelingMode(tracker)
+    # A `forward` on the instance may stand for a script that calls the parts itself, and passes states between them.
+    states = StateLabels(tracker, model, () if "forward" in vars(model) else arguments)
     recorder = _CallRecorder(mode, traced)
     hooks = watch_modules(model, recorder.enter, recorder.leave)
-    traced.outputs = _run_traced_forward(mode, model, arguments)
+    traced.outputs, traced.state_outputs = _run_traced_forward(mode, model, arguments, states)
     traced.residual = mode.flow.residual_modules(model)
     for hook in hooks:
         hook.remove()
-    flows = [mode.flow]
+    lines = mode.lines
     if not all(_used_axes(tracker, found).values()):
         traced.needs_training = True
         model.train()  # all modules: the user may train those in evaluation mode later
         mode = LabelingMode(tracker)
-        _run_traced_forward(mode, model, arguments)
-        flows.append(mode.flow)
+        _run_traced_forward(mode, model, arguments, states)
+        lines = mode.lines | lines
     companions = _companion_tensors(model)
     for name, tensor in tensors.items():
-        if any(flow.was_used(tensor) for flow in flows):
+        if id(tensor) in lines:
+            traced.lines[name] = lines[id(tensor)]
             traced.reached.append(name)
         elif name not in companions and tensor.numel() > 1 and (tensor.is_floating_point() or tensor.is_complex()):
             traced.unreached.append(name)
@@ -251,6 +267,7 @@ def _trace_model(model: nn.Module, arguments: tuple[Any, ...]) -> TraceResult:
     for (name, axis), is_used in _used_axes(tracker, found).items():
         if is_used and (axis_labels := found[name].labels[axis]) is not None:
             traced.labels.setdefault(name, {})[axis] = axis_labels
+    traced.states = states.states(traced.labels)
     return traced
 
 
@@ -287,7 +304,10 @@ def output_tensors(output: Any) -> list[Tensor]:
     return find_tensors([each for each in parts if not type(each).__name__.endswith("Cache")])
 
 
-def _run_traced_forward(mode: LabelingMode, model: nn.Module, arguments: tuple[Any, ...]) -> list[torch.Size]:
+def _run_traced_forward(
+    mode: LabelingMode, model: nn.Module, arguments: tuple[Any, ...], states: StateLabels
+) -> tuple[list[torch.Size], list[int]]:
+    """Run the model and fix its outputs. Return their shapes, and the numbers of those that are states."""
     with torch.no_grad(), mode:
         output = call_with_arguments(model, arguments)
     outputs = output_tensors(output)
@@ -296,11 +316,15 @@ def _run_traced_forward(mode: LabelingMode, model: nn.Module, arguments: tuple[A
     mode.flow.use(outputs)
     if isinstance(output, Mapping):  # a cache of tuples, as in transformers 4, needs an entry from every block
         mode.flow.use(output_tensors(output.get("past_key_values")))
-    for axes in map(mode.tracker.get, outputs):
-        mode.tracker.tie(axes.labels, OUTPUT_REASON)
+    mode.tracker.line = ("", 0)
+    next_states = states.match(outputs)
+    for number, tensor in enumerate(outputs):
+        axes = mode.tracker.get(tensor)
+        line = mode.lines.setdefault(id(tensor), ("", 0))  # a parameter that is only returned is reached, too
+        mode.tracker.tie(axes.labels[:-1] if number in next_states else axes.labels, Reason(OUTPUT_REASON, *line))
         for summary in axes.summaries:
             mode.tracker.tie([summary.labels], summary.why)
-    return [each.shape for each in outputs]
+    return [each.shape for each in outputs], next_states
 
 
 def _unite_hidden_couplings(tracker: LabelTracker, model: nn.Module, found: dict[str, TensorAxes]) -> None:

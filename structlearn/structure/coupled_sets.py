@@ -5,6 +5,7 @@ A :class:`Layout` has the sets that follow from a traced pass, with what is know
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -13,6 +14,7 @@ import torch
 from torch import Tensor
 
 from structlearn.structure.label_tracker import FIRST_FREE_LABEL, Labels
+from structlearn.structure.reasons import Reason
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -22,7 +24,12 @@ if TYPE_CHECKING:
     from structlearn.structure.label_tracker import Role, Trait
 
 
-_KIND_OF_TRAIT: Final[dict[Trait, UnitKind]] = {"attention": "heads", "normalized": "width", "norm_groups": "width"}
+_KIND_OF_TRAIT: Final[dict[Trait, UnitKind]] = {
+    "attention": "heads",
+    "normalized": "width",
+    "norm_groups": "width",
+    "extended": "width",
+}
 
 
 @dataclass
@@ -124,10 +131,14 @@ def resolve_coupled_sets(traced: TraceResult) -> tuple[list[Axis], dict[str, ran
         for key, kind in zip(keys, kinds, strict=True)
         if free[kind]
     ]
-    return axes, _name_sets(axes, members[ranked])
+    extended = np.zeros(len(traced.same), bool)
+    for note in traced.notes:
+        if note.trait == "extended":
+            extended[traced.same.find(note.labels)] = True
+    return axes, _name_sets(axes, members[ranked], extended[found[ranked]].tolist())
 
 
-def _name_sets(axes: list[Axis], members: Labels) -> dict[str, range]:
+def _name_sets(axes: list[Axis], members: Labels, is_extended: list[bool]) -> dict[str, range]:
     """Return the unit range of each set, named after the first layer that produces one of its units."""
     starts = np.flatnonzero(np.diff(members, prepend=-1)) if len(members) else np.array([], np.int64)
     ends = [*starts[1:], len(members)][: len(starts)]
@@ -138,11 +149,13 @@ def _name_sets(axes: list[Axis], members: Labels) -> dict[str, range]:
             held[id(each.units)] = _sets_on_axis(each.units, starts)
         for set_index in held[id(each.units)]:
             producer[set_index] = producer[set_index] or each.tensor.rpartition(".")[0] or each.tensor
-    found: dict[str, range] = {}
-    for name, start, end in zip(producer, starts, ends, strict=True):
-        count = sum(other.partition("/")[0] == name for other in found)
-        found[f"{name}/{count}" if count else name] = range(int(start), int(end))
-    return found
+    # Extended sets are numbered last, so that the others keep the names that they have in stored plans.
+    names, counts = list(producer), Counter[str]()
+    for index in sorted(range(len(starts)), key=lambda index: is_extended[starts[index]]):
+        if counts[producer[index]]:
+            names[index] += f"/{counts[producer[index]]}"
+        counts[producer[index]] += 1
+    return {name: range(int(start), int(end)) for name, start, end in zip(names, starts, ends, strict=True)}
 
 
 def build_coupled_sets(axes: list[Axis], sets: dict[str, range], device: torch.device) -> dict[str, Coupled]:
@@ -212,7 +225,7 @@ class Layout:
                 name = self._names[number]
                 self.tensors[name].add(axis.tensor)
                 self.entries[name].add(int(counts[number]) // len(self.sets[name]))
-        self.traits: dict[str, dict[Trait, str]] = {name: {} for name in self.sets}
+        self.traits: dict[str, dict[Trait, Reason]] = {name: {} for name in self.sets}
         for note in traced.notes:
             for name in self.sets_of(note.labels):
                 self.traits[name].setdefault(note.trait, note.why)
@@ -232,23 +245,29 @@ class Layout:
         """Return a label for each unit of a set."""
         return self._label_of_unit[self.sets[name].start : self.sets[name].stop]
 
+    def positional_reasons(self) -> dict[str, Reason]:
+        """Return the sets that meet values which depend on their positions, each with the first such place."""
+        return {name: why for labels, why in reversed(self.traced.positional) for name in self.sets_of(labels)}
+
     def only(self, kinds: Collection[UnitKind]) -> Layout:
         """Fix the sets of other kinds, and those with traits that cannot be pruned after all. Return what is left.
 
         With "channels" alone, no set with any trait is left, as in the runs that began with an earlier release.
         """
-        positional = {name for labels in self.traced.positional for name in self.sets_of(labels)}
+        positional = self.positional_reasons()
         made = {name for each in self.axes if each.role != "in" for name in self._sets_with(each.units)}
         reasons, is_plain = {}, set(kinds) == {"channels"}
         for name, traits in self.traits.items():
             if traits and name in positional:
-                reasons[name] = "they meet values that depend on their position"
+                reasons[name] = positional[name]
             elif "sliced" in traits and "attention" not in traits:
                 reasons[name] = traits["sliced"]
             elif traits and name not in made:  # copies of the input
-                reasons[name] = "it meets an axis of the input"
+                reasons[name] = Reason("it meets an axis of the input")
+            elif "extended" in traits and "width" not in kinds:
+                reasons[name] = traits["extended"]
             elif not kinds_of(traits) <= set(kinds) or (traits and (is_plain or len(self.sets[name]) == 1)):
-                reasons[name] = next(iter(traits.values()), "they are channels, which units does not name")
+                reasons[name] = next(iter(traits.values()), Reason("they are channels, which units does not name"))
         for name, why in reasons.items():
             self.traced.fix(self.labels_of(name), why)
         return Layout(self.traced) if reasons else self

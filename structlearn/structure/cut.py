@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from structlearn.structure.coupled_sets import Axis
     from structlearn.structure.label_tracker import Labels
     from structlearn.structure.plan import Plan
+    from structlearn.structure.recurrent_state.state_tracing import TracedState
     from structlearn.structure.residual_blocks import Block
     from structlearn.structure.size_attributes import SizeAttribute
 
@@ -28,6 +29,7 @@ class Cut:
         sets: The unit range of each set, before the cut.
         parameters: The model's parameters by name.
         attributes: The integer attributes of modules that follow the width of a set.
+        states: The recurrent states among the arguments of modules.
         blocks: The blocks that are removed, by name.
         emptied: The parameters and buffers of these blocks, by name.
     """
@@ -41,10 +43,12 @@ class Cut:
         parameters: Mapping[str, nn.Parameter],
         *,
         attributes: Iterable[SizeAttribute] = (),
+        states: Iterable[TracedState] = (),
         blocks: Mapping[str, Block] | None = None,
         emptied: Mapping[str, Tensor] | None = None,
     ) -> None:
         self.plan, self.version, self.blocks = plan, version, blocks or {}
+        self.states = list(states)
         self.attributes = {
             each: each.per_unit * len(plan.keep[each.follows]) for each in attributes if each.follows in plan.keep
         }

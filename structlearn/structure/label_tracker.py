@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 import numpy as np
 from torch import Tensor
 
+from structlearn.structure.reasons import Reason
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -21,19 +23,21 @@ if TYPE_CHECKING:
 Labels = np.ndarray[Any, np.dtype[np.int64]]
 """One number for each entry of an axis."""
 
-FIRST_FREE_LABEL: Final = 256
+FIRST_FREE_LABEL: Final = 4096
 """Labels below this value mark entries that are never pruned, with one label for each reason. Any label united with one
 of them is never pruned either.
 """
 Role = Literal["out", "in", "along"]
 _ROLE_PRIORITY: Final = {"along": 0, "out": 1, "in": 2}
-Trait = Literal["attention", "normalized", "norm_groups", "grouped", "sliced", "indirect"]
+Trait = Literal["attention", "normalized", "norm_groups", "grouped", "sliced", "indirect", "extended"]
 """What sets units apart from plain channels.
 
 "attention": they are attention heads. "normalized": a normalization takes statistics across them. "norm_groups": each
 is a whole group of a GroupNorm. "grouped": each is several channels that a reshape puts together. "sliced": their axis
 is taken apart by index, which only heads survive. "indirect": they pass an operator that convolutional and recurrent
-networks do without.
+networks do without. "extended": they are a recurrent state that is an argument, or pass graph operators, sampling or
+equal slices of a weight. Earlier releases left these whole. They count as "width", so that the methods which add
+parameters for each set of channels still build the models of their checkpoints.
 """
 
 
@@ -91,7 +95,7 @@ class Note(NamedTuple):
 
     labels: Labels
     trait: Trait
-    why: str
+    why: Reason
 
 
 class AxisProduct(NamedTuple):
@@ -100,6 +104,7 @@ class AxisProduct(NamedTuple):
     grid: Labels
     """The labels of the one axis, in the shape of the factors."""
     factors: list[Labels | None]
+    line: tuple[str, int]
 
 
 @dataclass
@@ -151,7 +156,7 @@ class LabelTracker:
         """For each range, the parameters' axes that it stands for, as (name, axis)."""
         self.notes: list[Note] = []
         self.products: list[AxisProduct] = []
-        self.positional: list[Labels] = []
+        self.positional: list[tuple[Labels, Reason]] = []
         """The labels that have met a constant whose values depend on their positions."""
         self._repeated: dict[int, Labels] = {}
         self.split_results: list[Tensor] = []
@@ -160,7 +165,9 @@ class LabelTracker:
         """The results of normalizations across units, each with the axis of these."""
         self.roles: dict[tuple[str, int], Role] = {}
         """The role of each axis, in the order in which roles were first seen."""
-        self.why: list[str] = []
+        self.line = ("", 0)
+        """The file and the line of the model's code that has called the present operator."""
+        self.why: list[Reason] = []
         """Reasons why entries are never cut; the index of a reason is the label of these entries."""
         self._axis_by_labels: dict[int, tuple[Labels, tuple[str, int]]] = {}
         """The labels that were made for an axis, and that axis, by the array's id."""
@@ -199,7 +206,15 @@ class LabelTracker:
 
     def note(self, labels: Sequence[Labels | None], trait: Trait, why: str) -> None:
         """Record a trait of these labels."""
-        self.notes += [Note(each, trait, why) for each in labels if each is not None]
+        self.notes += [Note(each, trait, self.reason(why)) for each in labels if each is not None]
+
+    def note_extended(self, labels: Sequence[Labels | None]) -> None:
+        """Record the trait "extended"."""
+        self.note(labels, "extended", "they are cut only if units includes width")
+
+    def reason(self, why: str | Reason) -> Reason:
+        """Return a text as a reason at the present line."""
+        return Reason(why, *self.line) if isinstance(why, str) else why
 
     def put(self, tensor: Tensor, axes: TensorAxes) -> TensorAxes:
         """Record the axes of a tensor."""
@@ -220,7 +235,7 @@ class LabelTracker:
         return [
             (other, axes)
             for other, axes in self._axes_by_tensor.values()
-            if other is not tensor and other.untyped_storage()._cdata == storage  # noqa: SLF001
+            if other is not tensor and other.layout == tensor.layout and other.untyped_storage()._cdata == storage  # noqa: SLF001
         ]
 
     def mark(self, labels: Labels | None, role: Role) -> None:
@@ -250,7 +265,7 @@ class LabelTracker:
         """Return whether these labels are still prunable, and all come from one axis of one parameter."""
         return labels is not None and self.free(labels) and len(self._owning_axes(labels)) == 1
 
-    def tie(self, labels: Sequence[Labels | None], why: str) -> None:
+    def tie(self, labels: Sequence[Labels | None], why: str | Reason) -> None:
         """Fix these labels, so that they are never pruned, for the reason `why`."""
         for each in labels:
             if each is not None:
@@ -264,8 +279,9 @@ class LabelTracker:
         self.tie([axes.labels[axis]], why)
         return None if axes.is_rigid or axes.labels[axis] is None or size == 1 else self.tied(size, why)
 
-    def tied(self, size: int, why: str) -> Labels:
+    def tied(self, size: int, why: str | Reason) -> Labels:
         """Return `size` labels for entries that are never pruned."""
+        why = self.reason(why)
         if why not in self.why:
             self.why.append(why)
         return np.full(size, min(self.why.index(why), FIRST_FREE_LABEL - 1))
@@ -281,7 +297,7 @@ class LabelTracker:
             if axes.labels[axis] is None and axes.data:
                 self.tie(found, why)
             elif axes.labels[axis] is None and axes.positional:
-                self.positional.append(found[0])
+                self.positional.append((found[0], self.reason("they meet values that depend on their position")))
             elif axes.labels[axis] is None:  # one constant has one length, wherever it is used
                 self.same.unite(found[0], axes.met.setdefault(axis % len(axes.labels), found[0]))
         return found[0]

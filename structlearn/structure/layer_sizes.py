@@ -8,6 +8,7 @@ from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.conv import _ConvNd
 
+from structlearn.structure.recurrent_state.state_hook import cut_state_argument
 from structlearn.structure.residual_blocks import Skip, is_inside, is_removed
 from structlearn.structure.size_attributes import unshare_holders
 from structlearn.torch_utils.attention import resize_attention
@@ -35,6 +36,14 @@ def update_layer_sizes(model: nn.Module, cut: Cut) -> None:
     for attribute, value in cut.attributes.items():
         attribute.place.write(model, value)
     resize_attention(model)
+    _cut_states(model, cut)
+
+
+def _cut_states(model: nn.Module, cut: Cut) -> None:
+    for state in cut.states:
+        kept = cut.kept_entries(state.tensor, state.axis)
+        if kept is not None:
+            cut_state_argument(model.get_submodule(state.module), state.argument, kept.tolist())
 
 
 def set_sizes(module: nn.Module, *, depthwise: bool) -> None:  # noqa: C901  a case for each kind of layer

@@ -26,13 +26,13 @@ class ModuleCall:
 
     Attributes:
         inputs: The labels of its first tensor argument.
-        splits: Its own tensors in which an axis of units is split into several.
+        splits: Its own tensors in which an axis of units is split into several, each with its line of code.
         visible: The tensors with units that its code sees: its inputs, its own results, and its children's outputs.
     """
 
     name: str
     inputs: list[Labels] = field(default_factory=list)
-    splits: list[ShapeLabels] = field(default_factory=list)
+    splits: list[tuple[ShapeLabels, tuple[str, int]]] = field(default_factory=list)
     visible: list[ShapeLabels] = field(default_factory=list)
 
 
@@ -97,10 +97,6 @@ class DataFlow:
         for each in tensors:
             self._first_use.setdefault(id(each), self._clock)
             self._last_use[id(each)] = self._clock
-
-    def was_used(self, tensor: Tensor) -> bool:
-        """Return whether an operator has got this tensor."""
-        return id(tensor) in self._first_use
 
     def enter(self, name: str, given: Tensor | None) -> None:
         """Record the start of a module's call."""

@@ -12,11 +12,14 @@ from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_choice
 from structlearn.arguments.sizes import ALL_UNITS, UnitKind
+from structlearn.structure.channel_tracing import trace_channels
 from structlearn.structure.coupled_sets import Axis, Coupled, Layout, build_coupled_sets
 from structlearn.structure.cut import Cut
 from structlearn.structure.label_tracker import FIRST_FREE_LABEL
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.plan import Plan
+from structlearn.structure.reasons import Reason
+from structlearn.structure.recurrent_state.state_tracing import initial_state_attributes, with_returned_state
 from structlearn.structure.residual_blocks import Block, choose_blocks, is_inside
 from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
 from structlearn.structure.trial_cut import skippable_blocks
@@ -60,6 +63,8 @@ class Structure:
       a single head, and a width that is the model's output.
     - Layers lose the same heads if they share a table of relative positions (T5) or a size in a configuration (Phi-3).
     - Heads that are merged by the input's size, as in ``y.view(B, T, C)``, form one set with the width.
+    - A recurrent state that is an argument, as in ``output, hidden = model(x, hidden)``, shrinks with its layer and
+      counts as "width". A hook on the pruned model lets it take states from before any cut, except under TorchScript.
     - While the heads of an ``nn.MultiheadAttention`` do not fill its width, the layer is a subclass, and
       ``nn.TransformerEncoder`` does not use its fused kernel.
     - GroupNorm loses whole groups. If it has fewer groups than channels in each, all lose the same positions.
@@ -90,13 +95,21 @@ class Structure:
         traced, arguments = trace_all_experts(model, given)
         self.larger_example = None if arguments is given else arguments
         """The batch that was traced in place of an example which reaches only some routed experts."""
+        second_call = with_returned_state(model, arguments) if "width" in units else arguments
+        if second_call is not arguments and (with_state := trace_channels(model, second_call)).state_outputs:
+            traced, arguments = with_state, second_call
+        self.states = traced.states
+        """The recurrent states among the arguments."""
+        self.state_outputs = traced.state_outputs
+        """The numbers of the output tensors that are the next states."""
         layout, attributes, failed = search(model, arguments, Layout(traced).only(units))
         self._axes, self._sets = layout.axes, layout.sets
         self._traits = {name: frozenset(each) for name, each in layout.traits.items()}
-        self.attributes = attributes
+        self.attributes = [*initial_state_attributes(model, layout), *attributes]
         """The integer attributes that follow the width of a set."""
-        self.fixed = _fixed_layer_reasons(layout.traced)
-        """Layers whose outputs are never pruned, each with the reason."""
+        self.reasons = _fixed_layer_reasons(layout.traced)
+        """Layers whose outputs are never pruned, each with the reason and the line of the model's code."""
+        self._positional, self._lines = layout.positional_reasons(), layout.traced.lines
         self.failed = failed
         """The sets of channels that a hard-coded size has fixed, each with the error of its trial cut."""
         self.norms_across_units = layout.traced.norms
@@ -115,6 +128,11 @@ class Structure:
         self.protections = find_protections(trials, arguments)  # last, since it cuts copies of this structure
         """What the example does not reach, each with the sets and blocks that it may depend on."""
         self.protected = initially_protected(self.protections, self._sets)
+
+    @property
+    def fixed(self) -> dict[str, str]:
+        """The texts of :attr:`reasons`."""
+        return {name: reason.text for name, reason in self.reasons.items()}
 
     @property
     def sets(self) -> dict[str, Coupled]:
@@ -190,14 +208,14 @@ class Structure:
         """Return all parameters and buffers by name."""
         return {**dict(self.model.named_parameters()), **dict(self.model.named_buffers())}
 
-    def fix(self, reasons: Mapping[str, str]) -> None:
+    def fix(self, reasons: Mapping[str, str | Reason]) -> None:
         """Never prune these sets, each for its reason. Call it before the first cut, and before making a pruner."""
+        self.reasons = self.reasons | {name: self._locate(name, why) for name, why in reasons.items()}
         stays = np.repeat([name not in reasons for name in self._sets], list(self.widths.values()))
         number = np.append(np.where(stays, np.cumsum(stays) - 1, -1), -1).astype(np.int64)
         axes = [replace(each, units=number[each.units]) for each in self._axes]
         self._axes = [each for each in axes if (each.units >= 0).any()]
         self._number_sets({name: width for name, width in self.widths.items() if name not in reasons})
-        self.fixed = {**self.fixed, **reasons}
         inner = {name: tuple(each for each in block.sets if each in self._sets) for name, block in self.blocks.items()}
         self.blocks = {name: self.blocks[name]._replace(sets=sets) for name, sets in inner.items() if sets}
         left = self._sets.keys() | self.blocks.keys()
@@ -207,6 +225,21 @@ class Structure:
             if not left.isdisjoint(protection.names)
         ]
         self.protected = initially_protected(self.protections, self._sets)
+
+    def _locate(self, name: str, why: str | Reason) -> Reason:
+        """Give a set's reason a line: where the units meet their positions, or else where they are made."""
+        reason = Reason(why) if isinstance(why, str) else why
+        if name in self._positional:
+            reason = reason.or_at(self._positional[name].file, self._positional[name].line)
+        if name in self._sets:
+            reason = reason.or_at(*self._lines.get(self.sets[name].places[0].tensor, ("", 0)))
+        return reason
+
+    def with_whole_blocks(self, plan: Plan) -> Plan:
+        """Return a stored plan with all sets of the blocks that it removes. Its training may have known fewer."""
+        emptied = {name for name, units in plan.keep.items() if not units}
+        removed = [name for name, block in self.blocks.items() if not emptied.isdisjoint(block.sets)]
+        return Plan({**plan.keep, **self.without_blocks(removed).keep})
 
     def without_blocks(self, names: Iterable[str]) -> Plan:
         """Return the plan that removes these of the :attr:`blocks`."""
@@ -245,7 +278,7 @@ class Structure:
         emptied = {name: each for name, each in tensors.items() if any(is_inside(name, block) for block in blocks)}
         return Cut(
             plan, self.version + 1, self._axes, self._sets, parameters,
-            attributes=self.attributes, blocks=blocks, emptied=emptied,
+            attributes=self.attributes, states=self.states, blocks=blocks, emptied=emptied,
         )  # fmt: skip
 
     @torch.no_grad()
@@ -300,12 +333,13 @@ class Structure:
         self._cached_sets = None
 
 
-def _fixed_layer_reasons(traced: TraceResult) -> dict[str, str]:
+def _fixed_layer_reasons(traced: TraceResult) -> dict[str, Reason]:
     """Return the first recorded reason for each layer that has outputs which cannot be pruned."""
-    found: dict[str, str] = {}
+    found: dict[str, Reason] = {}
     for name, axes in traced.labels.items():
         for axis, labels in axes.items():
             classes = traced.same.find(labels)
             if traced.roles.get((name, axis)) == "out" and len(fixed := classes[classes < FIRST_FREE_LABEL]):
-                found.setdefault(name.rpartition(".")[0] or name, traced.why[fixed.min()])
+                reason = traced.why[fixed.min()].or_at(*traced.lines.get(name, ("", 0)))
+                found.setdefault(name.rpartition(".")[0] or name, reason)
     return found

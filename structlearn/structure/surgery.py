@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.uncut_sizes import record_uncut_sizes
-from structlearn.torch_utils.model_copy import detached_attributes
+from structlearn.torch_utils.model_copy import DetachedCopies
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -96,16 +96,10 @@ def replace_data(parameter: nn.Parameter, value: Tensor) -> None:
     parameter.data = value
 
 
-def deep_copy(holder: T, model: nn.Module) -> T:
-    """Return a deep copy of a model, or of an object that holds it.
-
-    `deepcopy` refuses non-leaf weights computed by a hook (``nn.utils.spectral_norm``, ``nn.utils.prune``), so these
-    are detached.
-    """
-    memo: dict[int, Any] = {}
-    for module in model.modules():
-        memo.update(detached_attributes(module))
-    return deepcopy(holder, memo)
+def deep_copy(holder: T, model: nn.Module) -> T:  # noqa: ARG001  the signature is released
+    """Return a deep copy of a model, or of an object that holds it. Non-leaf tensors are detached."""
+    with DetachedCopies():
+        return deepcopy(holder)
 
 
 @torch.no_grad()

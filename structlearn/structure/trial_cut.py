@@ -17,6 +17,7 @@ from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.meta_device_shortcuts import OperatorRunner
 from structlearn.structure.module_calls import watch_modules
 from structlearn.structure.plan import Plan
+from structlearn.structure.reasons import Reason, failure_reason
 from structlearn.structure.residual_blocks import Block, Skip
 from structlearn.structure.surgery import cut_tensors
 from structlearn.torch_utils.attention import use_prunable_attention
@@ -40,7 +41,11 @@ class Failure(NamedTuple):
     """The modules whose calls began or ended before, in that order."""
     running: list[str]
     """The modules that were running, from the outermost on."""
-    problem: str
+    problem: Reason
+
+
+class _WrongShapeError(Exception):
+    """A reshape has run, but has taken the removed entries from another axis. Its argument is the reason."""
 
 
 class _ShapeRecorder(TorchDispatchMode):
@@ -105,16 +110,16 @@ class TrialCut:
         self._device = model_device(model)
         self._arguments = place_arguments(model, arguments, "meta" if traced.on_meta else self._device)
         plan = Plan({name: tuple(range(width)) for name, width in widths.items()})
-        cut = Cut(plan, 1, layout.axes, layout.sets, dict(self.model.named_parameters()))
+        cut = Cut(plan, 1, layout.axes, layout.sets, dict(self.model.named_parameters()), states=traced.states)
         cut_tensors(self.model, cut, {})
         update_layer_sizes(self.model, cut)
         use_prunable_attention(self.model)
         kept = [np.arange(len(units)) < widths[name] for name, units in layout.sets.items()]
         self._stays = np.concatenate([*kept, [True]])  # the last entry is for units that are never cut
-        self._expected: dict[str, list[list[tuple[int, ...]]]] = {}
-        """For each call of each module, the shapes that must occur in it."""
+        self._expected: dict[str, list[dict[tuple[int, ...], tuple[str, int]]]] = {}
+        """For each call of each module, the shapes that must occur in it, each with its line of code."""
         for call in traced.calls:
-            self._expected.setdefault(call.name, []).append([self._shape(each) for each in call.splits])
+            self._expected.setdefault(call.name, []).append({self._shape(axes): line for axes, line in call.splits})
         self._history, self._running, self._calls = list[str](), list[str](), dict[str, int]()
         self._shapes = _ShapeRecorder()
         watch_modules(self.model, self._enter, self._leave)
@@ -130,14 +135,16 @@ class TrialCut:
         try:
             with trial_context(self.model, self._device):
                 outputs = self._outputs(training=False)
-                for output, shape in zip(outputs, traced.outputs, strict=True):
-                    if output.shape != shape:
+                for number, (output, shape) in enumerate(zip(outputs, traced.outputs, strict=True)):
+                    if output.shape != shape and number not in traced.state_outputs:
                         problem = f"its output has the shape {tuple(output.shape)}, not {tuple(shape)}"
-                        return Failure(self._history, [""], problem)
+                        return Failure(self._history, [""], Reason(problem))
                 if traced.needs_training:
                     self._outputs(training=True)
+        except _WrongShapeError as error:
+            return Failure(self._history, self._running, error.args[0])
         except Exception as error:  # noqa: BLE001  a forward pass may raise any error
-            return Failure(self._history, self._running, f"it fails when its layers are smaller ({error})")
+            return Failure(self._history, self._running, failure_reason(error))
         return None
 
     def _outputs(self, *, training: bool) -> list[Tensor]:
@@ -155,6 +162,7 @@ class TrialCut:
         self._calls[name] = number + 1
         for shapes in [] if self.model.training else self._expected.get(name, [])[number : number + 1]:
             if missing := [each for each in shapes if each not in seen]:
-                raise ValueError(f"{name or 'the model'} makes no tensor of the shape {missing[0]}")
+                problem = f"when its layers are smaller, a reshape does not give the shape {missing[0]}"
+                raise _WrongShapeError(Reason(problem, *shapes[missing[0]]))
         self._history.append(name)
         self._running.pop()

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import numpy as np
 
 from structlearn.structure.coupled_sets import Layout
+from structlearn.structure.reasons import Reason
 from structlearn.structure.residual_blocks import is_inside
 from structlearn.structure.size_attributes import AttributePlace, SizeAttribute, integer_attributes
 from structlearn.structure.trial_cut import Failure, TrialCut
@@ -98,7 +99,7 @@ class _Search:
             layout, number = trial.layout, 1 - number
             if rounds > 2 * MAX_ROUNDS:  # the trials ask for different attributes
                 names = [name for label in self._follows.values() for name in self._set_of(layout, label)]
-                layout = self._fixing(layout, names, "no attribute gives their number")
+                layout = self._fixing(layout, names, Reason("no attribute gives their number"))
                 self._follows = {}
         attributes = [
             SizeAttribute(place, name, self._value(place) // len(layout.sets[name]))
@@ -250,7 +251,7 @@ class _Search:
             is_later = later is None or len(later.history) > len(failure.history)
             if self._gets_past(module, failure, later) if couples else is_later:
                 self._last_remedy = index
-                self._failed |= {name: failure.problem for name in names if not (couples or layout.traits[name])}
+                self._failed |= {name: failure.problem.text for name in names if not (couples or layout.traits[name])}
                 return other, later
             self._follows = dict(known)
         raise AssertionError("a model without sets passes")
@@ -282,8 +283,10 @@ class _Search:
         return Layout(traced)
 
     @staticmethod
-    def _fixing(layout: Layout, names: list[str], problem: str) -> Layout:
+    def _fixing(layout: Layout, names: list[str], problem: Reason) -> Layout:
         traced = replace(layout.traced, same=copy.deepcopy(layout.traced.same), why=list(layout.traced.why))
         for name in names:
-            traced.fix(layout.labels_of(name), f"the forward pass has a hard-coded size: {problem}")
+            traced.fix(
+                layout.labels_of(name), problem._replace(text=f"the forward pass has a hard-coded size: {problem.text}")
+            )
         return Layout(traced)

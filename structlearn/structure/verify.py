@@ -5,6 +5,7 @@ Scalars that the forward pass multiplies or divides by, such as the root of a la
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -13,11 +14,14 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from structlearn.structure.channel_tracing import output_tensors
+from structlearn.structure.fixed_noise import FixedNoise
 from structlearn.structure.plan import Plan
+from structlearn.structure.reasons import Reason, failure_reason
 from structlearn.structure.structure import Structure
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, place_example
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state, trial_pass
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -61,7 +65,8 @@ def verify(model: nn.Module, example: Example, seed: int = 0) -> None:
     """Prune a copy of a model, first at random and then to one unit per set, and compare its outputs each time.
 
     This detects hard-coded sizes in a forward pass (`x.view(-1, 400)`), for which :class:`Structure` fixes a set,
-    and values that depend on a unit's position. It takes four forward passes of the example, in evaluation mode.
+    and values that depend on a unit's position. It takes a few forward passes of the example, in evaluation mode and
+    with fixed noise.
 
     A model may multiply or divide by a function of its widths, as in `x / x.shape[1] ** 0.5`. Pruning is meant to
     change such a factor, so outputs are compared using the factors from before the cut.
@@ -80,6 +85,11 @@ def verify(model: nn.Module, example: Example, seed: int = 0) -> None:
 
 
 def wrong_sets(structure: Structure, example: Example, seed: int = 0) -> dict[str, str]:
+    """Return the texts of :func:`wrong_set_reasons`."""
+    return {name: reason.text for name, reason in wrong_set_reasons(structure, example, seed).items()}
+
+
+def wrong_set_reasons(structure: Structure, example: Example, seed: int = 0) -> dict[str, Reason]:
     """Return the sets for which the check of :func:`verify` fails, each with what went wrong; for `Structure.fix`.
 
     Raises:
@@ -87,50 +97,72 @@ def wrong_sets(structure: Structure, example: Example, seed: int = 0) -> dict[st
     """
     arguments = place_example(structure.model, example)
 
-    def problems(names: list[str]) -> dict[str, str]:
+    def problems(names: list[str]) -> dict[str, Reason]:
         if (problem := _check_sets(structure, names, arguments, seed)) is None:
             return {}
         half = len(names) // 2
         return (problems(names[:half]) | problems(names[half:]) if half else {}) or dict.fromkeys(names, problem)
 
-    with full_precision():
+    with full_precision(), preserve_rng_state(structure.model), preserve_python_rng_state():
         return problems(list(structure.sets))
 
 
-def _check_sets(structure: Structure, names: list[str], arguments: tuple[Any, ...], seed: int) -> str | None:
+def _check_sets(structure: Structure, names: list[str], arguments: tuple[Any, ...], seed: int) -> Reason | None:
     """Cut these sets of a copy at random, and then to one unit. Normalized sets are only permuted."""
-    trial, chance = structure.of(copy_model(structure.model)), np.random.default_rng(seed)
-    _perturb_weights(trial.model, seed)
+    trial, chance = structure.of(_used_copy(structure.model, arguments, seed)), np.random.default_rng(seed)
     normalized = [name for name in names if structure.sets[name].is_normalized]
     first = {name: units for name, units in random_plan(trial, chance).keep.items() if name in names}
     first |= {name: tuple(chance.permutation(structure.widths[name]).tolist()) for name in normalized}
+    state_axes = {(state.tensor, state.axis) for state in structure.states}
+    for name, units in first.items():  # the width of the example's state would not show that it must be permuted
+        if any((place.tensor, place.axis) in state_axes for place in structure.sets[name].places):
+            first[name] = tuple(sorted(units))
     second = {name: (0,) for name in names if name not in normalized and structure.widths[name]}
     return _check_cut(trial, Plan(first), arguments, is_first=True) or _check_cut(trial, Plan(second), arguments)
 
 
 @torch.no_grad()
-def _check_cut(structure: Structure, plan: Plan, arguments: tuple[Any, ...], *, is_first: bool = False) -> str | None:
+def _used_copy(model: nn.Module, arguments: tuple[Any, ...], seed: int) -> nn.Module:
+    """Return a copy with perturbed weights after one call, so that it has what it keeps from one call to the next."""
+    trial = copy_model(model)
+    _perturb_weights(trial, seed)
+    with suppress(Exception):  # a parameter may have left its range, as the scale of a distribution
+        if not any(output.isnan().any() for output in output_tensors(call_with_arguments(trial, arguments))):
+            return trial
+    trial = copy_model(model)
+    call_with_arguments(trial, arguments)
+    return trial
+
+
+def _outputs(structure: Structure, arguments: tuple[Any, ...], factors: ScalarFactorMode) -> list[Tensor]:
+    """Return the outputs of a call that can be repeated: it has fixed noise, and leaves the model as it was."""
+    with trial_pass(structure.model), torch.no_grad(), FixedNoise(), factors:
+        outputs = output_tensors(call_with_arguments(structure.model, arguments))
+    return [output for number, output in enumerate(outputs) if number not in structure.state_outputs]
+
+
+@torch.no_grad()
+def _check_cut(
+    structure: Structure, plan: Plan, arguments: tuple[Any, ...], *, is_first: bool = False
+) -> Reason | None:
     """Zero the outgoing weights of the units that a plan removes, and apply it. Say how the output has changed."""
-    trial = structure.model
+    factors = ScalarFactorMode()
     zero_entries(outgoing_entries(structure, plan))
     try:
-        with ScalarFactorMode() as factors:
-            before = output_tensors(call_with_arguments(trial, arguments))
-    except Exception as error:
-        if is_first:
-            raise
-        return f"it fails when its layers are smaller ({error})"  # the zeros have sent it into another branch
-    if is_first and not any(bool(each.any()) for each in before):
+        before = _outputs(structure, arguments, factors)
+    except Exception as error:  # noqa: BLE001  a forward pass may raise any error
+        return failure_reason(error)  # the zeros have sent it into another branch
+    if is_first and all(output.is_floating_point() and not output.any() for output in before):
         raise ValueError("this network's output for the example is 0 whatever its weights; give another example")
     structure.apply(plan)
     try:
-        after = output_tensors(call_with_arguments(trial, arguments))
+        after = _outputs(structure, arguments, ScalarFactorMode())
         if describe_difference(before, after):
-            with ScalarFactorMode(factors):
-                after = output_tensors(call_with_arguments(trial, arguments))
+            after = _outputs(structure, arguments, ScalarFactorMode(factors))
     except Exception as error:  # noqa: BLE001  a forward pass may raise any error
-        return f"it fails when its layers are smaller ({error})"
-    return describe_difference(before, after)
+        return failure_reason(error)
+    difference = describe_difference(before, after)
+    return None if difference is None else Reason(difference)
 
 
 def describe_difference(before: list[Tensor], after: list[Tensor]) -> str | None:
@@ -140,8 +172,9 @@ def describe_difference(before: list[Tensor], after: list[Tensor]) -> str | None
             return f"its output has the shape {tuple(other.shape)}, not {tuple(one.shape)}"
         if not one.is_floating_point() or not one.numel():
             continue
-        scale = float(one.abs().max())
-        if not float((one - other).abs().max()) <= max(OUTPUT_TOLERANCE, 32 * torch.finfo(one.dtype).eps) * scale:
+        scale = float(one.abs().nan_to_num(posinf=0.0).max())
+        change = (one - other).where(one != other, 0.0)  # masked logits are infinite
+        if not float(change.abs().max()) <= max(OUTPUT_TOLERANCE, 32 * torch.finfo(one.dtype).eps) * scale:
             return "its output changes when units without effect are removed"
     return None
 

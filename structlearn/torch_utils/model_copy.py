@@ -8,11 +8,11 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from structlearn.torch_utils.train_eval_modes import eval_modules, set_train_mode
 
 _IMMUTABLE_TYPES: Final = frozenset({bool, int, float, str, type(None)})
-_CONTAINERS: Final = (dict, list, tuple)
 
 
 def copy_model(model: nn.Module, device: str | None = None, *, training: bool = False) -> nn.Module:
@@ -34,7 +34,8 @@ def copy_model(model: nn.Module, device: str | None = None, *, training: bool = 
         for module in reversed(modules):  # layers before their containers
             if (plain := _fast_copy(module, memo)) is not None:
                 memo[id(module)] = plain
-        other = copy.deepcopy(model, memo)
+        with DetachedCopies():
+            other = copy.deepcopy(model, memo)
     except Exception as error:
         raise ValueError(
             f"the network cannot be copied, and only a copy of it is tried out: {error}; make what has no copy (a "
@@ -50,29 +51,21 @@ def copy_model(model: nn.Module, device: str | None = None, *, training: bool = 
     return other
 
 
-def detached_attributes(module: nn.Module) -> dict[int, Tensor]:
-    """Return copies, by id, of the non-leaf tensors that `deepcopy` refuses: a masked weight, or a list of losses."""
-    copies = {}
-    waiting = [value for name, value in vars(module).items() if name not in {"_parameters", "_modules"}]
-    visited = set()
-    while waiting:
-        value = waiting.pop()
-        if isinstance(value, _CONTAINERS):
-            if value and id(value) not in visited:
-                visited.add(id(value))
-                waiting += value.values() if isinstance(value, dict) else value
-        elif type(value) not in _IMMUTABLE_TYPES and isinstance(value, Tensor) and not value.is_leaf:
-            copies[id(value)] = value.detach().clone()
-    return copies
+class DetachedCopies(TorchFunctionMode):
+    """Lets `deepcopy` take the non-leaf tensors that it refuses: a masked weight, or a policy's log-probabilities."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is Tensor.__deepcopy__ and not args[0].is_leaf:
+            return args[0].detach().clone()
+        return func(*args, **(kwargs or {}))
 
 
 def _seed_memo(module: nn.Module, device: str | None, memo: dict[int, Any]) -> None:
-    """Put into `memo` the attributes that `deepcopy` would refuse, copy slowly, or copy with unwanted values."""
+    """Put into `memo` the attributes that `deepcopy` would copy slowly, or copy with unwanted values."""
     for value in vars(module).values():
         kind = type(value)
         if (kind is OrderedDict or kind is dict or kind is set) and not value:
             memo[id(value)] = kind()  # a module has a dozen
-    memo.update(detached_attributes(module))
     if device is not None:
         for parameter in module._parameters.values():  # noqa: SLF001  parameters(recurse=False) is slow
             if parameter is not None:

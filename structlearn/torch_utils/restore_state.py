@@ -14,6 +14,7 @@ The others are their building blocks.
 from __future__ import annotations
 
 import random
+from collections import deque
 from contextlib import ExitStack, contextmanager
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -31,7 +32,8 @@ def trial_pass(model: nn.Module) -> Iterator[None]:
     """Enable gradients inside the context, and afterwards undo what a forward pass may have changed.
 
     That is the buffers, attributes and torch generators of all modules, and the global generators of torch, numpy and
-    Python. The contents of other objects, such as a list that a module appends to, are not restored.
+    Python. A module's lists get their entries back: a policy may append to one in each call. The contents of other
+    objects are not restored.
     """
     # Through `.data` the version counters do not change, so a graph that has saved a buffer stays valid.
     buffers = [each.data for each in model.buffers() if each.layout == torch.strided and not _is_expanded(each)]
@@ -46,6 +48,9 @@ def trial_pass(model: nn.Module) -> Iterator[None]:
         for value in (each for module in model.modules() for each in vars(module).values()):
             if isinstance(value, torch.Generator):
                 stack.callback(value.set_state, value.get_state())
+            elif type(value) in {list, deque}:
+                stack.callback(value.extend, list(value))
+                stack.callback(value.clear)  # callbacks run in reverse order
         yield
 
 

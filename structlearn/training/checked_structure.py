@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 
+from structlearn.pruning.pruner import check_has_units
 from structlearn.structure import Structure
 from structlearn.structure.unreached.protection import protection_warning
-from structlearn.structure.verify import cannot_cut_message, wrong_sets
+from structlearn.structure.verify import wrong_set_reasons
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -26,12 +27,11 @@ def checked_structure(
         ValueError: no other set is left.
     """
     structure = Structure(model, example, units)
-    wrong = wrong_sets(structure, typical[:2] if isinstance(typical, Tensor) else typical)
+    wrong = wrong_set_reasons(structure, typical[:2] if isinstance(typical, Tensor) else typical)
     structure.fix(wrong)
     if failed := structure.failed | wrong:
         problem = next(iter(failed.values()))
-        if not structure.sets:
-            raise ValueError(cannot_cut_message(problem))
+        check_has_units(structure)
         names = ", ".join(list(failed)[:3]) + ", ..." * (len(failed) > 3)
         warn(
             f"the units of {names} are not pruned, because the model is wrong without some of them: {problem}; take "

@@ -531,6 +531,8 @@ class TrainingCore:
             example = self.example_on_device()
             with self._copyable():
                 self.structure = checked_structure(self.model, example, example, method.units, lambda _: None)
+        if self.structure is not None:
+            saved = self.structure.with_whole_blocks(saved)
         missing = plan_between(self.plan, saved)
         if missing and self.structure is not None:
             self.follow(Decision(missing))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import torch
+from torch import nn
 
 from structlearn.structure.label_tracker import LabelTracker, Note, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.pointwise_ops import unknown_op_rule
@@ -24,11 +25,16 @@ def _select_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
         gone, why = labels.pop(dim), "one of them is chosen by its number"
         if gone is not None and axes.data and call.name == "aten.select":  # perhaps only its shape is wanted
             tracker.note([gone], "indirect", why)
-            return [TensorAxes(labels, data=True, summaries=[Note(gone, "indirect", why)])]
+            return [TensorAxes(labels, data=True, summaries=[Note(gone, "indirect", tracker.reason(why))])]
         tracker.tie([gone], why)
     elif (whole := labels[dim]) is not None and _is_part_of_projection(tracker, call, dim):
         tracker.note([whole], "sliced", "some of them are chosen by their numbers")
         labels[dim] = whole[call.argument(2, "start", None) : call.argument(3, "end", None)]
+    elif whole is not None and _is_equal_part_of_weight(call, dim):
+        parts = whole.reshape(-1, call.results[0].shape[dim])
+        tracker.same.unite(parts, parts[:1])
+        tracker.note_extended([whole])
+        labels[dim] = parts[0]
     elif "index" in call.name or call.results[0].shape[dim] != call.args[0].shape[dim]:
         size = call.results[0].shape[dim]
         labels[dim] = tracker.lose(axes, dim, size, "some of them are chosen by their numbers")
@@ -52,6 +58,14 @@ def _is_part_of_projection(tracker: LabelTracker, call: OperatorCall, dim: int) 
     is_range = call.name == "aten.slice" and call.argument(4, "step", 1) == 1 and 1 < length < given.shape[dim]
     axes = tracker.get(given)
     return is_range and dim == given.dim() - 1 and axes.data and tracker.is_one_free_axis(axes.labels[dim])
+
+
+def _is_equal_part_of_weight(call: OperatorCall, dim: int) -> bool:
+    """Return whether a slice is a half or a third of a weight, as for the two ends of an edge in graph attention."""
+    if call.name != "aten.slice" or call.argument(4, "step", 1) != 1 or not isinstance(call.args[0], nn.Parameter):
+        return False
+    start, length = call.argument(2, "start", 0) or 0, call.results[0].shape[dim]
+    return length > 1 and call.args[0].shape[dim] in {2 * length, 3 * length} and start % length == 0
 
 
 @register_rule("index", indirect=True)
@@ -106,4 +120,25 @@ def _gather_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
             labels.append(None)
         else:
             labels.append(tracker.meet([(axes, axis), (chosen, axis)], why))
+    return [TensorAxes(labels, data=True)]
+
+
+@register_rule("index_add", "index_add_", "scatter_add", "scatter_add_", "scatter_reduce", "scatter_reduce_")
+def _scatter_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle the aggregation of messages at the nodes of a graph: all axes but that of the nodes meet."""
+    target, dim, index, source = call.args[:4]
+    tensors = [source, target, index] if "scatter" in call.name else [source, target]
+    if any(tensor.dim() != target.dim() for tensor in tensors):
+        return unknown_op_rule(tracker, call)
+    given, why = [tracker.get(tensor) for tensor in tensors], "some of them are chosen by their numbers"
+    if "scatter" not in call.name:
+        tracker.tie(tracker.get(index).labels, why)
+    labels: list[Labels | None] = []
+    for axis in range(target.dim()):
+        if axis == dim % target.dim() or len({tensor.shape[axis] for tensor in tensors}) > 1:
+            tracker.tie([axes.labels[axis] for axes in given], why)
+            labels.append(None)
+        else:
+            labels.append(tracker.meet([(axes, axis) for axes in given], "it meets an axis of the input"))
+    tracker.note_extended(labels)
     return [TensorAxes(labels, data=True)]

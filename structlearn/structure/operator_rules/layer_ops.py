@@ -52,6 +52,15 @@ def _addmm_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     return [product]
 
 
+@register_rule("_sparse_addmm")
+def _sparse_product_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle `torch.sparse.mm`. The sparse matrix keeps its size."""
+    tracker.tie(tracker.get(call.args[1]).labels, "they are an axis of a sparse matrix")
+    results = _addmm_rule(tracker, call)
+    tracker.note_extended(results[0].labels)
+    return results
+
+
 @register_rule("mv")
 def _matvec_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     left, right = tracker.get(call.args[0]), tracker.get(call.args[1])

@@ -96,7 +96,9 @@ def _reduction_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxe
     many = [gone] if isinstance(gone, int) else list(gone or range(call.args[0].dim()))
     at = {axis % call.args[0].dim() for axis in many if call.args[0].dim()}
     reduced = [each for axis in sorted(at) if (each := axes.labels[axis]) is not None]
-    summaries = [Note(each, "normalized", why) for each in reduced if axes.data and call.name in _STATISTICS]
+    summaries = [
+        Note(each, "normalized", tracker.reason(why)) for each in reduced if axes.data and call.name in _STATISTICS
+    ]
     if summaries:
         tracker.note(reduced, "indirect", why)
     else:

@@ -52,6 +52,14 @@ def pointwise_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes
     return results
 
 
+@register_rule("normal", "_is_all_true")
+def _distribution_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle a sample of a normal distribution, and the check of arguments in `torch.distributions`."""
+    for tensor in call.tensors:
+        tracker.note_extended(tracker.get(tensor).labels)
+    return pointwise_rule(tracker, call)
+
+
 def same_axes_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     """Keep axes in place. An axis whose length changes (height, width) has no labels, or is never pruned."""
     axes = tracker.get(call.args[0])

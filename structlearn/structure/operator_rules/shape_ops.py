@@ -15,6 +15,7 @@ import numpy as np
 
 from structlearn.structure.label_tracker import FIRST_FREE_LABEL, AxisProduct, LabelTracker, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.rule_registry import register_rule
+from structlearn.structure.reasons import Reason
 
 if TYPE_CHECKING:
     from structlearn.structure.label_tracker import Labels
@@ -108,7 +109,7 @@ def _merge_axes(tracker: LabelTracker, sizes: list[int], labels: list[Labels | N
         those = own
     if len(those) > 1:
         flat = tracker.derived(prod(sizes), *(each for each in labels if each is not None))
-        tracker.products.append(AxisProduct(flat.reshape(sizes), labels))
+        tracker.products.append(AxisProduct(flat.reshape(sizes), labels, tracker.line))
         tracker.note([flat], "indirect", "they are merged with each other")
         return flat
     shape = [1] * len(sizes)
@@ -138,7 +139,7 @@ def _split_axis(tracker: LabelTracker, flat: Labels | None, sizes: list[int], *,
         index = [numbers.setdefault(each.tobytes(), len(numbers)) for each in line]
         if len(numbers) > 1:
             labels[axis] = tracker.derived(len(numbers), flat)[index]
-    tracker.products.append(AxisProduct(grid, labels))
+    tracker.products.append(AxisProduct(grid, labels, tracker.line))
     tracker.note([flat], "grouped", _SPLIT_REASON)
     return labels
 
@@ -282,13 +283,14 @@ def _prunable_factors(tracker: LabelTracker, product: AxisProduct) -> list[int]:
 
 
 def _choose_factor(tracker: LabelTracker, product: AxisProduct, chosen: int | None) -> None:
+    split = Reason(_SPLIT_REASON, *product.line)
     if chosen is None:
         fixed = tracker.same.find(product.grid).min()  # keep the reason of an axis that is already fixed
-        why = tracker.why[fixed] if fixed < FIRST_FREE_LABEL else _SPLIT_REASON
+        why = tracker.why[fixed] if fixed < FIRST_FREE_LABEL else split
         tracker.tie([product.grid.reshape(-1), *product.factors], why)
         return
     for axis, labels in enumerate(product.factors):
         if axis != chosen:
-            tracker.tie([labels], _SPLIT_REASON)
+            tracker.tie([labels], split)
         elif labels is not None:
             tracker.same.unite(np.moveaxis(product.grid, axis, 0).reshape(len(labels), -1), labels[:, None])

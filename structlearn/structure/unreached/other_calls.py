@@ -146,7 +146,9 @@ class Trials:
                 outputs = output_tensors(call_with_arguments(function, arguments))
         except Exception:  # noqa: BLE001  a forward pass may raise any error
             return None
-        return _Outcome([output.shape for output in outputs], recorder.operators, recorder.used)
+        states = self.layout.traced.state_outputs
+        shapes = [output.shape for number, output in enumerate(outputs) if number not in states]
+        return _Outcome(shapes, recorder.operators, recorder.used)
 
     def breaking_cuts(self, call: _Call, uncut: _Outcome) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the sets and blocks whose cut makes a call fail, and the sets that resize its outputs."""

@@ -1,0 +1,1 @@
+"""Pruning of recurrent layers whose state is an argument, as in ``output, hidden = model(tokens, hidden)``."""
