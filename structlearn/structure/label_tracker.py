@@ -39,6 +39,7 @@ networks do without. "extended": they are a recurrent state that is an argument,
 equal slices of a weight. Earlier releases left these whole. They count as "width", so that the methods which add
 parameters for each set of channels still build the models of their checkpoints.
 """
+EXTENDED_REASON: Final = "they are cut only if units includes width"
 
 
 class LabelUnionFind:
@@ -210,7 +211,7 @@ class LabelTracker:
 
     def note_extended(self, labels: Sequence[Labels | None]) -> None:
         """Record the trait "extended"."""
-        self.note(labels, "extended", "they are cut only if units includes width")
+        self.note(labels, "extended", EXTENDED_REASON)
 
     def reason(self, why: str | Reason) -> Reason:
         """Return a text as a reason at the present line."""

@@ -98,11 +98,11 @@ class Structure:
         second_call = with_returned_state(model, arguments) if "width" in units else arguments
         if second_call is not arguments and (with_state := trace_channels(model, second_call)).state_outputs:
             traced, arguments = with_state, second_call
-        self.states = traced.states
+        layout, attributes, failed = search(model, arguments, Layout(traced).only(units), extended="width" in units)
+        self.states = layout.traced.states
         """The recurrent states among the arguments."""
         self.state_outputs = traced.state_outputs
         """The numbers of the output tensors that are the next states."""
-        layout, attributes, failed = search(model, arguments, Layout(traced).only(units))
         self._axes, self._sets = layout.axes, layout.sets
         self._traits = {name: frozenset(each) for name, each in layout.traits.items()}
         self.attributes = [*initial_state_attributes(model, layout), *attributes]

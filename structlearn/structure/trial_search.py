@@ -18,6 +18,7 @@ import numpy as np
 
 from structlearn.structure.coupled_sets import Layout
 from structlearn.structure.reasons import Reason
+from structlearn.structure.recurrent_state.state_tracing import with_layer_state
 from structlearn.structure.residual_blocks import is_inside
 from structlearn.structure.size_attributes import AttributePlace, SizeAttribute, integer_attributes
 from structlearn.structure.trial_cut import Failure, TrialCut
@@ -59,9 +60,9 @@ class SearchResult(NamedTuple):
     """The sets of plain channels that had to be fixed, each with what went wrong."""
 
 
-def search(model: nn.Module, arguments: tuple[Any, ...], layout: Layout) -> SearchResult:
-    """Try cuts on copies of a model until they run."""
-    return _Search(model, arguments).run(layout)
+def search(model: nn.Module, arguments: tuple[Any, ...], layout: Layout, *, extended: bool = False) -> SearchResult:
+    """Try cuts on copies of a model until they run. `extended` allows sets with that trait."""
+    return _Search(model, arguments, extended=extended).run(layout)
 
 
 def trial_widths(layout: Layout, number: int) -> dict[str, int]:
@@ -74,9 +75,13 @@ def trial_widths(layout: Layout, number: int) -> dict[str, int]:
     return widths
 
 
+def _is_later(after: Failure | None, before: Failure) -> bool:
+    return after is None or len(after.history) > len(before.history)
+
+
 class _Search:
-    def __init__(self, model: nn.Module, arguments: tuple[Any, ...]) -> None:
-        self._model, self._arguments = model, arguments
+    def __init__(self, model: nn.Module, arguments: tuple[Any, ...], *, extended: bool) -> None:
+        self._model, self._arguments, self._extended = model, arguments, extended
         self._modules = dict(model.named_modules())
         self._integers: dict[str, dict[AttributePlace, int]] = {}
         self._follows: Guess = {}
@@ -240,21 +245,50 @@ class _Search:
     def _change_sets(self, trial: TrialCut, failure: Failure, number: int) -> tuple[TrialCut, Failure | None]:
         """Couple or fix as few sets as get the trial further. Return the new trial and its failure."""
         layout, known = trial.layout, dict(self._follows)
+        if self._extended and failure.running:  # a recurrent layer may have got a state of a hard-coded size
+            traced = with_layer_state(self._model, failure.running[-1], layout.traced)
+            if traced is not None:
+                other = self._trial(Layout(traced), number)
+                if _is_later(later := self._repair(other), failure):
+                    return other, later
+                self._follows = dict(known)
         module = next((each for each in failure.running[::-1] if any(self._modules[each].children())), "")
         remedies = list(enumerate(self._remedies(layout, failure)))
-        for index, (couples, names) in sorted(
+        for index, (couples, suspects) in sorted(
             remedies, key=lambda each: each[0] != self._last_remedy or not each[1][0]
         ):
+            names = self._culprits(layout, suspects, failure, number) if self._extended and not couples else suspects
             changed = self._coupling(layout, names) if couples else self._fixing(layout, names, failure.problem)
             other = self._trial(changed, number)
             later = self._repair(other) if changed.sets else None
-            is_later = later is None or len(later.history) > len(failure.history)
-            if self._gets_past(module, failure, later) if couples else is_later:
+            if self._gets_past(module, failure, later) if couples else _is_later(later, failure):
                 self._last_remedy = index
                 self._failed |= {name: failure.problem.text for name in names if not (couples or layout.traits[name])}
                 return other, later
             self._follows = dict(known)
         raise AssertionError("a model without sets passes")
+
+    def _culprits(self, layout: Layout, suspects: list[str], failure: Failure, number: int) -> list[str]:
+        """Return the suspects without those that need not be fixed to get past a failure; all if that does not help."""
+        known = self._follows
+
+        def helps(names: list[str]) -> bool:
+            self._follows = dict(known)
+            later = self._repair(self._trial(self._fixing(layout, names, failure.problem), number))
+            self._follows = known
+            return _is_later(later, failure)
+
+        if len(suspects) < 2 or not helps(suspects):
+            return suspects
+        needed, waiting = suspects, [suspects]
+        while waiting:
+            part = waiting.pop()
+            others = [name for name in needed if name not in part]
+            if others and helps(others):
+                needed = others
+            elif len(part) > 1:
+                waiting += [part[: len(part) // 2], part[len(part) // 2 :]]
+        return needed
 
     def _remedies(self, layout: Layout, failure: Failure) -> Iterator[tuple[bool, list[str]]]:
         """Yield sets to couple (True) or to fix (False), from the mildest change to the harshest."""

@@ -62,6 +62,8 @@ def flops_by_module(model: nn.Module, example: Example) -> dict[str, float]:
 
     def stop_gradients(*_: Any) -> None:
         torch.set_grad_enabled(False)
+        for parameter in model.parameters():  # the counter fails on a view of a trained one as a module's argument
+            stack.enter_context(override_attribute(parameter, "requires_grad", value=False))
 
     with trial_pass(model), evaluating(model), _countable_kernels(), ExitStack() as stack:
         # The model's own hooks run with gradients: without, that of `auto` would recompute BatchNorm statistics.

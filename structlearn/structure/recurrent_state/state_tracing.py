@@ -9,12 +9,14 @@ from __future__ import annotations
 import inspect
 import re
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
 from torch import Tensor, nn
 
-from structlearn.structure.label_tracker import find_tensors
+from structlearn.structure.label_tracker import EXTENDED_REASON, Note, find_tensors
+from structlearn.structure.reasons import Reason
 from structlearn.structure.recurrent_state.state_hook import StateArgument
 from structlearn.structure.size_attributes import SizeAttribute, integer_attributes, names_in_code
 from structlearn.torch_utils.example_inputs import (
@@ -30,6 +32,7 @@ from structlearn.torch_utils.restore_state import preserve_rng_state
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from structlearn.structure.channel_tracing import TraceResult
     from structlearn.structure.coupled_sets import Layout
     from structlearn.structure.label_tracker import Labels, LabelTracker
 
@@ -96,10 +99,8 @@ class StateLabels:
             found.append(TracedState("", state, *same[0]))
             # The layers take old states too, since a script may go around the model's hook by another method.
             for name in filter(None, self._layers_with(labels)):
-                for index in range(2):  # the cells of an LSTM with a projection are wider, and are left alone
-                    own = TracedState(name, StateArgument(1, "hx", index, state.units), *same[0])
-                    if own not in found:
-                        found.append(own)
+                if all(other.module != name for other in found):
+                    found += _layer_states(name, len(labels), *same[0])
         return found
 
     def _layers_with(self, labels: Labels) -> list[str]:
@@ -108,6 +109,22 @@ class StateLabels:
 
     def _are_same(self, one: Labels, other: Labels | None) -> bool:
         return other is not None and np.array_equal(self._tracker.same.find(one), self._tracker.same.find(other))
+
+
+def _layer_states(layer: str, width: int, tensor: str, axis: int) -> list[TracedState]:
+    """Return the states of a recurrent layer. The cells of an LSTM with a projection are wider, and are left alone."""
+    return [TracedState(layer, StateArgument(1, "hx", index, [list(range(width))]), tensor, axis) for index in (0, 1)]
+
+
+def with_layer_state(model: nn.Module, layer: str, traced: TraceResult) -> TraceResult | None:
+    """Return a trace in which a layer takes states of the uncut size; None if it does already, or is not recurrent."""
+    weight = _recurrent_layers(model).get(layer)
+    name = next((name for name, parameter in model.named_parameters() if parameter is weight), "")
+    labels = traced.labels.get(name, {}).get(1)
+    if labels is None or any(state.module == layer for state in traced.states):
+        return None
+    states, note = _layer_states(layer, len(labels), name, 1), Note(labels, "extended", Reason(EXTENDED_REASON))
+    return replace(traced, states=[*traced.states, *states], notes=[*traced.notes, note])
 
 
 def with_returned_state(model: nn.Module, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
