@@ -9,6 +9,7 @@ that plan as tensor indices. :class:`Structure` ties these together:
 3. ``trial_search.py`` cuts copies, to find the attributes that follow each set and the sets that cannot be cut.
 4. ``unreached/`` finds the sets that must stay whole for what the example does not reach.
 5. ``cut.py`` turns a plan into indices, which ``surgery.py`` applies to parameters, buffers and optimizer state.
+6. ``recurrent_state/`` lets the states among a model's arguments follow the cuts.
 
 Example:
     >>> import torch

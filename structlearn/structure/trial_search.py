@@ -319,8 +319,7 @@ class _Search:
     @staticmethod
     def _fixing(layout: Layout, names: list[str], problem: Reason) -> Layout:
         traced = replace(layout.traced, same=copy.deepcopy(layout.traced.same), why=list(layout.traced.why))
+        text = f"the forward pass has a hard-coded size, or takes one from another layer: {problem.text}"
         for name in names:
-            traced.fix(
-                layout.labels_of(name), problem._replace(text=f"the forward pass has a hard-coded size: {problem.text}")
-            )
+            traced.fix(layout.labels_of(name), problem._replace(text=text))
         return Layout(traced)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import torch
 from torch import Tensor, nn
 
 from structlearn.pruning.pruner import check_has_units
 from structlearn.structure import Structure
 from structlearn.structure.unreached.protection import protection_warning
 from structlearn.structure.verify import wrong_set_reasons
+from structlearn.torch_utils.example_inputs import runs_on_copy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -27,7 +29,7 @@ def checked_structure(
         ValueError: no other set is left.
     """
     structure = Structure(model, example, units)
-    wrong = wrong_set_reasons(structure, typical[:2] if isinstance(typical, Tensor) else typical)
+    wrong = wrong_set_reasons(structure, _first_samples(model, typical))
     structure.fix(wrong)
     if failed := structure.failed | wrong:
         problem = next(iter(failed.values()))
@@ -38,6 +40,13 @@ def checked_structure(
             f"sizes from tensors or attributes in the forward pass (x.shape, x.flatten(1))"
         )
     return structure
+
+
+def _first_samples(model: nn.Module, inputs: Example) -> Example:
+    """Return two samples, unless the model needs all rows, as it does the nodes of its graph."""
+    if isinstance(inputs, Tensor) and inputs.layout == torch.strided and len(inputs) > 2:
+        return inputs[:2] if runs_on_copy(model, (inputs[:2],)) else inputs
+    return inputs
 
 
 def warn_of_unreached_layers(structure: Structure, warn: Callable[[str], None]) -> None:

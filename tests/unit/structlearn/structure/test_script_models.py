@@ -166,13 +166,17 @@ def test_a_state_is_carried_across_cuts_and_into_the_reloaded_model(kind, is_giv
 
 @pytest.mark.parametrize("distill", [False, True])
 def test_a_loop_that_carries_a_state_resumes_exactly(distill):
+    class Named(Recurrent):
+        def forward(self, x, state):
+            return dict(zip(("logits", "state"), super().forward(x, state), strict=True))
+
     def train(run, optimizer, state):
         for _ in range(6):
-            output, state = run.model(STEPS, state.detach())
+            output, state = run.model(STEPS, state.detach()).values()
             step(optimizer, run.loss(output, torch.arange(2)))
         return state
 
-    model = Recurrent(nn.GRU)
+    model = Named(nn.GRU)
     example = (STEPS, model.init_hidden(2))
     first, second = begin(model, example, distill=distill), begin(model, example, distill=distill)
     state = train(*first, example[1])
