@@ -29,8 +29,10 @@ from structlearn.hpc.config.sections.model import (
     Vgg,
     effective_norm,
 )
+from structlearn.hpc.config.sections.optimizer import Auto
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, MANIFEST_FILE
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.methods.rules import defaults_to_auto
 from structlearn.methods.scala import Scaled
 from structlearn.methods.unit_pruning import prunes_by_epochs
 
@@ -46,9 +48,6 @@ SCALED_LAYER_LRS: Final[Mapping[str, Mapping[str, float]]] = {
     "alrao-adam": {},
 }
 """Learning rates, by optimizer, for scaled layers, whose weights are larger than those of plain layers."""
-SCALED_INIT_STD: Final = 0.1
-"""Initial size of scaled weights before a BatchNorm. With the published 1 they hardly move
-(``experiments/scala_start``)."""
 HIGH_GAIN_ACTIVATIONS: Final = frozenset({"maxmin", "identity", "selu"})
 """Activations that pass on about twice the second moment that ReLU does."""
 REDUCED_LR: Final = {"activation": 0.005, "dropout": 0.01}
@@ -112,7 +111,18 @@ def lr_for_scaled_layers(config: Config, given: Collection[str]) -> Mapping[str,
 def small_init_for_scaled_layers(config: Config, given: Collection[str]) -> Mapping[str, Any]:
     """Lower `pruning.init_std` from 1 to 0.1, unless a learning rate is given: that was chosen for slower layers."""
     applies = config.optimizer.name in {"sgd", "adam", "auto"} and "optimizer.lr" not in given
-    return {"pruning.init_std": SCALED_INIT_STD} if applies and init_std_has_effect(config) else {}
+    return {"pruning.init_std": defaults.SCALED_INIT_STD} if applies and init_std_has_effect(config) else {}
+
+
+@_rule
+def auto_for_scalp_with_target(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Train a new model under `scalp` with a `target` by `auto`, unless `optimizer` or `schedule` is given."""
+    if config.ema or config.swa or config.record.smoothness_every or getattr(config.model, "weights", None) is not None:
+        return {}
+    if any(key.partition(".")[0] in {"optimizer", "schedule"} for key in given):
+        return {}
+    others = [method for key, method in config.method_sections.items() if key != "optimizer"]
+    return {"optimizer": Auto()} if defaults_to_auto(others) else {}
 
 
 @_rule

@@ -39,6 +39,9 @@ PRUNING_THRESHOLD: Final = 1e-3
 PRUNING_PENALTY: Final = "group_lasso"
 NORM_FACTORS: Final = "usual"
 SCALING: Final = "sqrt_log"
+SCALED_INIT_STD: Final = 0.1
+"""Initial size of scaled weights before a BatchNorm. With the published 1 they hardly move
+(``experiments/scala_start``)."""
 SHRINKNETS_POWER: Final = 2
 SHRINKNETS_RULE: Final = "sign_variance"
 SHRINKNETS_GAMMA: Final = 0.99

@@ -68,6 +68,11 @@ class MethodFacts:
         return getattr(self, "scaling", None) is not None
 
     @property
+    def prefers_auto(self) -> bool:
+        """Whether `auto` replaces SGD as the default optimizer of a new model, if the other methods allow it."""
+        return False
+
+    @property
     def penalized_layers(self) -> set[str] | None:
         """The layers to which its penalty is limited; None: all."""
         return None

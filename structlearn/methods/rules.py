@@ -10,6 +10,7 @@ from typing import Final
 from structlearn.arguments.option_error import OptionError
 from structlearn.methods.facts import Context, MethodFacts, OptimizerSummary, Problem
 from structlearn.methods.method import Method, Setting
+from structlearn.methods.schedule_free import auto
 
 _EXCLUSIVE_ROLES: Final[dict[str, Callable[[MethodFacts], bool]]] = {
     "puts layers behind a scaling": lambda method: method.adds_scaling,
@@ -35,6 +36,14 @@ def find_problems(methods: Sequence[MethodFacts], context: Context) -> Iterator[
     if context.optimizer is not None:
         yield from _decay_problems(methods, context.optimizer, context)
         yield from _proximal_problems(methods, context.optimizer, context)
+
+
+def defaults_to_auto(methods: Sequence[MethodFacts]) -> bool:
+    """Return whether one of the methods prefers `auto`, and all allow it."""
+    if not any(method.prefers_auto for method in methods):
+        return False
+    summary = OptimizerSummary(auto.name, is_sgd=False, lr=1.0, weight_decay=None)
+    return not any(find_problems([auto(), *methods], Context(optimizer=summary)))
 
 
 def _duplicate_problems(methods: Sequence[MethodFacts], context: Context) -> Iterator[Problem]:

@@ -45,8 +45,8 @@ class Scaled(Method):
     init_std: Positive = 1.0
     """Standard deviation of the initial weights of layers that feed a BatchNorm. Their scaling is divided by it, so the
     model starts the same. With the published 1 these layers learn slowly; 0.1 makes SGD's steps in them 100 times as
-    long, and is the default of a run with `sgd`, `adam` or `auto` that gives no learning rate. It has no effect
-    on a pretrained model, or on layers without a BatchNorm."""
+    long, and is the default of a run with `sgd`, `adam` or `auto` that gives no learning rate, and of `scalp` with a
+    `target`. It has no effect on a pretrained model, or on layers without a BatchNorm."""
 
     attention: Flag = True
     """In a model with attention, also scale its projections, GPT-2's ``Conv1D`` and a tied output layer. `prepare`
@@ -57,9 +57,14 @@ class Scaled(Method):
 
     key = "pruning"
 
+    @property
+    def has_own_init_std(self) -> bool:
+        """Whether `init_std` is not a default of the method."""
+        return self.init_std != 1
+
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `init_std` if no weights are drawn."""
-        if self.init_std != 1 and trained():
+        if self.has_own_init_std and trained():
             yield "init_std", "it has no effect on a trained model, whose weights are kept; leave it out"
 
     def convert(self, model: "nn.Module", setting: Setting) -> "nn.Module":

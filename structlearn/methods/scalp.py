@@ -1,6 +1,9 @@
 """The `scalp` method: structured pruning with ScaLa's scaling layers."""
 
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from pydantic import model_validator
+from pydantic_core import ArgsKwargs
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.sizes import UnitKind
@@ -20,9 +23,12 @@ if TYPE_CHECKING:
 class scalp(UnitPruning, Scaled):
     """ScaLP: ScaLa with a penalty on the scaled weights. Units with small outgoing weights are removed.
 
-    Train with ``optimizer: {name: sgd, lr: 1, momentum: 0}``. To reach a `target`, use ``init_std: 0.1``, keep the
-    default `scaling`, and give AdamW a rate near 0.01. In a transformer it removes hidden units and heads; heads stay
-    if the model computes their size from the width.
+    Train with ``optimizer: {name: sgd, lr: 1, momentum: 0}``. In a transformer it removes hidden units and heads; heads
+    stay if the model computes their size from the width.
+
+    With a `target`, keep the default `scaling`. `init_std` is then 0.1, and the default optimizer is `auto`. It stays
+    SGD for a pretrained model, if an option of the optimizer or a run's `schedule` is given, beside what `auto` refuses
+    (`ema`, `swa`, proximal steps), and in a loop with `local_sgd` or `gossip`. Give AdamW a rate near 0.01.
     """
 
     name: Literal["scalp"] = "scalp"
@@ -39,6 +45,26 @@ class scalp(UnitPruning, Scaled):
     """Apply the penalty by a proximal step after each optimizer step, instead of through the gradient. Weights then
     become exactly 0. Needs ``optimizer: {name: sgd}``, and a penalty other than l2.
     """
+
+    @model_validator(mode="before")
+    @classmethod
+    def _start_small_for_target(cls, given: Any) -> Any:
+        is_call = isinstance(given, ArgsKwargs)
+        options = given.kwargs if is_call else given
+        if not isinstance(options, dict) or options.get("target") is None:
+            return given
+        options = {"init_std": defaults.SCALED_INIT_STD, **options}
+        return ArgsKwargs(given.args, options) if is_call else options
+
+    @property
+    def has_own_init_std(self) -> bool:
+        """Whether `init_std` is not a default of the method."""
+        return super().has_own_init_std and (self.target is None or self.init_std != defaults.SCALED_INIT_STD)
+
+    @property
+    def prefers_auto(self) -> bool:
+        """Whether there is a `target`. Under SGD, scaled layers have learned too little when their units are judged."""
+        return self.target is not None
 
     def shrinks(self, *, sgd: bool) -> bool:
         """Return whether the method takes proximal steps."""

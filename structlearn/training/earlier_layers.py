@@ -1,12 +1,14 @@
-"""Undo what methods have added to attention, to load the state of a training whose methods left attention alone."""
+"""Undo what newer defaults do to attention and to scaled layers, to load the state of a training without them."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from math import isclose
 from typing import TYPE_CHECKING, Any
 
 from torch import nn
 
+from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import unwrap_alrao
 from structlearn.methods.scala import Scaled as ScalingMethod
 from structlearn.methods.shrinknets import shrinknets
@@ -58,6 +60,15 @@ def convert_again(model: nn.Module, method: Method, setting: Setting) -> None:
             detach_head_switch(layer)
     resize_attention(model)
     method.convert(unwrap_alrao(model), setting)
+
+
+def restore_init_std(model: nn.Module) -> None:
+    """Let layers whose loaded scaling is that of `init_std=1` keep it through later cuts."""
+    for layer in model.modules():
+        if isinstance(layer, Scaled) and layer.init_std == defaults.SCALED_INIT_STD:
+            saved = layer.init_std * float(layer.sigma().norm()) / float(layer.scale.norm())
+            if isclose(saved, 1, rel_tol=0.1):
+                layer.init_std = 1.0
 
 
 def replace_parameters(

@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from structlearn.arguments.checks import check_count
 from structlearn.interfaces.process_group import is_distributed
+from structlearn.methods import auto
 from structlearn.methods.exchange import ExchangeMethod
+from structlearn.methods.rules import defaults_to_auto
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision
 from structlearn.torch_utils.model_traits import model_traits
@@ -119,8 +121,8 @@ class Training(TrainingCore):
 
         Args:
             make: An optimizer class or factory, called with the parameters and `options`. The default is that of a
-                method (`auto`, Alrao); otherwise SGD, with the learning rate 1 for scaled layers
-                (:mod:`structlearn.scala`), or else 0.02 with the momentum 0.9.
+                method (`auto`, Alrao), and `auto` for `scalp` with a `target`; otherwise SGD, with the learning rate 1
+                for scaled layers (:mod:`structlearn.scala`), or else 0.02 with the momentum 0.9.
             decay: Parameters that the option `weight_decay` applies to: "all", or "weights", which excludes biases and
                 normalization layers.
             **options: Options of the optimizer. `weight_decay` may be "auto": see :meth:`end_epoch`.
@@ -128,6 +130,12 @@ class Training(TrainingCore):
         Raises:
             ValueError: the optimizer is incompatible with the methods, or lacks parameters of the model.
         """
+        is_left_open = make is None and not options and decay == "all" and self.active_optimizer is None
+        # The saved state of an exchange could not follow a change of the optimizer.
+        stays_sgd = self._first_setting.trained or self.exchanges_weights
+        if is_left_open and not stays_sgd and defaults_to_auto(self.methods):
+            self.methods.insert(0, auto())
+            self._state.has_default_auto = True
         create = partial(create_optimizer, self.model, self.methods, make, options, decay=decay, seed=self._seed)
         optimizer = self.begin(create())
         self._loop.create_optimizer = create

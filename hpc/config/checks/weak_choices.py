@@ -3,10 +3,11 @@
 from collections.abc import Iterator
 from typing import Final
 
+from structlearn.arguments.method_defaults import SCALED_INIT_STD
 from structlearn.hpc.config.checks.method_checks import ignored_option_warnings
 from structlearn.hpc.config.checks.model_checks import has_scaled_layers
 from structlearn.hpc.config.checks.training_checks import auto_strength_keys
-from structlearn.hpc.config.derived_defaults import SCALED_INIT_STD, SCALED_LAYER_LRS, init_std_has_effect
+from structlearn.hpc.config.derived_defaults import SCALED_LAYER_LRS, init_std_has_effect
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Downpour, count_workers
 from structlearn.hpc.config.sections.lr_schedule import WARMUP_KEYS, CustomSchedule, goes_by_step
@@ -76,12 +77,14 @@ def _scaled_layer_warnings(config: Config, steps: int) -> Iterator[str]:
     if not isinstance(pruning, Scaled):
         return
     layers, has_effect = f"the scaled layers of pruning.name: {pruning.name}", init_std_has_effect(config)
-    if pruning.init_std != 1 and not has_effect and getattr(config.model, "weights", None) is None:
+    if pruning.has_own_init_std and not has_effect and getattr(config.model, "weights", None) is None:
         yield "pruning.init_std: it has no effect, because no layer feeds a BatchNorm; leave it out"
     if isinstance(optimizer, Sgd):
         usual, is_fast = SCALED_LAYER_LRS["sgd"]["optimizer.lr"], has_effect and pruning.init_std < 1
         if optimizer.lr < usual / 10:
             yield f"optimizer.lr: {optimizer.lr:g} is low for {layers}, which learn slowly so; {usual:g} suits them"
+        elif pruning.prefers_auto and has_effect:
+            yield f"with a target, {layers} learn less with sgd than with optimizer.name: auto"
         elif optimizer.lr <= usual and not optimizer.momentum and steps < FEW_STEPS and not is_fast:
             faster = f"give pruning.init_std: {SCALED_INIT_STD:g}, " * has_effect
             yield (

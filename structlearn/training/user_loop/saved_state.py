@@ -9,7 +9,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from structlearn.torch_utils.restore_state import override_attribute
-from structlearn.training.earlier_layers import methods_with_attention
+from structlearn.training.earlier_layers import methods_with_attention, restore_init_std
 from structlearn.training.state_check import check_state_fits
 from structlearn.training.user_loop.loop import METHODS_KEY, UserLoop
 from structlearn.training.user_loop.weight_loads import take_fingerprint
@@ -27,6 +27,8 @@ class SavedState:
         """Whether the optimizer's state dict is used here, without the methods' state."""
         self._loading: dict[str, Any] | None = None
         """The methods' state, while the optimizer loads its own."""
+        self.has_default_auto = False
+        """Whether the first method is an `auto` that the user has not named. Earlier releases took SGD then."""
 
     @property
     def _method_names(self) -> list[str]:
@@ -73,17 +75,32 @@ class SavedState:
     def load_state_dict(self, state: dict[str, Any], *, partial: bool) -> None:
         """Load the result of :meth:`state_dict`. A `partial` one lacks the optimizer, and tensors of the model."""
         loop, optimizer = self._loop, self._core.active_optimizer
+        is_from_sgd = self.has_default_auto and state["methods"] == self._method_names[1:]
+        if is_from_sgd:
+            state = {**state, "methods": self._method_names}
         self.check_fits(state, partial=partial)
         with loop.training_weights():
             loop.pruned.discard()
             self._load_shape(state)
             loop.model.load_state_dict(state["model"], strict=not partial)
-            if not partial and optimizer is not None:
+            restore_init_std(loop.model)
+            if is_from_sgd:
+                state["acting"] = self._add_fresh_auto(state["acting"])
+            elif not partial and optimizer is not None:
                 loop.arrange_parameters(state)
                 with override_attribute(self, "_is_optimizer_plain", value=True):
                     optimizer.load_state_dict(state["optimizer"])
             self._load_methods(state)
             loop.loads.resume({} if partial else None)
+
+    def _add_fresh_auto(self, saved: list[Any]) -> list[Any]:
+        """Return the states of all step hooks, given those of a training without `auto`."""
+        self._core.warn(
+            "this state was trained without auto, which is the default optimizer now and continues from its weights; "
+            "to continue as before, call run.optimizer(torch.optim.SGD, lr=1)"
+        )
+        fresh, states = (self._core.rate_control, self._loop.evaluation), iter(saved)
+        return [hook.state_dict() if hook in fresh else next(states) for hook in self._core.acting]
 
     def _load_shape(self, state: dict[str, Any]) -> None:
         """Cut the model as the saved one was."""

@@ -45,6 +45,24 @@ def test_scaled_weights_start_small_in_new_runs_without_a_given_rate(
     assert resolve_config({"pruning": {"name": "scalp"}} | values).pruning.init_std == expected
 
 
+@pytest.mark.parametrize(
+    ("values", "optimizer", "init_std"),
+    [
+        ({}, "auto", 0.1),
+        ({"optimizer": {"lr": 1}}, "sgd", 0.1),
+        ({"schedule": {"name": "cosine"}}, "sgd", 0.1),
+        ({"ema": {}}, "sgd", 0.1),
+        ({"record": {"smoothness_every": 5}}, "sgd", 0.1),
+        ({"defaults_version": 9}, "sgd", 0.1),
+        ({"defaults_version": 9, "optimizer": {"lr": 1}}, "sgd", 1),
+    ],
+)
+def test_scalp_with_a_target_takes_auto_in_new_runs(values: dict[str, object], optimizer: str, init_std: float) -> None:
+    config = resolve_config({"pruning": {"name": "scalp", "target": {"flops": 0.5}}} | values)
+    assert (config.optimizer.name, config.pruning.init_std) == (optimizer, init_std)
+    assert resolve_config(config_to_dict(config)) == config
+
+
 def test_what_is_given_stays() -> None:
     given = {"pruning": {"name": "scala"}, "optimizer": {"lr": 0.5}}
     assert resolve_config(given) == validate_config(given)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 import torch
 from torch import Tensor, nn
@@ -81,3 +83,42 @@ def test_a_trained_model_is_scaled_as_published_with_a_warning() -> None:
 def test_a_size_that_is_not_positive_is_refused(std: float) -> None:
     with pytest.raises(ValueError, match="init_std"):
         adopt(network(), init_std=std)
+
+
+def with_target(*others, trained=None, **options):
+    scalp = methods.scalp(target={"flops": 0.5}, **options)
+    return structlearn.prepare(network(), scalp, *others, example=INPUTS[:2], steps=24, seed=0, trained=trained)
+
+
+def take_steps(run, steps):
+    for _ in range(steps):
+        run.loss(run.model(INPUTS), TARGETS).backward()
+        run.active_optimizer.step()
+        run.active_optimizer.zero_grad()
+    return run.model.state_dict()
+
+
+def test_scalp_with_a_target_starts_small_and_takes_auto_where_that_is_allowed():
+    alone, named = with_target(), with_target(methods.auto(), init_std=0.1)
+    for run in (alone, named):
+        run.optimizer()
+    torch.testing.assert_close(take_steps(alone, 13), take_steps(named, 13), rtol=0, atol=0)
+    for run in (with_target(methods.ema()), with_target(proximal=True), with_target(trained=True)):
+        assert isinstance(run.optimizer(), torch.optim.SGD)
+    assert isinstance(with_target().optimizer(lr=0.5), torch.optim.SGD)
+
+
+def test_a_state_from_the_earlier_defaults_continues_with_auto_or_exactly_with_sgd(caplog):
+    earlier, same, default = with_target(init_std=1.0), with_target(), with_target()
+    for run in (earlier, same):
+        run.optimizer(torch.optim.SGD, lr=1)
+    default.optimizer()
+    take_steps(earlier, 9)
+    for run in (same, default):
+        run.load_state_dict(copy.deepcopy(earlier.state_dict()))
+    assert caplog.text.count("trained without auto") == 1
+    torch.testing.assert_close(default.model.state_dict(), earlier.model.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(take_steps(same, 6), take_steps(earlier, 6), rtol=0, atol=0)
+    take_steps(default, 6)
+    assert default.pruner.next_cut is None
+    assert default.loss(default.export_model()(INPUTS), TARGETS) < 1
