@@ -117,7 +117,8 @@ def build_run_model(
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
-        training.connect(RankProcesses(comm))  # the exchange comes later, since it may be chosen by timing a step
+        # The exchange comes later, since it may be chosen by timing a step.
+        training.connect(RankProcesses(comm), lambda _level, text: notify(text))
         begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, length, notify)
     (probe, call, output, failed, _), about = plain[0], dataset.metadata() | widths
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)

@@ -120,15 +120,13 @@ class _SizeReport(_UnitReport):
         record["sizes"].append(size=self._pruner.limit.sizes[self._cuts.levels - 1].value, answer_epoch=0)
 
     def start_messages(self, epochs: int) -> list[str]:
-        """Say so if the uncut model is the teacher or is within the budget, and name one of several sizes."""
+        """Say so if the uncut model is the teacher, and name one of several sizes."""
         distillation, sizes, level, messages = self._distillation, self._pruner.limit, self._cuts.levels, []
         distills = distillation is not None and (distillation.teacher is not None or distillation.waits_for_cut)
         if distills and level <= 1:
             messages.append("the uncut model is the teacher; pruning.distill: false saves its forward pass")
         if len(sizes.limits) > 1:
             messages.append(f"size {level} of {len(sizes.limits)}: {sizes.describe(sizes.limits[level - 1])}")
-        elif sizes.no_cut_warning():
-            messages.append(f"pruning: {sizes.no_cut_warning()}")
         return messages
 
     def epoch_summary(self) -> str:

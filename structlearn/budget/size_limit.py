@@ -4,23 +4,22 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import pairwise
-from math import inf
+from math import floor, inf
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from structlearn.arguments.option_error import OptionError
 from structlearn.arguments.sizes import Size, format_size
 from structlearn.budget.allocation import TOLERANCE
-from structlearn.budget.cost_model import widths_of
+from structlearn.budget.cost_model import CostModel, widths_of
 from structlearn.budget.latency import Latency
-from structlearn.budget.measures import Flops, Measure, Parameters
+from structlearn.budget.measures import Flops, Measure, Parameters, flop_terms, parameter_terms
 from structlearn.budget.shapes import Shapes, ShapeSearch
+from structlearn.budget.size_report import unpruned_lines
 from structlearn.interfaces.replicas import Replicas
 from structlearn.structure import Plan
-from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed
 from structlearn.torch_utils.example_inputs import place_arguments
 from structlearn.torch_utils.model_copy import copy_model
-from structlearn.torch_utils.model_traits import user_layer_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -63,6 +62,7 @@ class SizeLimit:
 
     Attributes:
         limits: The sizes in the measure's unit.
+        unpruned_parts: Indented lines on the largest parts that stay whole, to end a message with.
 
     Raises:
         ValueError: the sizes do not fall, or the model cannot be made that small.
@@ -92,6 +92,10 @@ class SizeLimit:
             self.measure = Flops(structure, pruned_copy, _counted_example(structure, example))
         else:
             self.measure = Parameters(structure, pruned_copy)
+        self._counted = "parameters" if last.measure == "parameters" else "FLOPs"
+        self._terms = parameter_terms(structure.model), 0.0
+        if last.measure != "parameters":
+            self._terms = flop_terms(structure.model, _counted_example(structure, example))
         self.shapes = Shapes(structure, uniform=uniform)
         self.measure.full = self._agreed(self.measure.full, ranks)
         whole = self.measure.full
@@ -103,15 +107,17 @@ class SizeLimit:
         self.limits = [each.value * (whole if each.relative else 1) for each in sizes]
         if any(later >= earlier for earlier, later in pairwise(self.limits)):
             raise ValueError(f"the sizes are {'; '.join(map(self.describe, self.limits))}; give them in falling order")
-        smallest = self._protect_what_fits(ranks)
+        self._smallest = smallest = self._protect_what_fits(ranks)
+        lines = unpruned_lines(structure, *self._terms, self._counted)
+        self.unpruned_parts = "".join(f"\n  {line}" for line in lines)
         if smallest > self.limits[-1]:
             units = "one unit" if (multiple or 1) == 1 else f"{multiple} units"
             units = "the fewest units that uniform allows" if uniform else units
             raise OptionError(
                 last.measure,
                 f"{last} cannot be reached: with {units} left in every layer that can be pruned, the "
-                f"model has {self.describe(smallest)}; give a budget above that{_fixed_layer_note(structure)}"
-                f"{_unreached_note(structure)}{_batch_size_note(self.measure)}",
+                f"model has {self.describe(smallest)}; give a budget above that"
+                f"{_unreached_note(structure)}{_batch_size_note(self.measure)}{self.unpruned_parts}",
             )
 
     def _agreed(self, size: float, ranks: Collectives) -> float:
@@ -150,6 +156,18 @@ class SizeLimit:
     def describe(self, amount: float) -> str:
         """Return a size with its unit, and as a fraction of the uncut model."""
         return f"{format_size(self.sizes[0].measure, amount)}, {amount / self.measure.full:.3g} of the uncut model"
+
+    def describe_reach(self) -> str:
+        """Say how much of the uncut model can be removed, and why the largest other parts cannot."""
+        is_timed, full = self.sizes[-1].measure == "latency", self.measure.full
+        text = f"pruning can remove {_removed(self._smallest / full)} of the {'latency' if is_timed else self._counted}"
+        if self.shapes.blocks and not is_timed:
+            cost, widths = CostModel(self.structure, *self._terms), widths_of(self.structure)
+            narrowest = widths.clip(max=self.shapes.multiples(self._multiple or 1))
+            by_widths = _removed(cost(narrowest) / cost(widths))
+            if by_widths != _removed(self._smallest / full):
+                text += f" ({by_widths} without removing blocks)"
+        return f"{text}, and the budget needs {_removed(self.limits[-1] / full)}{self.unpruned_parts}"
 
     def no_cut_warning(self) -> str:
         """Say so if the uncut model meets every limit."""
@@ -232,6 +250,11 @@ def keep_best(importance: Mapping[str, Tensor], widths: Widths) -> Plan:
     )
 
 
+def _removed(left: float) -> str:
+    """Return the percentage that is gone if this fraction is left. It is rounded down, and so never 100."""
+    return f"{floor(round(100 * (1 - left), 6))} %"
+
+
 def _counted_example(structure: Structure, example: Example) -> Example:
     """Return a batch that reaches all routed experts: the FLOPs of the others would not count, and never be cut."""
     if structure.larger_example is None:
@@ -257,17 +280,6 @@ def _unreached_note(structure: Structure) -> str:
         f". The example does not reach {listed(protection.user for protection in structure.protections)}: delete "
         f"layers that are never used, and make its forward pass use the others, so that they are pruned too"
     )
-
-
-def _fixed_layer_note(structure: Structure) -> str:
-    """Name the largest layer that cannot be pruned, other than an output layer, and say why; empty if there is none."""
-    sizes = {name: sum(each.numel() for each in layer.parameters()) for name, layer in structure.model.named_modules()}
-    fixed = [name for name, reason in structure.fixed.items() if reason != OUTPUT_REASON]
-    if not fixed:
-        return ""
-    largest = max(fixed, key=lambda name: sizes.get(name, 0))
-    shown = user_layer_name(structure.model, largest)
-    return f". The largest layer whose units cannot be removed is {shown}: {structure.fixed[largest]}"
 
 
 def _pruned_copy(structure: Structure, plan: Plan) -> nn.Module:

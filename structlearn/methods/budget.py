@@ -28,6 +28,11 @@ class budget(UnitRemoval, SizeTarget):
     (Molchanov et al. 2019) for their cost. Counted sizes end at most 5 % below the budget, unless the widths are too
     coarse for that, and never above it. An impossible budget is refused before training.
 
+    It says at the start how much it can remove, and why the largest other parts stay. After the last cut it lists the
+    widths before and after, each under the first layer of its dependency group. So does any method with a `target`. In
+    your own loop, these messages go to the logger `structlearn` if it shows INFO, and otherwise to stderr, unless you
+    have raised that logger's level.
+
     In a pretrained model, the next layers replace removed units by their least-squares prediction from the remaining
     ones, fitted on 128 training samples. Frozen, shared and grouped weights are left as they are, and so are layers
     with over 8,192 inputs.

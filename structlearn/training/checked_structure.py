@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
+from structlearn.budget.measures import parameter_terms
+from structlearn.budget.size_report import unpruned_lines
 from structlearn.pruning.pruner import check_has_units
 from structlearn.structure import Structure
-from structlearn.structure.unreached.protection import protection_warning
 from structlearn.structure.verify import wrong_set_reasons
 from structlearn.torch_utils.example_inputs import runs_on_copy
 
@@ -31,14 +32,10 @@ def checked_structure(
     structure = Structure(model, example, units)
     wrong = wrong_set_reasons(structure, _first_samples(model, typical))
     structure.fix(wrong)
-    if failed := structure.failed | wrong:
-        problem = next(iter(failed.values()))
+    if structure.failed or wrong:
         check_has_units(structure)
-        names = ", ".join(list(failed)[:3]) + ", ..." * (len(failed) > 3)
-        warn(
-            f"the units of {names} are not pruned, because the model is wrong without some of them: {problem}; take "
-            f"sizes from tensors or attributes in the forward pass (x.shape, x.flatten(1))"
-        )
+        for line in unpruned_lines(structure, parameter_terms(model), 0.0, "parameters"):
+            warn(line)
     return structure
 
 
@@ -47,9 +44,3 @@ def _first_samples(model: nn.Module, inputs: Example) -> Example:
     if isinstance(inputs, Tensor) and inputs.layout == torch.strided and len(inputs) > 2:
         return inputs[:2] if runs_on_copy(model, (inputs[:2],)) else inputs
     return inputs
-
-
-def warn_of_unreached_layers(structure: Structure, warn: Callable[[str], None]) -> None:
-    """Say what the example does not reach. Call it after making the pruner, whose budget may protect less."""
-    if warning := protection_warning(structure.protections, structure.protected, structure.widths):
-        warn(warning)

@@ -43,6 +43,7 @@ from structlearn.sparse.sparsifier import reset_optimizer_state
 from structlearn.structure import Plan, Structure
 from structlearn.structure.plan import plan_between
 from structlearn.structure.uncut_sizes import knows_uncut_sizes
+from structlearn.structure.unreached.protection import protection_warning
 from structlearn.torch_utils.averaging_rules import averaged_tensors, real_view
 from structlearn.torch_utils.example_inputs import Example, example_arguments, place_arguments
 from structlearn.torch_utils.model_traits import model_traits
@@ -50,7 +51,7 @@ from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.torch_utils.restore_state import override_attribute, preserve_rng_state, preserve_values
 from structlearn.training.auto_strength import AutoStrength
 from structlearn.training.bypass_guard import reserve_for_optimizer
-from structlearn.training.checked_structure import checked_structure, warn_of_unreached_layers
+from structlearn.training.checked_structure import checked_structure
 from structlearn.training.compatibility import attribute_errors_to, check_methods, check_optimizer
 from structlearn.training.cuts.base import Cuts
 from structlearn.training.cuts.by_epoch import EpochCuts
@@ -60,6 +61,7 @@ from structlearn.training.earlier_layers import convert_again, method_of_state, 
 from structlearn.training.method_setup import attach_regularizers, convert_model, create_step_hooks
 from structlearn.training.model_copies import ModelCopies
 from structlearn.training.model_export import ModelExporter
+from structlearn.training.notices import log_message
 from structlearn.training.optimizer_hooks import OptimizerHooks
 from structlearn.training.state_check import check_same_sets
 from structlearn.training.strength_knobs import find_knobs
@@ -128,7 +130,7 @@ class TrainingCore:
         self.holds_result = False
         self.wrappers, self._copies = ModelWrappers(self.model), ModelCopies(self.model)
         self._exporter = ModelExporter(self.model, self.regularizers, self._copyable)
-        self._report: Callable[[int, str], object] = logging.getLogger("structlearn").log
+        self._report: Callable[[int, str], object] = log_message
         self._optimizer: Optimizer | None = None
         self._create_sparsifier()
 
@@ -212,6 +214,7 @@ class TrainingCore:
             self.cuts = AwaitedCuts(self.unit_removal.size_target, self.setting.steps)
         elif self.unit_removal is not None:
             self._create_pruner(self.unit_removal, optimizer, warn or self.warn)
+            self._report_start(warn or self.warn)
             self._begin_distillation(self.unit_removal)
         hooks = self._create_step_hooks(optimizer)
         self._optimizer = optimizer
@@ -237,6 +240,7 @@ class TrainingCore:
         with self._copyable(), preserve_rng_state(self.model):
             self._exporter = ModelExporter(self.model, self.regularizers, self._copyable)  # for the present `forward`
             self._create_pruner(self.unit_removal, self._optimizer, self.warn)
+        self._report_start(self.warn)
         self._optimizer_hooks.pruner = self.pruner
 
     def _create_sparsifier(self) -> None:
@@ -257,7 +261,8 @@ class TrainingCore:
             )
         with self._copyable(), attribute_errors_to(method):
             example, typical = self.example_on_device(), self._samples()
-            self.structure = checked_structure(self.model, example, typical, method.units, warn)
+            warn_of_sets = warn if method.size_target is None else lambda _: None  # StepCuts says more about them
+            self.structure = checked_structure(self.model, example, typical, method.units, warn_of_sets)
             setting = replace(
                 self.setting,
                 pruned_copy=self.pruned_copy,
@@ -265,11 +270,22 @@ class TrainingCore:
                 ranks=self.replicas.to("hear the latency of rank 0"),
             )
             self.pruner = method.prune(self.structure, setting, optimizer)
-        warn_of_unreached_layers(self.structure, warn)
         if isinstance(self.pruner, StepPruner) and method.size_target is not None:
             self.cuts = StepCuts(self.pruner, method.size_target)
         elif isinstance(self.pruner, Pruner) and isinstance(method, UnitPruning):
             self.cuts = EpochCuts(self.pruner, method, self._samples, optimizer, setting.steps)
+
+    def _report_start(self, warn: Callable[[str], None]) -> None:
+        """Say what can be pruned. This needs the pruner, whose budget may protect less than the structure would."""
+        assert self.structure is not None
+        for level, text in self.cuts.start_messages():
+            if level >= logging.WARNING:
+                warn(text)
+            elif self.replicas.is_first:
+                self._report(level, text)
+        unreached = protection_warning(self.structure.protections, self.structure.protected, self.structure.widths)
+        if unreached:
+            warn(unreached)
 
     def _begin_distillation(self, method: UnitRemoval) -> None:
         if self.distillation is None:

@@ -49,6 +49,10 @@ class Cuts:
     def leave_counting_to_caller(self) -> None:
         """Do nothing by this rank's own step count. The caller pauses all ranks at :attr:`next_pause`."""
 
+    def start_messages(self) -> list[tuple[int, str]]:
+        """Return what there is to say about the uncut model, with levels of `logging`."""
+        return []
+
     # --- between steps ---------------------------------------------------------------------------------
 
     @property

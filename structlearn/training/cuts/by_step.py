@@ -10,8 +10,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.budget.cut_schedule import PRUNING_SHARE
+from structlearn.budget.size_report import width_lines
 from structlearn.structure import Plan
+from structlearn.structure.channel_tracing import OUTPUT_REASON
 from structlearn.training.cuts.base import CutPosition, Cuts
+from structlearn.training.notices import NOTICE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -22,7 +25,6 @@ if TYPE_CHECKING:
     from structlearn.pruning.cut_decision import Decision
     from structlearn.training.training_inputs import TrainingInputs
 
-MAX_SHOWN_WIDTHS: Final = 12
 MIN_COMPILED_STEPS: Final = 500
 """The shortest stretch between two cuts that is compiled: half a minute of compiling pays if it saves 60 ms a step.
 
@@ -65,7 +67,7 @@ class StepCuts(Cuts):
 
     def __init__(self, pruner: StepPruner, target: SizeTarget) -> None:
         self.pruner, self.target = pruner, target
-        self._all_units = sum(pruner.structure.widths.values())
+        self._uncut_widths = pruner.structure.widths
         self._steps_per_epoch: int | None = None
         self.final_fraction = pruner.limit.limits[-1] / pruner.limit.measure.full
         self.levels = 0
@@ -86,6 +88,14 @@ class StepCuts(Cuts):
         old, new = self.pruner.schedule, self.target.cut_schedule(steps)
         until_step = self.target.until_step or max(1, round(new.stage_steps * old.until_step / old.stage_steps))
         self.pruner.schedule = replace(old, stage_steps=new.stage_steps, until_step=until_step)
+
+    def start_messages(self) -> list[tuple[int, str]]:
+        """Say what can be cut. It is a warning if that is needless, or if a hidden layer cannot be."""
+        limit = self.pruner.limit
+        if limit.no_cut_warning():
+            return [(logging.WARNING, limit.no_cut_warning())]
+        is_hindered = any(reason != OUTPUT_REASON for reason in limit.structure.fixed.values())
+        return [(logging.WARNING if is_hindered and limit.unpruned_parts else NOTICE, limit.describe_reach())]
 
     @property
     def next_pause(self) -> int | None:
@@ -122,20 +132,16 @@ class StepCuts(Cuts):
             messages.append((logging.DEBUG, f"after step {pruner.steps} the strength is {pruner.strength:.3g}"))
         if not self.is_above_size:
             within = f"after step {pruner.steps} the model is within its budget: {self._describe_size()}"
-            messages.append((logging.INFO, within))
+            messages.append((NOTICE, "\n  ".join([within, *width_lines(pruner.structure, self._uncut_widths)])))
             if pruner.size_warning():
                 messages.append((logging.WARNING, pruner.size_warning()))
         return messages
 
     def _describe_size(self) -> str:
-        sizes, widths = self.pruner.limit, self.pruner.structure.widths.values()
+        sizes = self.pruner.limit
         if self.target.measure == "latency":  # the last cut has just measured it
-            size = f"at most {sizes.describe(sizes.limits[self.levels - 1])}"
-        else:
-            size = sizes.describe(sizes.measure.size_after(Plan()))
-        if len(widths) <= MAX_SHOWN_WIDTHS:
-            return f"{size}; widths {', '.join(map(str, widths))}"
-        return f"{size}; {sum(widths):,} of {self._all_units:,} units"
+            return f"at most {sizes.describe(sizes.limits[self.levels - 1])}"
+        return sizes.describe(sizes.measure.size_after(Plan()))
 
     def after_evaluation(self, epoch: int, score: float, *, is_better: bool) -> bool:
         """Keep the best model that has the level's size. The epoch that reaches it counts as fine-tuning."""

@@ -57,11 +57,9 @@ class SizeModels:
     def check_first_step(self, optimizer: Optimizer) -> None:
         """After the first step, say what the schedule assumes, and raise ValueError if the optimizer cannot be cut."""
         collect_optimizer_state(optimizer, dict(self._core.model.named_parameters()))  # there is none before a step
-        schedule, warning = self.pruner.schedule, self.pruner.limit.no_cut_warning()
+        schedule = self.pruner.schedule
         needs_length = self._cuts.target.until_step is None or schedule.stages > 1
-        if warning:
-            self._core.warn(warning)
-        elif needs_length and self._core.setting.steps is None:
+        if needs_length and self._core.setting.steps is None and self._cuts.is_above_size:
             self._core.warn(
                 f"the length of the training is not known, so {schedule.stages * schedule.stage_steps} steps are "
                 f"assumed, and the model reaches its {'budget' if schedule.stages == 1 else 'first size'} at step "

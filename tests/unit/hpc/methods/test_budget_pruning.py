@@ -87,7 +87,7 @@ def test_a_run_cuts_on_schedule_without_checkpoints_and_says_what_it_reached(run
     assert whole.said("budget") == [
         (
             f"after step {whole.cuts[-1]} the model is within its budget: {size:,} parameters, {size / UNCUT:.3g} of "
-            f"the uncut model; widths {first}, {second}"
+            f"the uncut model\n  features.1  32 -> {first}\n  features.3  24 -> {second}"
         )
     ]
     assert whole.epochs["parameters"] == [size, size]
@@ -244,7 +244,7 @@ def test_a_model_to_which_scalp_has_added_batch_norms_passes_its_widths_on(runs,
 
 def test_a_budget_above_the_uncut_model_cuts_nothing_and_says_so(runs, tmp_path):
     run = runs.BudgetRun(tmp_path, pruning={"name": "budget", "parameters": "1M"}, epochs=1).train()
-    assert "so nothing is cut" in run.engine.reporter.pruning.start_messages(1)[0]
+    assert "so nothing is cut" in run.parts.training.cuts.start_messages()[0][1]
     assert (run.cuts, runs.count_parameters(run.answer)) == ([], UNCUT)
 
 

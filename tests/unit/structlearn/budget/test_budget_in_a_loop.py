@@ -357,7 +357,7 @@ def test_an_impossible_budget_is_refused_with_the_smallest_size_which_is_possibl
     assert smallest == f"{count('parameters', mlp(left, left), None):,} parameters"
     run = prepared(task, m.budget(parameters=smallest, multiple_of=multiple))
     assert hidden_widths(train(run, run.optimizer(), task).export_model()) == [left, left]
-    assert "largest layer" not in str(caught.value)
+    assert "not pruned" not in str(caught.value)
 
 
 def test_the_refusal_of_a_budget_names_the_largest_layer_that_cannot_be_pruned():
@@ -365,7 +365,9 @@ def test_the_refusal_of_a_budget_names_the_largest_layer_that_cannot_be_pruned()
     run = structlearn.prepare(
         nn.Sequential(*fixed, nn.Linear(64, 4), nn.Linear(4, 3)), m.budget(flops=0.5), example=torch.ones(2, 8)
     )
-    with pytest.raises(ValueError, match=r"largest layer whose units cannot be removed is 2: .*softmax"):
+    with pytest.raises(
+        ValueError, match=r"above that\n  the units of 2, 0 are not pruned \(81 % of the FLOPs\): .*softmax"
+    ):
         run.optimizer()
 
 

@@ -31,7 +31,7 @@ NEEDED = {
 
 @pytest.fixture(autouse=True)
 def _meta_for_a_device(monkeypatch):
-    monkeypatch.setattr(checked_structure, "wrong_sets", lambda *_: {})  # once before training, and for values
+    monkeypatch.setattr(checked_structure, "wrong_set_reasons", lambda *_: {})  # once before training, and for values
     monkeypatch.setattr(torch, "autocast", lambda *_, **__: nullcontext())  # has no meta
     monkeypatch.setattr(torch.linalg, "svd", None)  # the host waits in it, also where nothing asks for a value
 

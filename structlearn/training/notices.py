@@ -1,0 +1,18 @@
+"""Messages that are no warnings, but that a script shows even if it has not set up `logging`."""
+
+import logging
+from typing import Final
+
+NOTICE: Final = logging.INFO + 5
+"""Their level within the training core. They are logged as INFO."""
+
+
+def log_message(level: int, text: str) -> None:
+    """Log to the logger `structlearn`. A notice that only the default level hides goes where unhandled warnings go."""
+    logger = logging.getLogger("structlearn")
+    if level != NOTICE:
+        logger.log(level, text)
+    elif logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
+        logger.info(text)
+    elif logger.level <= logging.INFO and logger.isEnabledFor(logging.WARNING) and logging.lastResort is not None:
+        logging.lastResort.handle(logging.makeLogRecord({"msg": f"structlearn: {text}"}))
