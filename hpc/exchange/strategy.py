@@ -193,7 +193,7 @@ class Exchange(ABC):
             return
         values = self.rank_local_tensors()
         # The merge is inside too: if a rank fails halfway, the survivors continue with their own models.
-        with preserve_values(values + self._spectral_vectors()):
+        with preserve_values(values + self._spectral_vectors(), offload=True):
             self._merge(values, self._to_consensus)
             yield
 

@@ -17,7 +17,7 @@ import random
 from collections import deque
 from contextlib import ExitStack, contextmanager
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import torch
@@ -25,6 +25,8 @@ from torch import Tensor, nn
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
+
+MIN_OFFLOADED_ENTRIES: Final = 1 << 16
 
 
 @contextmanager
@@ -83,10 +85,18 @@ def preserve_weights(network: nn.Module) -> Iterator[None]:
 
 
 @contextmanager
-def preserve_values(tensors: Iterable[Tensor]) -> Iterator[None]:
-    """Copy the current values back into the tensors on exit, bit for bit. Does not synchronize with the device."""
-    targets = [each.detach() for each in tensors]
-    saved = [each.clone() for each in targets]
+def preserve_values(tensors: Iterable[Tensor], *, offload: bool = False) -> Iterator[None]:
+    """Copy the current values back into the tensors on exit, bit for bit.
+
+    Args:
+        tensors: On any devices.
+        offload: Keep the values of large tensors on the host. Only this synchronizes with the device.
+    """
+    targets = [tensor.detach() for tensor in tensors]
+    saved = [
+        target.to("cpu", copy=True) if offload and target.numel() >= MIN_OFFLOADED_ENTRIES else target.clone()
+        for target in targets
+    ]
     try:
         yield
     finally:

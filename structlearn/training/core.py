@@ -429,7 +429,7 @@ class TrainingCore:
 
     @contextmanager
     def _merged_average(self, average: WeightAverage, replicas: Replicas) -> Iterator[None]:
-        with preserve_values(map(real_view, averaged_tensors(self.model).values())):
+        with preserve_values(map(real_view, averaged_tensors(self.model).values()), offload=True):
             average.answer(self.model)
             replicas.merge_averages()
             yield

@@ -30,8 +30,9 @@ class Evaluation:
     comparable. `structlearn evaluate` scores the trained model on all samples.
     """
     batch_size: Count | None = None
-    """Samples in a batch of one rank; null: `data.batch_size`, but at least 256 for samples in memory. It affects
-    scores only by rounding. With `data.carry` it is the maximum number of segments that a text is read in (null: 256).
+    """Samples in a batch of one rank; null: `data.batch_size`. Small samples in memory are then taken up to
+    256 at a time, within about 260,000 inputs or logits. It affects scores only by rounding. With `data.carry` it is
+    the maximum number of segments that a text is read in (null: 256).
     """
 
 

@@ -15,7 +15,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import repeat
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -37,6 +37,9 @@ from structlearn.hpc.data.reading.prefetch import DeviceCopier, read_ahead, star
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import loss_targets
 from structlearn.torch_utils.seeding import make_generator
+
+_MAX_EVALUATION_VALUES: Final = 1 << 18
+_TYPICAL_EMBEDDING: Final = 64
 
 
 class InMemoryLoader(BatchLoader):
@@ -99,6 +102,7 @@ class InMemoryLoader(BatchLoader):
         )
         self._storage_device = device if self._resident else torch.device("cpu")
         self._parts = {name: part.to(self._storage_device) for name, part in self._parts.items()}
+        self._cheap_batch_size = _cheap_batch_size(dataset)
         self._copier = DeviceCopier(device)
         self._normalized_train = self._normalize_train()
         self._cache_bytes = _memory_budget(device, world_size) // 4 if keep and device.type == "cpu" else 0
@@ -129,7 +133,7 @@ class InMemoryLoader(BatchLoader):
                 part, [torch.from_numpy(each).to(self._storage_device) for each in batches], repeat(None)
             )
         shard = self._evaluation_shard(len(self._parts[part]), whole=whole)
-        size = batch_size or max(self._batch_size, EVALUATION_BATCH)
+        size = batch_size or max(self._batch_size, self._cheap_batch_size)
         if shard and self._resident and self._scaled:  # normalizing copies the inputs, so they need not be selected
             return self._contiguous_batches(part, shard, size, cache_bytes=0 if whole else self._cache_bytes)
         index = torch.arange(shard.start, shard.stop, device=self._storage_device)
@@ -158,7 +162,8 @@ class InMemoryLoader(BatchLoader):
     def example_inputs(self) -> Any:
         """Return the inputs of one validation batch, the same on every rank."""
         if not self._carry:
-            return super().example_inputs()
+            size = max(self._batch_size, EVALUATION_BATCH)
+            return next(self.evaluation_batches("valid", whole=True, batch_size=size))[0]
         first = torch.arange(min(len(self._parts["valid"]), EVALUATION_BATCH), device=self._storage_device)
         return next(self._gather_batches("valid", [first], repeat(None)))[0]
 
@@ -218,6 +223,14 @@ class InMemoryLoader(BatchLoader):
         inputs = self._preprocess(part.inputs, None)
         del self._parts["train"]  # the stored form is no longer needed: free it on the device
         return inputs.permute(0, 2, 3, 1) if self._channels_last else inputs, part.targets
+
+
+def _cheap_batch_size(dataset: DataSet) -> int:
+    """Return how many samples are evaluated at once, even if training takes fewer. It speeds up small samples."""
+    values = math.prod(dataset.input_shape)
+    if dataset.input_type == "int64" or dataset.task == "sequence":  # each token becomes a vector, and may get logits
+        values *= max(dataset.outputs, _TYPICAL_EMBEDDING)
+    return min(EVALUATION_BATCH, _MAX_EVALUATION_VALUES // max(values, dataset.outputs))
 
 
 def _memory_budget(device: torch.device, world_size: int, sharing: int = 1) -> int:
