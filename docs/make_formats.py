@@ -24,6 +24,7 @@ SOURCES: Final = (
     "hpc/reporting/json_summary.py",
     "hpc/files/checkpoints/__init__.py",
     "hpc/files/checkpoints/state_tree.py",
+    "hpc/files/checkpoints/repeats.py",
     "hpc/state/run_state.py",
     "jobs/sweep/sweep_folder.py",
     "jobs/sweep/sweep_folder.py:Submission",

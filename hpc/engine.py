@@ -24,6 +24,7 @@ from structlearn.hpc.runtime.errors import RankTimeoutError, RunError
 from structlearn.hpc.state.checkpoint_schedule import CheckpointSchedule
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
+from structlearn.hpc.state.training_state import frozen_tensors
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.gradient_accumulation import GradientAccumulator
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
@@ -436,7 +437,9 @@ class Engine:
         if self.components.exchange.replicated:
             self._check_replicas_equal(shared["network"]["parameters"])
         revision = len(state.record["resized"]) + len(state.record.changes)
-        (checkpoints.save if wait else checkpoints.async_save)(*position, shared, per_rank, resized=revision)
+        repeats = checkpoints.find_repeats(shared, per_rank, frozen_tensors(self.components.training))
+        save = checkpoints.save if wait else checkpoints.async_save
+        save(*position, shared, per_rank, resized=revision, repeats=repeats)
         state.last_saved = position
         self._timer.enter("")
 

@@ -110,7 +110,7 @@ def load_finished_run(
     checkpoints = CheckpointManager(
         run_dir / CHECKPOINTS_DIR, SingleProcess(), compute_run_id(config), config.checkpoint.keep
     )
-    found = checkpoints.read_shared()
+    found = checkpoints.read_shared(without=("network", "average", "regularizers"))
     if found is None:
         if read_status(run_dir).get("state") == "done":
             raise RunError(

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from structlearn.hpc.files.checkpoints.snapshot import take_snapshot
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
+from structlearn.hpc.files.checkpoints.snapshot import view_state
+from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state, view_key
 
 
 def split_state_dict(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
@@ -21,19 +21,18 @@ def split_state_dict(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[st
 
 
 def copy_to_host(state: dict[str, Any]) -> dict[str, Any]:
-    """Copy a state to host memory, with the nested values of `get_extra_state`."""
+    """Copy a state to host memory, with the nested values of `get_extra_state`. Tied weights stay tied."""
     skeleton, tensors = flatten_state(state)
-    copies: dict[str, Any] = unflatten_state(
-        skeleton, {name: each.to("cpu", copy=True) for name, each in tensors.items()}
-    )
-    return copies
+    distinct = {view_key(tensor): tensor for tensor in tensors.values()}
+    copies = {key: tensor.to("cpu", copy=True) for key, tensor in distinct.items()}
+    return dict(unflatten_state(skeleton, {name: copies[view_key(tensor)] for name, tensor in tensors.items()}))
 
 
 def state_checksum(values: Iterable[Any]) -> int:
     """Return a checksum of the tensors among the values of a state, whatever their type and layout."""
     found = 0
     for value in values:
-        for array in take_snapshot(value).arrays.values():
+        for _, array in view_state(value).arrays:
             found = zlib.crc32(array.data, found)
     return found
 
@@ -46,7 +45,9 @@ def match_parameter_strides(optimizer: Optimizer) -> None:
     """
     for parameter, state in optimizer.state.items():
         for name, value in state.items():
-            if isinstance(value, torch.Tensor) and value.shape == parameter.shape:
+            if not isinstance(value, torch.Tensor) or value.shape != parameter.shape:
+                continue
+            if value.is_sparse or (value.device, value.stride()) != (parameter.device, parameter.stride()):
                 state[name] = torch.empty_like(parameter, dtype=value.dtype, requires_grad=False).copy_(value)
 
 
@@ -55,7 +56,10 @@ DEVICE_OPTIONS: Final = ("fused", "foreach", "capturable")
 
 
 def load_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
-    """Load an optimizer's state from a checkpoint, which may have been written on another kind of device."""
+    """Load an optimizer's state from a checkpoint, which may have been written on another kind of device.
+
+    The optimizer may keep the state's tensors, without a copy.
+    """
     groups = [
         {**group, **{name: current[name] for name in DEVICE_OPTIONS if name in current}}
         for group, current in zip(state["param_groups"], optimizer.param_groups, strict=True)

@@ -1,8 +1,8 @@
 """Merge the per-rank models of a checkpoint into one, to resume with a different number of ranks."""
 
-from collections.abc import Callable, Mapping
-from functools import partial
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping
+from itertools import accumulate
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from structlearn.hpc.exchange import Exchange, running_averages, weights_and_buffers
 from structlearn.hpc.exchange.messages.flat_layout import tensors_by_key
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
+from structlearn.hpc.files.checkpoints.state_tree import materialize, view_key
 from structlearn.hpc.methods.torch_state import load_optimizer_state
 from structlearn.hpc.state.training_state import saved_average, saved_network
 from structlearn.interfaces.weight_average import WeightAverage
@@ -23,51 +24,57 @@ Shares = dict[int, list[float]]
 
 
 class WeightedMean:
-    """A weighted float64 mean of the values that are successively loaded into some tensors.
+    """A weighted mean over the ranks, which is taken on the host in float64, for one tensor at a time.
 
     Args:
-        read: returns the tensors. With several slices, they are in the layout of :func:`weights_and_buffers`.
+        model: the model, in its saved shape.
         shares: the ranks that count, with weights in any unit.
-        exchange: the strategy, which may weight slices of the values differently.
+        exchange: the strategy, which may weight slices of the model differently.
     """
 
-    def __init__(self, read: Callable[[], list[torch.Tensor]], shares: Shares, exchange: Exchange) -> None:
-        self._read, self._shares, self._exchange = read, shares, exchange
+    def __init__(self, model: nn.Module, shares: Shares, exchange: Exchange) -> None:
+        self.shares = shares
         self._totals = [sum(of_slice) for of_slice in zip(*shares.values(), strict=True)]
-        self._sums: list[torch.Tensor] = []
-        self._constants: dict[int, torch.Tensor] = {}
-        """Copies of the values that have been the same so far, by their index."""
+        values = {name: value for (name, _), value in tensors_by_key(model).items()}
+        self._starts = dict(zip(values, accumulate(map(torch.numel, values.values()), initial=0), strict=False))
+        slices = exchange.slices(list(values.values())) if len(self._totals) > 1 else []
+        self._ends = list(accumulate(sum(map(torch.numel, pieces)) for pieces in slices[:-1]))
 
-    def _slices(self, values: list[torch.Tensor]) -> list[list[torch.Tensor]]:
-        return self._exchange.slices(values) if len(self._totals) > 1 else [values]
+    def load_into(self, target: torch.Tensor, name: str, saved: Iterable[torch.Tensor | None]) -> None:
+        """Replace one rank's tensor by the mean. If all ranks had the same values, it stays bit-identical.
 
-    def add(self, rank: int) -> None:
-        """Add what the tensors hold, if this rank counts."""
-        if rank not in self._shares:
-            return
-        values = self._read()
-        if not self._sums:
-            self._sums = [torch.zeros_like(value, dtype=torch.float64) for value in values]
-            self._constants = {index: value.clone() for index, value in enumerate(values)}
-        self._constants = {index: first for index, first in self._constants.items() if first.equal(values[index])}
-        slices = zip(self._slices(self._sums), self._slices(values), self._shares[rank], self._totals, strict=True)
-        for sums, pieces, share, total in slices:
-            for exact, piece in zip(sums, pieces, strict=True):
-                exact.add_(piece, alpha=share / total)
+        Args:
+            target: a tensor of the model, or state in its shape.
+            name: the name of the model's tensor.
+            saved: its value on each rank of the shares. None counts as zeros.
+        """
+        target = real_view(target)
+        own, differs = target.cpu(), False
+        exact = torch.zeros_like(own, dtype=torch.float64)
+        for shares, value in zip(self.shares.values(), saved, strict=True):
+            laid_out = torch.zeros_like(own) if value is None else torch.empty_like(own).copy_(real_view(value))
+            differs = differs or not laid_out.equal(own)
+            slices = zip(self._slices(exact, name), self._slices(laid_out, name), shares, self._totals, strict=True)
+            for sums, piece, share, total in slices:
+                sums.add_(piece, alpha=share / total)
+        if differs:
+            target.copy_(exact.to(target.dtype))
 
-    def write_back(self) -> None:
-        """Copy the mean into the tensors. Tensors that never differed stay bit-identical."""
-        if self._sums:
-            for index, (value, exact) in enumerate(zip(self._read(), self._sums, strict=True)):
-                value.copy_(self._constants.get(index, exact))
+    def _slices(self, value: torch.Tensor, name: str) -> tuple[torch.Tensor, ...]:
+        """Return a tensor's part of each slice, in memory order. Most are empty."""
+        flat = value.as_strided((value.numel(),), (1,))
+        return flat.tensor_split([max(0, end - self._starts[name]) for end in self._ends])
 
 
 class _SavedRank(NamedTuple):
+    """A rank's state, whose tensors are read when they are looked up."""
+
     steps: int
     shares: list[float]
-    has_optimizer_state: bool
-    """False for a dedicated server, and before a rank's first step."""
-    averaged_steps: int
+    weights: Mapping[str, Any]
+    optimizer: Mapping[str, Any]
+    """Its `state` is empty for a dedicated server, and before a rank's first step."""
+    average: Mapping[str, Any]
 
 
 def load_consensus(
@@ -88,7 +95,7 @@ def load_consensus(
     average.
 
     Means are taken in float64, by the rule of :mod:`structlearn.torch_utils.averaging_rules`. Every new rank reads all
-    files, one at a time, and computes the same result.
+    files, one tensor at a time, and computes the same result.
 
     Returns:
         The total number of steps taken by the checkpoint's ranks.
@@ -99,49 +106,75 @@ def load_consensus(
     if has_leads:
         shares = {rank: shares[rank] for rank in shares if ranks[rank].steps} or shares  # without a dedicated server
         of_optimizer = of_average = shares
-        optimizer_traits(optimizer).init_state()
-        keys = {key for state in optimizer.state.values() for key in state} - {"step"}
-        means = [WeightedMean(partial(_state_like_model, optimizer, key, model), shares, exchange) for key in keys]
     else:
-        of_optimizer = {rank: [1.0] for rank in shares if ranks[rank].has_optimizer_state}
-        of_average = {rank: shares[rank] for rank in shares if ranks[rank].averaged_steps}
-        means = [WeightedMean(partial(running_averages, optimizer), of_optimizer, exchange)]
-    means.append(WeightedMean(partial(weights_and_buffers, model), shares, exchange))
-    if average is not None:
-        means.append(WeightedMean(lambda: _like_model(average.values, model), of_average, exchange))
-    own_state = optimizer_traits(optimizer).rank_state()
-    vectors: list[list[torch.Tensor]] = []
+        of_optimizer = {rank: [1.0] for rank in shares if ranks[rank].optimizer["state"]}
+        of_average = {rank: shares[rank] for rank in shares if ranks[rank].average.get("steps")}
 
-    for rank in shares:
-        per_rank = loaded.read_rank_state(rank)
-        weights, optimizer_state = saved_network(loaded.shared, per_rank)
-        model.load_state_dict(weights)
-        if rank in of_optimizer:
-            load_optimizer_state(optimizer, optimizer_state)
-            optimizer_traits(optimizer).init_state()
-        if average is not None and rank in of_average:
-            average.load_state_dict(saved_average(loaded.shared, per_rank))
-        for mean in means:
-            mean.add(rank)
-        vectors.append([torch.cat(norm.vectors) for norm in spectral_norms(model)])
+    # Each part is loaded from the last rank. Then means replace the tensors of which each rank had its own.
+    common = loaded.shared.get("network", {}).get("parameters", {})
+    model.load_state_dict(materialize(ranks[max(shares)].weights))
+    _merge_weights(model, ranks, WeightedMean(model, shares, exchange), common)
+    if of_optimizer:
+        own_state = optimizer_traits(optimizer).rank_state()
+        load_optimizer_state(optimizer, materialize(ranks[max(of_optimizer)].optimizer))
+        optimizer_traits(optimizer).init_state()
+        if not common:
+            _merge_optimizers(model, optimizer, ranks, WeightedMean(model, of_optimizer, exchange), has_leads=has_leads)
+        optimizer_traits(optimizer).load_rank_state(own_state)
+    if average is not None and of_average:
+        average.load_state_dict(materialize(ranks[max(of_average)].average))
+        mean = WeightedMean(model, of_average, exchange)
+        for name, _ in tensors_by_key(model):
+            if name in average.values and name not in common:
+                saved = (ranks[rank].average["values"].get(name, average.values[name]) for rank in of_average)
+                mean.load_into(average.values[name], name, saved)
 
-    for mean in means:
-        mean.write_back()
-    optimizer_traits(optimizer).load_rank_state(own_state)
     if not has_leads:
         exchange.copy_center_into(loaded.read_rank_state(0)["exchange"], weights_and_buffers(model))
-    _refit_spectral_norms(model, vectors)
+    _refit_spectral_norms(model, [ranks[rank] for rank in shares])
     if average is not None:
-        _count_averaged_steps(average, [ranks[rank].averaged_steps for rank in of_average])
-    return sum(saved.steps for saved in ranks)
+        _count_averaged_steps(average, [ranks[rank].average.get("steps", 0) for rank in of_average])
+    return sum(rank.steps for rank in ranks)
 
 
 def _read_rank(loaded: LoadedCheckpoint, rank: int, exchange: Exchange) -> _SavedRank:
     per_rank = loaded.read_rank_state(rank)
-    _, optimizer_state = saved_network(loaded.shared, per_rank)
+    weights, optimizer = saved_network(loaded.shared, per_rank)
     shares = exchange.consensus_weights(per_rank["exchange"], rank, loaded.world_size)
-    averaged_steps = saved_average(loaded.shared, per_rank).get("steps", 0)
-    return _SavedRank(per_rank["taken"], shares, bool(optimizer_state["state"]), averaged_steps)
+    return _SavedRank(per_rank["taken"], shares, weights, optimizer, saved_average(loaded.shared, per_rank))
+
+
+def _keys_by_view(state: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return the key of each dense tensor in a state dict. Hooks and wrappers may save it under another name."""
+    tensors = {key: value for key, value in state.items() if isinstance(value, torch.Tensor)}
+    return {view_key(real_view(value)): key for key, value in tensors.items() if value.layout == torch.strided}
+
+
+def _merge_weights(model: nn.Module, ranks: list[_SavedRank], mean: WeightedMean, common: Mapping[str, Any]) -> None:
+    state = model.state_dict()
+    keys = _keys_by_view(state)
+    for (name, _), value in tensors_by_key(model).items():
+        key = keys.get(view_key(value), name)
+        if key in state and key not in common and real_view(state[key]).shape == value.shape:
+            mean.load_into(value, name, (ranks[rank].weights[key] for rank in mean.shares))
+
+
+def _merge_optimizers(
+    model: nn.Module, optimizer: Optimizer, ranks: list[_SavedRank], mean: WeightedMean, *, has_leads: bool
+) -> None:
+    names = {parameter: name for name, parameter in model.named_parameters()}
+    parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    averages = {view_key(value) for value in running_averages(optimizer)}
+    states = [ranks[rank].optimizer["state"] for rank in mean.shares]
+    for index, parameter in enumerate(parameters):
+        own = optimizer.state.get(parameter, {})
+        for view, key in _keys_by_view(own).items():
+            if has_leads:
+                is_merged = key != "step" and own[key].shape == parameter.shape
+            else:  # a custom optimizer may save its state in another form
+                is_merged = view in averages and key in states[-1].get(index, {})
+            if is_merged:
+                mean.load_into(own[key], names.get(parameter, ""), (state.get(index, {}).get(key) for state in states))
 
 
 def _count_averaged_steps(average: WeightAverage, steps: list[int]) -> None:
@@ -151,26 +184,10 @@ def _count_averaged_steps(average: WeightAverage, steps: list[int]) -> None:
         average.steps = max(steps)
 
 
-def _refit_spectral_norms(model: nn.Module, vectors: list[list[torch.Tensor]]) -> None:
+def _refit_spectral_norms(model: nn.Module, ranks: list[_SavedRank]) -> None:
     """Fit the vectors of each spectral norm to the merged weights, unless all ranks had the same ones."""
-    for norm, of_ranks in zip(spectral_norms(model), zip(*vectors, strict=True), strict=True):
-        if not all(vector.equal(of_ranks[0]) for vector in of_ranks):
+    keys = _keys_by_view(model.state_dict())
+    for norm in spectral_norms(model):
+        saved: list[Any] = [keys.get(view_key(real_view(vector))) for vector in norm.vectors]
+        if None in saved or not all(rank.weights[key].equal(ranks[0].weights[key]) for rank in ranks for key in saved):
             norm.refit()
-
-
-def _like_model(values: Mapping[str, torch.Tensor], model: nn.Module) -> list[torch.Tensor]:
-    """Return named tensors in the layout of :func:`weights_and_buffers`, with a placeholder for each missing one."""
-    return [  # a tied buffer has one average, and an entry under each of its names
-        real_view(values[name]) if name in values else value.clone()
-        for (name, _), value in tensors_by_key(model).items()
-    ]
-
-
-def _state_like_model(optimizer: Optimizer, key: str, model: nn.Module) -> list[torch.Tensor]:
-    """Return one entry of each parameter's state, where it has the parameter's shape."""
-    values = {}
-    for name, parameter in model.named_parameters():
-        value = optimizer.state.get(parameter, {}).get(key)
-        if value is not None and value.shape == parameter.shape:
-            values[name] = value
-    return _like_model(values, model)

@@ -14,6 +14,7 @@ from structlearn.hpc.data.dataset import fingerprints_match
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
+from structlearn.hpc.files.checkpoints.state_tree import materialize
 from structlearn.hpc.methods.code_change_probe import probes_differ
 from structlearn.hpc.methods.torch_state import set_rng_states
 from structlearn.hpc.recovery.merge_ranks import load_consensus
@@ -107,7 +108,7 @@ def _restore_schedule_and_callbacks(
             group.update({key: value for key, value in initial.items() if key != "weight_decay"})  # `auto` sets it
     if components.config.callbacks:  # further ranks copy the state of the first ones
         per_rank = loaded.rank_state or loaded.read_rank_state(components.comm.rank % loaded.world_size)
-        components.callbacks.load_state_dict(per_rank.get("callbacks", {}))
+        components.callbacks.load_state_dict(materialize(per_rank.get("callbacks", {})))
 
 
 def _restore_pruning(state: RunState, components: Components, loaded: LoadedCheckpoint) -> None:
@@ -115,7 +116,8 @@ def _restore_pruning(state: RunState, components: Components, loaded: LoadedChec
     cuts = components.training.cuts
     if cuts.final_fraction is not None:
         per_rank = loaded.rank_state or loaded.read_rank_state(loaded.world_size - 1)
-        cuts.load_state_dict({"pruner": {**loaded.shared["pruning"]["pruner"], "local": per_rank["pruning"]}})
+        local = materialize(per_rank["pruning"])
+        cuts.load_state_dict({"pruner": {**loaded.shared["pruning"]["pruner"], "local": local}})
     cuts.fit_length(state.steps_per_epoch, state.length.steps, state.progress.step)
 
 
@@ -226,8 +228,8 @@ def _load_merged_state(
     """
     steps = load_consensus(loaded, components.model, components.optimizer, saved_exchange, components.training.average)
     if state.scaler.enabled:  # the last rank is never a dedicated server
-        state.scaler.load_state_dict(loaded.read_rank_state(loaded.world_size - 1).get("scaler", {}))
-    saved_states = (loaded.read_rank_state(rank)["exchange"] for rank in range(loaded.world_size))
+        state.scaler.load_state_dict(materialize(loaded.read_rank_state(loaded.world_size - 1).get("scaler", {})))
+    saved_states = (materialize(loaded.read_rank_state(rank)["exchange"]) for rank in range(loaded.world_size))
     components.exchange.inherit_states(saved_states, loaded.world_size)
     redistribute_steps(state, components, steps, epoch_steps)
     if loaded.world_size != components.comm.size:

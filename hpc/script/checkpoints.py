@@ -7,7 +7,6 @@ The state of a script's objects is encoded as the plain values and tensors that 
 A tuple in the encoded form is always `(kind, content)`. Decoding builds only the types that are listed here.
 """
 
-import hashlib
 import json
 import random
 import re
@@ -20,6 +19,7 @@ import numpy as np
 import torch
 
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
+from structlearn.hpc.files.checkpoints.repeats import tensor_digest
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
 from structlearn.hpc.files.checkpoints.state_tree import unflatten_state
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR
@@ -40,12 +40,12 @@ def save_checkpoint(run_dir: Path, ranks: ScriptRanks, epoch: int, state: dict[s
         RunError: a rank could not write. Older checkpoints are untouched.
     """
     skeleton, tensors = flatten_storable({name: encode_state(each, name) for name, each in state.items()})
-    tensors = {name: tensor.cpu() for name, tensor in tensors.items()}
-    digests = {name: _digest(tensor) for name, tensor in tensors.items()} if ranks.size > 1 else {}
+    digests = {name: tensor_digest(tensor) for name, tensor in tensors.items()} if ranks.size > 1 else {}
     first = [_next_number(run_dir), epoch, digests] if ranks.rank == 0 else None
     number, epoch, shared = ranks.all_gather(first, "save a checkpoint")[0]
     own = {name: tensors[name] for name, digest in digests.items() if shared.get(name) != digest}
-    _manager(run_dir, ranks).save(number, epoch, tensors, {"skeleton": json.dumps(skeleton), "tensors": own})
+    manager, rank_state = _manager(run_dir, ranks), {"skeleton": json.dumps(skeleton), "tensors": own}
+    manager.save(number, epoch, tensors, rank_state, repeats=manager.find_repeats(tensors, rank_state))
 
 
 def load_checkpoint(run_dir: Path, ranks: ScriptRanks) -> dict[str, Any] | None:
@@ -80,11 +80,6 @@ def _manager(run_dir: Path, ranks: ScriptRanks) -> CheckpointManager:
 def _next_number(run_dir: Path) -> int:
     numbers = (re.match(r"step-(\d+)", path.name) for path in (run_dir / CHECKPOINTS_DIR).glob("step-*"))
     return 1 + max((int(found[1]) for found in numbers if found), default=0)
-
-
-def _digest(tensor: torch.Tensor) -> str:
-    content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy().data if tensor.numel() else b""
-    return f"{tensor.dtype} {list(tensor.shape)} {hashlib.sha256(content).hexdigest()[:32]}"
 
 
 def get_rng_states() -> dict[str, Any]:

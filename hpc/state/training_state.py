@@ -1,8 +1,12 @@
 """Where a checkpoint keeps the state of the training core. ``run_state.py`` describes the keys."""
 
+from collections import ChainMap
 from collections.abc import Mapping
 from typing import Any, Final
 
+from torch import Tensor
+
+from structlearn.hpc.files.checkpoints.state_tree import materialize
 from structlearn.hpc.methods.torch_state import load_optimizer_state, split_state_dict
 from structlearn.training.core import TrainingCore
 
@@ -36,28 +40,36 @@ def split_training_state(training: TrainingCore, *, replicated: bool) -> tuple[d
     return shared, per_rank
 
 
-def saved_network(shared: Mapping[str, Any], per_rank: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the state dicts of a rank's model and optimizer."""
+def frozen_tensors(training: TrainingCore) -> list[Tensor]:
+    """Return the weights that no step changes: frozen parameters, and those of a teacher."""
+    frozen: list[Tensor] = [parameter for parameter in training.model.parameters() if not parameter.requires_grad]
+    if training.distillation is not None and training.distillation.teacher is not None:
+        frozen += training.distillation.teacher.parameters()
+    return frozen
+
+
+def saved_network(shared: Mapping[str, Any], per_rank: Mapping[str, Any]) -> tuple[Mapping[str, Any], Any]:
+    """Return the state dicts of a rank's model and optimizer. Lazy ones stay lazy."""
     network = per_rank["network"] if "network" in per_rank else shared["network"]
-    return {**network["parameters"], **per_rank["buffers"]}, network["optimizer"]
+    return ChainMap(per_rank["buffers"], network["parameters"]), network["optimizer"]
 
 
 def saved_average(shared: Mapping[str, Any], per_rank: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state dict of a rank's weight average; empty if it has none."""
     if "average" not in per_rank:
         return {}
-    return {**per_rank["average"], "values": {**shared.get("average", {}), **per_rank["average"]["values"]}}
+    return {**per_rank["average"], "values": ChainMap(per_rank["average"]["values"], shared.get("average", {}))}
 
 
 def load_training_state(training: TrainingCore, shared: Mapping[str, Any], per_rank: Mapping[str, Any]) -> None:
     """Give a training with the saved structure the weights, the optimizer's state and the step hooks of one rank."""
     assert training.active_optimizer is not None
     weights, optimizer_state = saved_network(shared, per_rank)
-    training.model.load_state_dict(weights)
+    training.model.load_state_dict(dict(weights))
     load_optimizer_state(training.active_optimizer, optimizer_state)
     # The key is absent if no hook has state, and a resumed run may have gained or lost clipping.
     for hook, state in zip(training.acting, per_rank.get("acting", []), strict=False):
         if hook is not training.average:
             hook.load_state_dict(state)
     if training.average is not None:
-        training.average.load_state_dict(saved_average(shared, per_rank))
+        training.average.load_state_dict(materialize(saved_average(shared, per_rank)))

@@ -149,10 +149,13 @@ def _remove_checkpoints(
         problem = f"its newest checkpoint is damaged ({damage}), so that an older one may be needed"
         return CleanResult(run.id, run.label, kept=kept.name, problem=problem)
     removed, freed, problem = [], 0, ""
+    counted = set[int]()
+    if kept is not None:
+        _folder_size(kept, counted)  # what it shares with the others is not freed
     for path in checkpoints:
         if path == kept:
             continue
-        size = _folder_size(path)
+        size = _folder_size(path, counted)
         if not dry_run:
             if not still_held():  # this command was suspended
                 problem = _FOLDER_IN_USE
@@ -163,7 +166,7 @@ def _remove_checkpoints(
                 shutil.rmtree(path)
             except OSError as error:
                 problem = _describe_os_error(error)
-                size -= _folder_size(path)
+                size = max(0, size - _folder_size(path, set()))
         freed += size
         if dry_run or not path.exists():
             removed.append(path.name)
@@ -199,9 +202,12 @@ def _find_damage(checkpoint: Path) -> str:
     return ""
 
 
-def _folder_size(folder: Path) -> int:
-    """Return the size of all files in a folder in bytes. A link counts with its own size."""
-    return sum(os.lstat(Path(where) / name).st_size for where, _, names in os.walk(folder) for name in names)
+def _folder_size(folder: Path, counted: set[int]) -> int:
+    """Return the bytes of a folder's files whose inodes are not in `counted`, and add these. No link is followed."""
+    files = [os.lstat(Path(where) / name) for where, _, names in os.walk(folder) for name in names]
+    size = sum(file.st_size for file in files if file.st_ino not in counted)
+    counted.update(file.st_ino for file in files if file.st_nlink > 1)
+    return size
 
 
 def _print_summary(

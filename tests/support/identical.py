@@ -29,8 +29,16 @@ def datasets(path: Path) -> dict[str, Any]:
         else:
             found[name] = (item.shape, item.dtype, item[()].tobytes())
 
+    def walk(group: h5py.Group, prefix: str) -> None:  # visititems would skip links to other files
+        for name in group:
+            item = group[name]
+            if isinstance(item, h5py.Group):
+                walk(item, f"{prefix}{name}/")
+            else:
+                visit(prefix + name, item)
+
     with h5py.File(path, "r") as file:
-        file.visititems(visit)
+        walk(file, "")
     return found
 
 

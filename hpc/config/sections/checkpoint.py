@@ -13,9 +13,9 @@ class Checkpoint:
     """Checkpoints of the run's state: when they are written, and how many are kept.
 
     A stop, a rung and the end of the run always write one. By default, so do the first epoch after each start, and then
-    each epoch that ends at least `min_interval_s` after the previous checkpoint. They are written in the background
-    from a copy, one at a time. They then cost under 3 % of a run longer than a minute, unless the first and the last
-    alone take more than 2 %.
+    each epoch that ends at least `min_interval_s` after the previous checkpoint. They are written one at a time, files
+    of up to 64 MiB in the background. They then cost under 3 % of a run longer than a minute, unless the first and the
+    last alone take more than 2 %.
 
     The spacing changes no result. It decides how much work a kill without warning loses, and from which epoch a
     diverged run resumes. Until a killed run has caught up, its record and status may show epochs that it will train

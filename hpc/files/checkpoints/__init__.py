@@ -7,6 +7,7 @@ checkpoints/
   step-000000120-epoch-00004/
     shared.h5       state that is the same on all ranks, written by rank 0
     rank-0000.h5    state of one rank
+    frozen.h5       weights that do not change, if there are any
     manifest.json   written last: a folder without it is not a checkpoint
   0f3a6b9c2d51.yaml   an earlier configuration of the run, by its run_id
 ```
@@ -15,11 +16,12 @@ Names sort in the order of writing. After a resume with other ranks or changed k
 number that grows each time. The newest `checkpoint.keep` are kept. A run loads the newest one that is intact on every
 rank. It reports those that it skips, and renames them to `damaged-step-...`.
 
-Each rank copies its state to host memory, and a thread writes the copy while training continues. Every file gets a
-temporary name, is synced to disk, and is then renamed. A run that is killed meanwhile resumes from the checkpoint
-before. A checkpoint waits for the previous one. A stop, an error and the end of the run wait for the disk for up to
-`compute.deadline_s`, but at least a minute. After an error, a rank waits half that deadline for the others' files. A
-full disk ends the run within a few steps.
+Each rank copies its state to host memory, and a thread writes the copy while training continues. A file of more than
+64 MiB is written tensor by tensor instead, while training waits. Every file gets a temporary name, is synced to disk,
+and is then renamed. A run that is killed meanwhile resumes from the checkpoint before. A checkpoint waits for the
+previous one. A stop, an error and the end of the run wait for the disk for up to `compute.deadline_s`, but at least a
+minute. After an error, a rank waits half that deadline for the others' files. A full disk ends the run within a few
+steps.
 
 h5py is enough to read the selected model:
 
@@ -66,9 +68,11 @@ model.load_state_dict({name: torch.as_tensor(array) for name, array in weights.i
 
 | key | meaning |
 |---|---|
-| `format`, `version` | "structlearn checkpoint", and 1 |
+| `format`, `version` | "structlearn checkpoint", and 2; version 1 is read too |
 | `run_id`, `world_size` | the configuration and the number of ranks that wrote it |
 | `step` | steps taken |
 | `files` | for each file: its `size` in bytes, `rest_crc32` of all bytes outside tensors, and `tensors` |
 | `files/NAME/tensors` | for each tensor: `dtype`, `shape`, its `offset` and `bytes` in the file, and their `crc32` |
+
+A tensor that [another file stores](#repeated-tensors) also has `file` and `path`. Its `offset` is in that file.
 """

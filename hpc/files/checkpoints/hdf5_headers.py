@@ -20,6 +20,7 @@ _SUPERBLOCK, _HEAP = 96, 4096
 """Bytes of the superblock, and of the smallest global heap."""
 _DATASPACE, _LINK_INFO, _DATATYPE, _FILL, _LINK, _LAYOUT, _GROUP_INFO, _ATTRIBUTE = 1, 2, 3, 5, 6, 8, 10, 12
 """Types of messages (IV.A.2)."""
+ARRAYS_OFFSET: Final = _SUPERBLOCK + _HEAP
 _MAX_COUNT: Final = 65_000
 """Limit on the members of a group and the bytes of a name: headers use 16-bit counts."""
 
@@ -32,33 +33,44 @@ class FileFrame(NamedTuple):
     offsets: dict[str, int]
 
 
-def build_frame(arrays: Mapping[str, npt.NDArray[Any]], group: str, format_name: str, version: int) -> FileFrame:
+def build_frame(
+    arrays: Mapping[str, npt.NDArray[Any]],
+    group: str,
+    format_name: str,
+    version: int,
+    links: Mapping[str, tuple[str, str]] | None = None,
+) -> FileFrame:
     """Build the HDF5 metadata that surrounds arrays of integers or floats.
 
     Args:
-        arrays: the datasets by path, in file order.
+        arrays: the datasets by path, in file order. Their values are not read.
         group: a top-level group that exists even if it is empty.
         format_name: the root attribute ``format``, a short string.
         version: the root attribute ``version``.
+        links: further paths, each with the file and the path of its dataset. An empty file name means one of `arrays`.
 
     Raises:
         TypeError: a group has too many members, or a name is too long.
     """
     root: dict[str, Any] = {group: {}}
-    offsets, position = {}, _SUPERBLOCK + _HEAP
+    offsets, position = {}, ARRAYS_OFFSET
     start = position + sum(array.nbytes for array in arrays.values())
     after = bytearray()
     for path, array in arrays.items():
+        offsets[path] = position if array.nbytes else 0
+        position += array.nbytes
+    for path, (file, target) in ({path: ("", path) for path in arrays} | dict(links or {})).items():
         *folders, name = path.split("/")
         members = root
         for folder in folders:
             members = members.setdefault(folder, {})
-        size = array.nbytes
-        members[name], offsets[path] = start + len(after), position if size else 0
-        after += _pack_dataset_header(array.dtype, array.shape) + pack(
-            "<QQ6x", position if size else _UNDEFINED_ADDRESS, size
-        )
-        position += size
+        if file:
+            members[name] = _pack_external_link(name, file, target)
+            continue
+        # A repeated array gets a header of its own, since h5py's `visit` would skip a second link to the same header.
+        members[name], array = start + len(after), arrays[target]
+        after += _pack_dataset_header(array.dtype, array.shape)
+        after += pack("<QQ6x", offsets[target] or _UNDEFINED_ADDRESS, array.nbytes)
 
     def add(members: dict[str, Any], *more: bytes) -> int:
         if len(members) > _MAX_COUNT:
@@ -67,6 +79,9 @@ def build_frame(arrays: Mapping[str, npt.NDArray[Any]], group: str, format_name:
             )
         messages = [*_GROUP, *more]
         for name, member in members.items():
+            if isinstance(member, bytes):
+                messages.append(member)
+                continue
             head, padding = _pack_link(name)
             messages.append(head + pack("<Q", add(member) if isinstance(member, dict) else member) + padding)
         address = start + len(after)
@@ -117,6 +132,12 @@ def _pack_link(name: str) -> tuple[bytes, bytes]:
     content = pack("<BBBH", 1, 0x11, 1, len(text)) + text
     whole = _pack_message(_LINK, content + bytes(8))
     return whole[: 8 + len(content)], whole[16 + len(content) :]
+
+
+def _pack_external_link(name: str, file: str, path: str) -> bytes:
+    """Return a link to a dataset of another file in the same folder (IV.A.2.g)."""
+    text, target = name.encode(), f"\0{file}\0/{path}\0".encode()
+    return _pack_message(_LINK, pack("<4BH", 1, 0x19, 64, 1, len(text)) + text + pack("<H", len(target)) + target)
 
 
 @lru_cache(maxsize=1024)

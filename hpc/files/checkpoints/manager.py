@@ -7,7 +7,7 @@ gained ranks would delete its newest checkpoint, and resume from an older one.
 Order of events in a save:
 
 1. Every rank finishes the previous save, so only one is in flight, and hands a snapshot of its state to its writer
-   thread. ``async_save`` returns here.
+   thread: a copy or, if that is large, one tensor after the other. ``async_save`` returns here.
 2. Each writer writes its files under temporary names, fsyncs and renames them, and fsyncs the folder.
 3. The writers of ranks 1, 2, ... each leave a shard marker with the checksums of their files. They may not call MPI.
 4. Rank 0's writer polls for all markers, removes them, and writes the manifest atomically. This is the commit.
@@ -26,7 +26,7 @@ import json
 import shutil
 import threading
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -34,9 +34,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from torch import Tensor
+
 from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
-from structlearn.hpc.files.checkpoints.snapshot import Snapshot, take_snapshot
-from structlearn.hpc.files.checkpoints.tensorfile import FORMAT, VERSION, DamagedFileError
+from structlearn.hpc.files.checkpoints.repeats import FROZEN_FILE, Repeats, find_repeats
+from structlearn.hpc.files.checkpoints.snapshot import Snapshot, copy_arrays, dtype_names, flatten_storable
+from structlearn.hpc.files.checkpoints.state_tree import materialize
+from structlearn.hpc.files.checkpoints.tensor_feed import TensorFeed
+from structlearn.hpc.files.checkpoints.tensorfile import FORMAT, READABLE_VERSIONS, VERSION, DamagedFileError
 from structlearn.hpc.files.writer_thread import WriterThread
 from structlearn.hpc.locks.atomic_write import replacing_atomically, sync_folder, write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
@@ -44,6 +49,8 @@ from structlearn.hpc.run_folder import CHECKPOINT_NAME, MANIFEST_FILE
 from structlearn.hpc.runtime.errors import RunError
 
 SHARED_FILE: Final = "shared.h5"
+MAX_COPIED_BYTES: Final = 64 << 20
+"""Size of the largest file that is written from a copy. Training waits while a larger one is written."""
 
 
 class Ranks(Protocol):
@@ -74,8 +81,8 @@ class LoadedCheckpoint:
     """This rank's state; None if another number of ranks wrote the checkpoint."""
     world_size: int
     """Number of ranks that wrote the checkpoint."""
-    read_rank_state: Callable[[int], Any]
-    """Reads the state of one of these ranks."""
+    read_rank_state: Callable[[int], Mapping[str, Any]]
+    """Returns the state of one of these ranks, as a `LazyState`."""
     skipped: tuple[str, ...] = ()
     """One message for each newer checkpoint that could not be used."""
     run_id: str = ""
@@ -111,7 +118,8 @@ class CheckpointManager:
         self._folder, self._comm, self._run_id, self._keep = folder, comm, run_id, keep
         self._writer = WriterThread(folder, deadline_s)
         self._pending: _PendingSave | None = None
-        self._snapshots: dict[str, Snapshot] = {}
+        self._copies: dict[str, dict[str, Any]] = {}
+        """The arrays of the last save by their files, whose memory the next one takes."""
 
     @property
     def failed(self) -> bool:
@@ -133,7 +141,13 @@ class CheckpointManager:
         """CPU seconds that this rank's writer thread has spent on the latest checkpoint. Not collective."""
         return self._writer.cpu_s
 
-    def save(self, step: int, epoch: int, shared: Any, own: Any, resized: int = 0) -> None:
+    def find_repeats(self, shared: Any, own: Any, frozen: Iterable[Tensor] = ()) -> Repeats:
+        """Return what a save of these states need not write. `frozen` are those of their tensors that rarely change."""
+        return find_repeats(self._states_by_file(shared, own), frozen, self._comm.rank, self._comm.all_gather)
+
+    def save(
+        self, step: int, epoch: int, shared: Any, own: Any, resized: int = 0, repeats: Repeats | None = None
+    ) -> None:
         """Write a checkpoint, and block until it is committed.
 
         Args:
@@ -142,34 +156,43 @@ class CheckpointManager:
             shared: state shared by all ranks; rank 0 writes it.
             own: this rank's state.
             resized: increases whenever the run resumes with another world size or a changed configuration.
+            repeats: the result of :meth:`find_repeats`.
 
         Raises:
             RunError: on every rank, if any rank could not write. Older checkpoints are untouched.
         """
-        self.wait_for_save()
-        self._snapshots = {}
-        self._submit(
-            step,
-            epoch,
-            resized,
-            {name: take_snapshot(state) for name, state in self._states_by_file(shared, own).items()},
-        )
+        self.async_save(step, epoch, shared, own, resized, repeats)
         try:
             self.wait_for_save()
         finally:
             self.close(0.0)
 
-    def async_save(self, step: int, epoch: int, shared: Any, own: Any, resized: int = 0) -> None:
-        """Like :meth:`save`, but return once the state is copied, and write in the background.
+    def async_save(
+        self, step: int, epoch: int, shared: Any, own: Any, resized: int = 0, repeats: Repeats | None = None
+    ) -> None:
+        """Like :meth:`save`, but return as soon as the state may change, and finish in the background.
 
         It first waits for the previous checkpoint, and raises any error from that.
         """
         self.wait_for_save()
-        for name, state in self._states_by_file(shared, own).items():
-            self._snapshots[name] = take_snapshot(
-                state, self._snapshots[name].arrays if name in self._snapshots else {}
-            )
-        self._submit(step, epoch, resized, self._snapshots)
+        self._writer.failed, self._writer.cpu_s = False, 0.0
+        prefix = f"r{resized:05d}-" if resized else ""
+        folder = self._folder / f"step-{prefix}{step:09d}-epoch-{epoch:05d}"
+        states, repeats, linked = self._states_by_file(shared, own), repeats or Repeats(), {}
+        if repeats.frozen:
+            linked = self._writer.wait(self._writer.submit(partial(self._link_frozen, folder, set(repeats.frozen))))
+            if not linked:
+                states[FROZEN_FILE] = dict(sorted(repeats.frozen.items()))
+        snapshots, feeds = self._take_snapshots(states, repeats)
+        self._pending = self._submit(folder, step, snapshots, linked)
+        try:
+            is_sent = all(feed.send(self._pending.written, self.deadline_s) for feed in feeds)
+            if not is_sent:
+                self._writer.timed_out = True
+                self._writer.wait(self._pending.written)  # raises the error of a timeout
+        finally:
+            for feed in feeds:
+                feed.close()
 
     def wait_for_save(self) -> None:
         """Wait until the pending checkpoint, if any, is committed. Raises RunError like :meth:`save`."""
@@ -227,10 +250,13 @@ class CheckpointManager:
         self._quarantine_damaged("", names)
         return None
 
-    def read_shared(self) -> tuple[Any, tuple[str, ...]] | None:
+    def read_shared(self, without: Collection[str] = ()) -> tuple[Any, tuple[str, ...]] | None:
         """Read the shared state from the newest checkpoint in which it is intact; None if there is no checkpoint.
 
         For read-only tools: it needs no other rank, and changes nothing in the folder.
+
+        Args:
+            without: keys of the state that are verified, but not loaded.
 
         Returns:
             The state, and one message for each newer checkpoint that is damaged.
@@ -244,7 +270,9 @@ class CheckpointManager:
             try:
                 manifest = _read_manifest(folder / MANIFEST_FILE)
                 self._check_run_id(manifest, folder)
-                return tensorfile.read_state(folder / SHARED_FILE, manifest["files"][SHARED_FILE]), tuple(skipped)
+                tensorfile.verify_file(folder / SHARED_FILE, manifest["files"][SHARED_FILE])
+                shared = tensorfile.open_state(folder / SHARED_FILE, manifest["files"][SHARED_FILE])
+                return {key: materialize(shared[key]) for key in shared if key not in without}, tuple(skipped)
             except DamagedFileError as error:
                 skipped.append(f"checkpoint {name} is passed over: {error}")
         if names:
@@ -255,13 +283,29 @@ class CheckpointManager:
 
     def _states_by_file(self, shared: Any, own: Any) -> dict[str, Any]:
         """Return the states that this rank writes, by the names of their files."""
-        return {f"rank-{self._comm.rank:04d}.h5": own} | ({SHARED_FILE: shared} if self._comm.rank == 0 else {})
+        # The shared file comes first, so that it never links to a rank's.
+        return ({SHARED_FILE: shared} if self._comm.rank == 0 else {}) | {_rank_file(self._comm.rank): own}
 
-    def _submit(self, step: int, epoch: int, resized: int, states: dict[str, Snapshot]) -> None:
-        prefix = f"r{resized:05d}-" if resized else ""
-        folder, stop_waiting = self._folder / f"step-{prefix}{step:09d}-epoch-{epoch:05d}", threading.Event()
-        self._writer.failed, self._writer.cpu_s = False, 0.0
-        written = self._writer.submit(partial(self._write_shard, folder, states))
+    def _take_snapshots(self, states: dict[str, Any], repeats: Repeats) -> tuple[dict[str, Snapshot], list[TensorFeed]]:
+        """Return each file's snapshot, and the feeds of those that are too large for a copy."""
+        snapshots, feeds = {}, []
+        spare, self._copies = self._copies, {}
+        for file, state in states.items():
+            skeleton, tensors = flatten_storable(state)
+            links = repeats.links.get(file, {})
+            stored = {path: tensor for path, tensor in tensors.items() if path not in links}
+            source: TensorFeed | dict[str, Any]
+            if sum(tensor.nbytes for tensor in stored.values()) > MAX_COPIED_BYTES:
+                source = TensorFeed(stored)
+                feeds.append(source)
+            else:
+                source = self._copies[file] = copy_arrays(stored, spare.get(file, {}))
+            snapshots[file] = Snapshot(skeleton, source.items(), dtype_names(stored), links)
+        return snapshots, feeds
+
+    def _submit(self, folder: Path, step: int, states: dict[str, Snapshot], linked: dict[str, Any]) -> _PendingSave:
+        stop_waiting = threading.Event()
+        written = self._writer.submit(lambda: linked | self._write_shard(folder, states))
 
         def complete() -> bool:
             own = written.result()
@@ -272,7 +316,7 @@ class CheckpointManager:
             return True
 
         completed = self._writer.submit(complete) if self._comm.rank == 0 else None
-        self._pending = _PendingSave(folder, step, written, completed, stop_waiting)
+        return _PendingSave(folder, step, written, completed, stop_waiting)
 
     def _wait_on_all_ranks(self, job: _PendingSave, future: Future[Any] | None, what: str) -> bool:
         """Wait for a job of every rank's writer, and return whether rank 0's result is true. All raise if one fails."""
@@ -291,6 +335,19 @@ class CheckpointManager:
 
     # --- one rank's part -------------------------------------------------------------------------------
 
+    def _link_frozen(self, folder: Path, digests: set[str]) -> dict[str, Any]:
+        """Link the newest checkpoint's frozen file, if it has these tensors intact. Return its entry, or nothing."""
+        confirm_ownership()
+        with suppress(OSError, LookupError, DamagedFileError):
+            newest = self._manifests()[-1]
+            entry = _read_manifest(newest)["files"][FROZEN_FILE]
+            if entry["tensors"].keys() == digests:
+                folder.mkdir(exist_ok=True)
+                (folder / FROZEN_FILE).hardlink_to(newest.with_name(FROZEN_FILE))
+                tensorfile.verify_file(folder / FROZEN_FILE, entry)
+                return {FROZEN_FILE: entry}
+        return {}
+
     def _write_shard(self, folder: Path, states: dict[str, Snapshot]) -> dict[str, Any]:
         confirm_ownership()
         folder.mkdir(parents=True, exist_ok=True)
@@ -307,6 +364,7 @@ class CheckpointManager:
         if missing := sorted(name for name in files if not (folder / name).exists()):
             raise OSError(f"does not see {missing} there, which other ranks wrote")
         shard_markers.remove_markers(folder, self._comm.size)
+        tensorfile.resolve_links(files)
         manifest = {
             "format": FORMAT,
             "version": VERSION,
@@ -328,16 +386,17 @@ class CheckpointManager:
         try:
             manifest = _read_manifest(folder / MANIFEST_FILE)
             self._check_run_id(manifest, folder)
-            before = manifest["world_size"]
+            before, files = manifest["world_size"], manifest["files"]
 
-            def read(rank: int) -> Any:
-                name = f"rank-{rank:04d}.h5"
-                return tensorfile.read_state(folder / name, manifest["files"][name])
+            def read(rank: int) -> Mapping[str, Any]:
+                return tensorfile.open_state(folder / _rank_file(rank), files[_rank_file(rank)])
 
-            shared = tensorfile.read_state(folder / SHARED_FILE, manifest["files"][SHARED_FILE])
-            own = read(self._comm.rank) if before == self._comm.size else None
-            for rank in range(before) if own is None else ():
-                read(rank)  # verifies it; there may be many, so none is kept
+            shared, own = tensorfile.read_state(folder / SHARED_FILE, files[SHARED_FILE]), None
+            if before == self._comm.size:
+                own = tensorfile.read_state(folder / _rank_file(self._comm.rank), files[_rank_file(self._comm.rank)])
+            else:
+                for name in sorted(files.keys() - {SHARED_FILE})[self._comm.rank :: self._comm.size]:
+                    tensorfile.verify_file(folder / name, files[name])
         except DamagedFileError as error:
             return None, str(error)
         return LoadedCheckpoint(manifest["step"], shared, own, before, read, run_id=manifest["run_id"]), None
@@ -395,6 +454,10 @@ class CheckpointManager:
         )
 
 
+def _rank_file(rank: int) -> str:
+    return f"rank-{rank:04d}.h5"
+
+
 def _read_manifest(path: Path) -> dict[str, Any]:
     try:
         whole = json.loads(path.read_text(encoding="utf-8"))
@@ -402,10 +465,10 @@ def _read_manifest(path: Path) -> dict[str, Any]:
         checksum = zlib.crc32(json.dumps(manifest, sort_keys=True).encode())
         if whole["crc32"] != checksum:
             raise DamagedFileError(f"{path.name}: altered since it was written (its checksum differs)")
-        if (manifest["format"], manifest["version"]) != (FORMAT, VERSION):
+        if manifest["format"] != FORMAT or manifest["version"] not in READABLE_VERSIONS:
             raise DamagedFileError(
                 f"{path.name}: format {manifest['format']!r}, version {manifest['version']}; "
-                f"this structlearn reads {FORMAT!r}, version {VERSION}"
+                f"this structlearn reads {FORMAT!r}, versions 1 to {VERSION}"
             )
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DamagedFileError(f"{path.name}: not a manifest ({error})") from error

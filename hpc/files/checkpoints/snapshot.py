@@ -1,5 +1,6 @@
 """Snapshots of a nested state as plain values and host arrays, which a thread can write without torch."""
 
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -20,12 +21,24 @@ DTYPE_NAMES: Final = {
 }  # fmt: skip
 
 
+class Link(NamedTuple):
+    """The place of a tensor in a checkpoint."""
+
+    file: str
+    """Empty: the file that has the link."""
+    path: str
+
+
 class Snapshot(NamedTuple):
-    """The skeleton of a state, its tensors as contiguous arrays, and their torch dtype names."""
+    """A state in the form in which it is written."""
 
     skeleton: Any
-    arrays: dict[str, npt.NDArray[Any]]
+    arrays: Iterable[tuple[str, npt.NDArray[Any]]]
+    """The tensors that the file stores, as contiguous arrays with their paths."""
     dtypes: dict[str, str]
+    """Their torch dtype names."""
+    links: Mapping[str, Link]
+    """Where the other tensors are stored."""
 
 
 def flatten_storable(state: Any) -> tuple[Any, dict[str, torch.Tensor]]:
@@ -37,30 +50,39 @@ def flatten_storable(state: Any) -> tuple[Any, dict[str, torch.Tensor]]:
     return skeleton, tensors
 
 
-def take_snapshot(state: Any, spare: dict[str, npt.NDArray[Any]] | None = None) -> Snapshot:
-    """Convert a state to the form in which it is written.
+def to_array(tensor: torch.Tensor) -> npt.NDArray[Any]:
+    """Return a tensor's bits as a contiguous array on the host, which may alias the tensor."""
+    bits = tensor.view(STORAGE_DTYPES[tensor.dtype]) if tensor.dtype in STORAGE_DTYPES else tensor
+    return np.asarray(bits.numpy(force=True), order="C")
+
+
+def dtype_names(tensors: Mapping[str, torch.Tensor]) -> dict[str, str]:
+    """Return the name of each tensor's dtype."""
+    return {name: DTYPE_NAMES[tensor.dtype] for name, tensor in tensors.items()}
+
+
+def view_state(state: Any) -> Snapshot:
+    """Return a snapshot that converts each tensor when it is asked for. Raises as :func:`flatten_storable`."""
+    skeleton, tensors = flatten_storable(state)
+    return Snapshot(skeleton, ((name, to_array(tensor)) for name, tensor in tensors.items()), dtype_names(tensors), {})
+
+
+def copy_arrays(tensors: Mapping[str, torch.Tensor], spare: dict[str, npt.NDArray[Any]]) -> dict[str, npt.NDArray[Any]]:
+    """Copy tensors to the host.
 
     Args:
-        state: plain values and tensors, on any device.
-        spare: the arrays of an earlier snapshot, possibly none. The state is copied, into those that fit, which is
-            faster than into fresh memory; the dictionary is emptied. None: the arrays may alias the tensors.
-
-    Raises:
-        TypeError: the state holds something other than plain values and tensors.
+        tensors: on any device.
+        spare: an earlier result, which is emptied. Copying into its arrays is faster than into fresh memory.
     """
-    skeleton, tensors = flatten_storable(state)
-    arrays, dtypes = {}, {}
+    arrays = {}
     for name, tensor in tensors.items():
-        dtype = tensor.dtype
-        array = (tensor.view(STORAGE_DTYPES[dtype]) if dtype in STORAGE_DTYPES else tensor).numpy(force=True)
-        kept = spare.pop(name, None) if spare else None
-        if spare is None or not tensor.is_cpu:  # values from a device are a copy already
-            kept = np.asarray(array, order="C")
+        array, kept = to_array(tensor), spare.pop(name, None)
+        if not tensor.is_cpu:  # values from a device are a copy already
+            kept = array
         elif kept is not None and (kept.shape, kept.dtype) == (array.shape, array.dtype):
             kept[...] = array
         else:
             kept = array.copy()
-        arrays[name], dtypes[name] = kept, DTYPE_NAMES[dtype]
-    if spare:
-        spare.clear()
-    return Snapshot(skeleton, arrays, dtypes)
+        arrays[name] = kept
+    spare.clear()
+    return arrays

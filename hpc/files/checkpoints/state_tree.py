@@ -20,6 +20,7 @@ In paths, an integer key is `#0`. The characters `%`, `/`, `#` and NUL are `%25`
 stored bit for bit as int16, and bool and float8 as uint8. The manifest has the real `dtype`.
 """
 
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any, Final
 
@@ -82,27 +83,62 @@ def _tensor_skeleton(tensor: torch.Tensor, path: tuple[str, ...], tensors: dict[
     return {"tensor": name}
 
 
+def view_key(tensor: torch.Tensor) -> Hashable:
+    """Return what is equal for dense tensors that are the same view of the same memory."""
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+
+
 def unflatten_state(skeleton: Any, tensors: dict[str, torch.Tensor]) -> Any:
     """Rebuild a nested state from its skeleton and tensors. Raises ValueError if they do not fit."""
+    return _build_state(skeleton, tensors.get)
+
+
+def _build_state(skeleton: Any, read: Callable[[str], torch.Tensor | None]) -> Any:
     if not isinstance(skeleton, dict) or len(skeleton) != 1:
         raise ValueError(f"not a skeleton: {str(skeleton)[:60]}")
     ((kind, content),) = skeleton.items()
     match kind:
         case "tensor":
-            if content not in tensors:
+            tensor = read(content)
+            if tensor is None:
                 raise ValueError(f"tensor {content} is missing")
-            return tensors[content]
+            return tensor
         case "complex":
-            return torch.view_as_complex(unflatten_state(content, tensors))
+            return torch.view_as_complex(_build_state(content, read))
         case "sparse":
-            return _build_sparse_tensor(*unflatten_state(content, tensors))
+            return _build_sparse_tensor(*_build_state(content, read))
         case "dict":
-            return {key: unflatten_state(inner, tensors) for key, inner in content}
+            return {key: _build_state(inner, read) for key, inner in content}
         case "list" | "tuple":
-            return (list if kind == "list" else tuple)(unflatten_state(inner, tensors) for inner in content)
+            return (list if kind == "list" else tuple)(_build_state(inner, read) for inner in content)
         case "value":
             return content
     raise ValueError(f"not a skeleton: unknown kind {kind!r}")
+
+
+class LazyState(Mapping[Any, Any]):
+    """A saved dict that holds no tensors: each lookup reads its value again. Dicts within it are lazy too."""
+
+    def __init__(self, skeleton: Any, read: Callable[[str], torch.Tensor]) -> None:
+        self._nodes, self._read = dict(skeleton["dict"]), read
+
+    def __getitem__(self, key: Any) -> Any:
+        node = self._nodes[key]
+        return LazyState(node, self._read) if "dict" in node else _build_state(node, self._read)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._nodes
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._nodes)
+
+    def __len__(self) -> int:
+        return len(self._nodes)
+
+
+def materialize(state: Any) -> Any:
+    """Return a state in which each :class:`LazyState` has been read into a dict."""
+    return {key: materialize(value) for key, value in state.items()} if isinstance(state, Mapping) else state
 
 
 def _build_sparse_tensor(layout: str, shape: list[int], coalesced: bool, parts: list[Any]) -> torch.Tensor:

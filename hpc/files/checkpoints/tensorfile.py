@@ -8,28 +8,31 @@ of all bytes between the tensors. :func:`read_state` checks the latter before HD
 """
 
 import json
+import math
 import os
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from io import BufferedReader
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 import torch
 
-from structlearn.hpc.files.checkpoints.hdf5_headers import build_frame
-from structlearn.hpc.files.checkpoints.snapshot import DTYPE_NAMES, STORAGE_DTYPES, Snapshot, take_snapshot
-from structlearn.hpc.files.checkpoints.state_tree import unflatten_state
+from structlearn.hpc.files.checkpoints.hdf5_headers import ARRAYS_OFFSET, build_frame
+from structlearn.hpc.files.checkpoints.snapshot import DTYPE_NAMES, STORAGE_DTYPES, Snapshot, view_state
+from structlearn.hpc.files.checkpoints.state_tree import LazyState, unflatten_state
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 
 FORMAT: Final = "structlearn checkpoint"
-VERSION: Final = 1
+VERSION: Final = 2
+READABLE_VERSIONS: Final = (1, 2)
 
 _DTYPES_BY_NAME: Final = {name: kind for kind, name in DTYPE_NAMES.items()}
-_MIN_THREADED_BYTES: Final = 1 << 24
-"""File size from which it pays to compute the checksums in a second thread."""
+_MIN_THREADED_BYTES: Final = 1 << 20
+"""Size of a tensor from which it pays to compute its checksum in a second thread."""
 
 
 class DamagedFileError(Exception):
@@ -41,36 +44,43 @@ def write_state(path: Path, state: Any) -> dict[str, Any]:
 
     Returns:
         The manifest entry that :func:`read_state` needs: size, checksums, and each tensor's offset and shape (JSON).
+        Links to other files still need :func:`resolve_links`.
 
     Raises:
         OSError: the file cannot be written (a full disk, for instance).
         TypeError: the state holds something other than plain values and tensors.
     """
-    skeleton, arrays, dtypes = state if isinstance(state, Snapshot) else take_snapshot(state)
+    skeleton, arrays, dtypes, links = state if isinstance(state, Snapshot) else view_state(state)
     text = json.dumps(skeleton, check_circular=False).encode()
-    datasets = {f"tensors/{name}": array for name, array in arrays.items()}
-    before, after, offsets = build_frame(
-        datasets | {"skeleton": np.frombuffer(text, np.uint8)}, "tensors", FORMAT, VERSION
-    )
-    size = offsets["skeleton"] + len(text) + len(after)
-    contents = [array.data for array in arrays.values()]
+    datasets, entries = {}, dict[str, Any]()
     with ThreadPoolExecutor(1) as pool, path.open("xb", buffering=1 << 16) as file:
-        # zlib releases the GIL, so the checksums overlap with the write
-        checksums = pool.map(zlib.crc32, contents) if size >= _MIN_THREADED_BYTES else map(zlib.crc32, contents)
-        file.writelines([before, *contents, text, after])
+        file.seek(ARRAYS_OFFSET)
+        for name, array in arrays:
+            checksum = _start_crc32(array.data, pool)
+            file.write(array.data)
+            entries[name] = {"bytes": array.nbytes, "crc32": checksum(), "dtype": dtypes[name], "shape": [*array.shape]}
+            datasets[f"tensors/{name}"] = np.broadcast_to(np.zeros((), array.dtype), array.shape)  # holds no memory
+        datasets["skeleton"] = np.frombuffer(text, np.uint8)
+        targets = {f"tensors/{name}": (link.file, f"tensors/{link.path}") for name, link in links.items()}
+        before, after, offsets = build_frame(datasets, "tensors", FORMAT, VERSION, targets)
+        file.writelines([text, after])
+        size = file.tell()
+        file.seek(0)
+        file.write(before)
         file.flush()
         os.fsync(file.fileno())
-    entries = {
-        name: {
-            "offset": offsets[f"tensors/{name}"],
-            "bytes": array.nbytes,
-            "crc32": checksum,
-            "dtype": dtypes[name],
-            "shape": list(array.shape),
-        }
-        for (name, array), checksum in zip(arrays.items(), checksums, strict=True)
-    }
+    for name, entry in entries.items():
+        entry["offset"] = offsets[f"tensors/{name}"]
+    entries |= {name: link._asdict() if link.file else entries[link.path] for name, link in links.items()}
     return {"size": size, "rest_crc32": zlib.crc32(before + text + after), "tensors": entries}
+
+
+def resolve_links(files: dict[str, Any]) -> None:
+    """Complete the entries of tensors that another file stores, given the entries of all files by their names."""
+    for entry in files.values():
+        for tensor in entry["tensors"].values():
+            if "file" in tensor:
+                tensor.update(files[tensor["file"]]["tensors"][tensor["path"]])
 
 
 def read_state(path: Path, entry: dict[str, Any]) -> Any:
@@ -79,54 +89,97 @@ def read_state(path: Path, entry: dict[str, Any]) -> Any:
     Raises:
         DamagedFileError: says what is wrong.
     """
+    tensors, checksums = {}, {}
+    with _reporting_damage(path), ThreadPoolExecutor(1) as pool:
+        _verify_structure(path, entry)
+        skeleton = _read_skeleton(path)
+        for name, stored in entry["tensors"].items():
+            tensors[name], content = _read_tensor(path, name, stored)
+            checksums[name] = _start_crc32(content, pool)
+        for name, checksum in checksums.items():
+            _verify_checksum(path, name, entry["tensors"][name], checksum())
+        return unflatten_state(skeleton, tensors)
+
+
+def open_state(path: Path, entry: dict[str, Any]) -> LazyState:
+    """Like :func:`read_state` for a dict, but read and verify each tensor only when it is looked up."""
+
+    def read(name: str) -> torch.Tensor:
+        tensor, content = _read_tensor(path, name, entry["tensors"][name])
+        _verify_checksum(path, name, entry["tensors"][name], zlib.crc32(content))
+        return tensor
+
+    with _reporting_damage(path):
+        _verify_structure(path, entry)
+        return LazyState(_read_skeleton(path), read)
+
+
+def verify_file(path: Path, entry: dict[str, Any]) -> None:
+    """Raise DamagedFileError unless every byte of a file is as it was written. It needs neither memory nor torch."""
+    with _reporting_damage(path), path.open("rb") as file:
+        _verify_structure(path, entry)
+        for name, stored in entry["tensors"].items():
+            if "file" not in stored:
+                checksum = _range_crc32(file.fileno(), stored["offset"], stored["offset"] + stored["bytes"])
+                _verify_checksum(path, name, stored, checksum)
+
+
+@contextmanager
+def _reporting_damage(path: Path) -> Iterator[None]:
     try:
-        size = path.stat().st_size
-        if size != entry["size"]:
-            raise DamagedFileError(f"{path.name}: {size} bytes, but {entry['size']} were written")
-        with path.open("rb") as file:
-            if _rest_crc32(file.fileno(), size, entry["tensors"]) != entry["rest_crc32"]:
-                raise DamagedFileError(f"{path.name}: altered since it was written (its structure's checksum differs)")
-        return unflatten_state(_read_skeleton(path), _read_tensors(path, entry["tensors"]))
+        yield
     except FileNotFoundError:
         raise DamagedFileError(f"{path.name}: missing") from None
     except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:
         raise DamagedFileError(f"{path.name}: not a checkpoint file ({error})") from error
 
 
-def _as_bytes(array: "np.ndarray[Any, Any]") -> memoryview:
-    return array.reshape(-1).view(np.uint8).data
+def _verify_structure(path: Path, entry: dict[str, Any]) -> None:
+    size = path.stat().st_size
+    if size != entry["size"]:
+        raise DamagedFileError(f"{path.name}: {size} bytes, but {entry['size']} were written")
+    own = {name: stored for name, stored in entry["tensors"].items() if "file" not in stored}
+    with path.open("rb") as file:
+        if _rest_crc32(file.fileno(), size, own) != entry["rest_crc32"]:
+            raise DamagedFileError(f"{path.name}: altered since it was written (its structure's checksum differs)")
+
+
+def _verify_checksum(path: Path, name: str, stored: dict[str, Any], checksum: int) -> None:
+    if checksum != stored["crc32"]:
+        file = stored.get("file", path.name)
+        raise DamagedFileError(f"{file}: tensor {name}: its checksum differs from the one written")
+
+
+def _start_crc32(content: memoryview, pool: ThreadPoolExecutor) -> Callable[[], int]:
+    """Return a function that gives a checksum. zlib releases the GIL, so a large one is computed meanwhile."""
+    if content.nbytes < _MIN_THREADED_BYTES:
+        return partial(zlib.crc32, content)
+    return pool.submit(zlib.crc32, content).result
 
 
 def _read_skeleton(path: Path) -> Any:
     with open_unlocked(path) as file:
         found = (file.attrs.get("format"), file.attrs.get("version"))
-        if found != (FORMAT, VERSION):
-            raise DamagedFileError(f"{path.name}: format {found[0]!r}, version {found[1]}; this reads {VERSION}")
+        if found[0] != FORMAT or found[1] not in READABLE_VERSIONS:
+            raise DamagedFileError(f"{path.name}: format {found[0]!r}, version {found[1]}; this reads 1 to {VERSION}")
         return json.loads(file["skeleton"][()].tobytes())
 
 
-def _read_tensors(path: Path, entries: dict[str, Any]) -> dict[str, torch.Tensor]:
-    """Read the tensors by their offsets: h5py takes 0.3 ms for a dataset, however small."""
-    tensors: dict[str, torch.Tensor] = {}
-
-    def contents(file: BufferedReader) -> Iterator[memoryview]:
-        for name, entry in entries.items():
-            kind = _DTYPES_BY_NAME[entry["dtype"]]
-            tensor = torch.empty(entry["shape"], dtype=STORAGE_DTYPES.get(kind, kind))
-            content = _as_bytes(tensor.numpy())
-            file.seek(entry["offset"] if content else 0)
-            if len(content) != entry["bytes"] or file.readinto(content) != len(content):
-                raise DamagedFileError(f"{path.name}: tensor {name}: its size differs from the one written")
-            tensors[name] = tensor if kind not in STORAGE_DTYPES else tensor.view(kind)
-            yield content
-
-    with path.open("rb") as file, ThreadPoolExecutor(1) as pool:
-        threaded = sum(entry["bytes"] for entry in entries.values()) >= _MIN_THREADED_BYTES
-        checksums = pool.map(zlib.crc32, contents(file)) if threaded else map(zlib.crc32, contents(file))
-        for (name, entry), checksum in zip(entries.items(), checksums, strict=True):
-            if checksum != entry["crc32"]:
-                raise DamagedFileError(f"{path.name}: tensor {name}: its checksum differs from the one written")
-    return tensors
+def _read_tensor(path: Path, name: str, stored: dict[str, Any]) -> tuple[torch.Tensor, memoryview]:
+    """Return a tensor and its bytes. It is read by its offset: h5py takes 0.3 ms for a dataset, however small."""
+    path, kind = path.with_name(stored.get("file", path.name)), _DTYPES_BY_NAME[stored["dtype"]]
+    if math.prod(stored["shape"]) * kind.itemsize != stored["bytes"]:
+        raise DamagedFileError(f"{path.name}: tensor {name}: its size differs from the one written")
+    try:
+        tensor = torch.empty(stored["shape"], dtype=STORAGE_DTYPES.get(kind, kind))
+    except RuntimeError as error:  # it must not count as damage, for which the checkpoint would be set aside
+        raise MemoryError(str(error)) from error
+    content = tensor.numpy().reshape(-1).view(np.uint8).data
+    with _reporting_damage(path), path.open("rb") as file:
+        file.seek(stored["offset"] if content else 0)
+        if file.readinto(content) != len(content):
+            raise ValueError("it ends too early")
+    return tensor.view(kind) if kind in STORAGE_DTYPES else tensor, content
 
 
 def _rest_crc32(descriptor: int, size: int, entries: dict[str, Any]) -> int:
@@ -134,11 +187,16 @@ def _rest_crc32(descriptor: int, size: int, entries: dict[str, Any]) -> int:
     checksum, position = 0, 0
     extents = sorted((entry["offset"], entry["bytes"]) for entry in entries.values() if entry["bytes"])
     for offset, length in [*extents, (size, 0)]:
-        while position < offset:
-            block = os.pread(descriptor, min(offset - position, 1 << 20), position)
-            if not block:
-                raise ValueError("it ends too early")
-            checksum = zlib.crc32(block, checksum)
-            position += len(block)
+        checksum = _range_crc32(descriptor, position, offset, checksum)
         position = max(position, offset + length)
+    return checksum
+
+
+def _range_crc32(descriptor: int, position: int, end: int, checksum: int = 0) -> int:
+    while position < end:
+        block = os.pread(descriptor, min(end - position, 1 << 20), position)
+        if not block:
+            raise ValueError("it ends too early")
+        checksum = zlib.crc32(block, checksum)
+        position += len(block)
     return checksum

@@ -19,7 +19,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.data.dataset import PartName, fingerprints_match
 from structlearn.hpc.data.loading.batch_loader import Batch
-from structlearn.hpc.files.checkpoints.snapshot import take_snapshot
+from structlearn.hpc.files.checkpoints.snapshot import view_state
 from structlearn.hpc.runtime.console import format_bytes, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
@@ -197,6 +197,6 @@ def _state_digest(network: nn.Module) -> str:
     """Return a checksum of a network's state. Take it before folding, which rounds differently on each device."""
     digest = hashlib.blake2b(digest_size=8)
     for values in network.state_dict().values():
-        for array in take_snapshot(values).arrays.values():
+        for _, array in view_state(values).arrays:
             digest.update(array.data)
     return digest.hexdigest()

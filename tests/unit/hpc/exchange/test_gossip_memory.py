@@ -16,6 +16,7 @@ from structlearn.hpc.config.sections.exchange import Gossip, NoExchange, PerSyn
 from structlearn.hpc.exchange import gossip, push_sum
 from structlearn.hpc.exchange.messages import message_format
 from structlearn.hpc.exchange.messages.exchanged_tensors import weights_and_buffers
+from structlearn.hpc.exchange.messages.flat_layout import tensors_by_key
 from structlearn.hpc.exchange.messages.slices import slice_views, split_slices, tensor_aligned_ends
 from structlearn.hpc.recovery.merge_ranks import WeightedMean
 from structlearn.schedule_free import ScheduleFreeAdamW
@@ -135,11 +136,9 @@ def test_a_checkpoint_with_whole_messages_keeps_them_and_can_be_merged(monkeypat
     assert len(fresh.exchange.push_sum_weights) == 6
     values = weights_and_buffers(fresh.model)
     shares = {rank: fresh.exchange.consensus_weights(state, rank, 2) for rank, state in enumerate(states)}
-    mean = WeightedMean(lambda: values, shares, fresh.exchange)
-    for rank, run in enumerate(runs):
-        fresh.model.load_state_dict(run.model.state_dict())
-        mean.add(rank)
-    mean.write_back()
+    mean = WeightedMean(fresh.model, shares, fresh.exchange)
+    for (name, _), value in tensors_by_key(fresh.model).items():
+        mean.load_into(value, name, [run.model.state_dict()[name] for run in runs])
     torch.testing.assert_close(torch.cat([each.reshape(-1) for each in values]), expected.float())
     fresh.exchange.load_state_dict(states[0])
     assert fresh.exchange.state_dict() == states[0]

@@ -4,6 +4,7 @@ import errno
 import json
 import math
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import h5py
@@ -15,9 +16,9 @@ from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.files import writer_thread
-from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
+from structlearn.hpc.files.checkpoints import manager, shard_markers, tensor_feed, tensorfile
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
-from structlearn.hpc.files.checkpoints.snapshot import take_snapshot
+from structlearn.hpc.files.checkpoints.snapshot import copy_arrays
 from structlearn.hpc.files.record import Record, RecordContents
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
@@ -57,12 +58,12 @@ def test_a_checkpoint_holds_the_state_as_it_was_when_it_began(tmp_path, disk):
 
 
 def test_a_copy_takes_the_memory_of_the_one_before_where_it_fits():
-    first = take_snapshot({name: torch.zeros(4) for name in ("same", "cut", "type", "gone")}, {})
-    same = first.arrays["same"]
-    second = take_snapshot({"same": torch.ones(4), "cut": torch.ones(1), "type": torch.ones(4).long()}, first.arrays)
-    assert second.arrays["same"] is same
-    assert (same.sum(), second.arrays["cut"].shape, second.arrays["type"].dtype) == (4, (1,), "int64")
-    assert not first.arrays
+    first = copy_arrays({name: torch.zeros(4) for name in ("same", "cut", "type", "gone")}, {})
+    same = first["same"]
+    second = copy_arrays({"same": torch.ones(4), "cut": torch.ones(1), "type": torch.ones(4).long()}, first)
+    assert second["same"] is same
+    assert (same.sum(), second["cut"].shape, second["type"].dtype) == (4, (1,), "int64")
+    assert not first
 
 
 def test_a_disk_that_does_not_respond_is_an_error_and_completes_nothing_later(tmp_path, disk, monkeypatch):
@@ -72,6 +73,60 @@ def test_a_disk_that_does_not_respond_is_an_error_and_completes_nothing_later(tm
         checkpoints.save(1, 0, {}, {})
     disk.set()
     assert checkpoints._pending.completed.result(LIMIT_S) is False
+    assert not list(tmp_path.rglob(MANIFEST_FILE))
+
+
+# --- a large state, which is not copied --------------------------------------------------------------------
+
+
+@pytest.fixture
+def large(tmp_path, monkeypatch):
+    """A manager for which every state is large."""
+    monkeypatch.setattr(manager, "MAX_COPIED_BYTES", 0)
+    checkpoints = CheckpointManager(tmp_path, SingleProcess(), "id", 2)
+    yield checkpoints
+    checkpoints.close()
+
+
+def test_a_large_state_is_converted_tensor_by_tensor_in_the_ranks_thread(large, monkeypatch):
+    arrays, convert = [], tensor_feed.to_array
+
+    def watched(tensor):
+        assert threading.current_thread() is threading.main_thread()
+        assert sum(array() is not None for array in arrays) <= 1
+        array = convert(tensor)
+        arrays.append(weakref.ref(array))
+        return array
+
+    monkeypatch.setattr(tensor_feed, "to_array", watched)
+    state = [torch.full((3,), number) for number in range(8)]
+    large.async_save(1, 0, state[:5], state[5:])
+    torch._foreach_zero_(state)
+    loaded = large.load()
+    assert [int(tensor[0]) for tensor in loaded.shared + loaded.rank_state] == list(range(len(arrays))) != []
+
+
+@pytest.mark.parametrize("fault", ["full disk", "no memory"])
+def test_a_large_save_that_fails_leaves_the_checkpoint_before(fault, large, tmp_path, monkeypatch):
+    state = [torch.ones(2), torch.ones(3)]
+    large.save(1, 0, state, state)
+    with monkeypatch.context() as patch:
+        if fault == "full disk":
+            patch.setattr(tensorfile, "_start_crc32", full)
+        else:
+            patch.setattr(tensor_feed, "to_array", lambda _: bytes(2**60))
+        with pytest.raises(RunError if fault == "full disk" else MemoryError):
+            large.save(2, 0, state, state)
+        large.close()
+    assert CheckpointManager(tmp_path, SingleProcess(), "id", 2).load().step == 1
+
+
+def test_a_large_save_does_not_wait_for_the_disk_forever(large, disk, tmp_path):
+    large._writer.deadline_s = 0.01
+    with pytest.raises(RunError, match=r"waited 0\.01 s for the disk"):
+        large.async_save(1, 0, [torch.ones(2)], {})
+    disk.set()
+    wait([large._pending.completed], LIMIT_S)
     assert not list(tmp_path.rglob(MANIFEST_FILE))
 
 
@@ -122,6 +177,21 @@ def test_shard_markers_complete_a_checkpoint_or_else_the_next_meeting_does(seen,
     names = sorted(path.name for path in tmp_path.glob("*/*"))
     assert names == [MANIFEST_FILE, "rank-0000.h5", "rank-0001.h5", "rank-0002.h5", "shared.h5"]
     assert on_three(tmp_path, lambda checkpoints, _: checkpoints.load().rank_state) == [0, 1, 2]
+
+
+def test_what_ranks_have_in_common_is_stored_once(tmp_path):
+    def state(rank):
+        return {"frozen": torch.ones(2**16), "anchor": torch.zeros(2**16), "own": torch.full((2**16,), rank + 2.0)}
+
+    def body(checkpoints, rank):
+        own = state(rank)
+        checkpoints.save(1, 0, {}, own, repeats=checkpoints.find_repeats({}, own, [own["frozen"]]))
+        torch.testing.assert_close(checkpoints.load().rank_state, own)
+
+    on_three(tmp_path, body)
+    assert sum(path.stat().st_size for path in tmp_path.glob("*/*")) // 2**18 == 5
+    alone = CheckpointManager(tmp_path, SingleProcess(), "id", 2).load()
+    torch.testing.assert_close(dict(alone.read_rank_state(2)), state(2))
 
 
 def test_a_checkpoint_without_the_files_of_a_lost_rank_stays_incomplete(tmp_path):

@@ -1,5 +1,6 @@
 """One network of many, against means by hand; and where in the epoch another number of ranks goes on."""
 
+from copy import deepcopy
 from types import SimpleNamespace
 from typing import Any
 
@@ -101,10 +102,8 @@ def test_the_merged_network_is_what_the_ranks_stood_for(name):
         own = [{key: value for key, value in state.items() if key != "network"} for state in own]
 
     model, optimizer, strategy = parts(99, config)
-    assert (
-        load_consensus(LoadedCheckpoint(7, shared, None, RANKS, own.__getitem__), model, optimizer, strategy)
-        == 10 + 11 + 12
-    )
+    loaded = LoadedCheckpoint(7, shared, None, RANKS, deepcopy(own).__getitem__)  # the optimizer keeps what is read
+    assert load_consensus(loaded, model, optimizer, strategy) == 10 + 11 + 12
 
     weights = {"none": [1.0, 0.0, 0.0], "gossip": [1 / 6, 1 / 3, 1 / 2]}.get(name, [1 / 3] * 3)
     expected = mean([weights_and_buffers(model) for model, _, _ in ranks], weights)

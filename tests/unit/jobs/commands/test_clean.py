@@ -92,6 +92,16 @@ def test_all_but_the_newest_go(folder, capsys) -> None:
     assert told(folder, capsys)["removed"] == []
 
 
+def test_a_file_of_several_checkpoints_is_freed_only_with_the_last(folder, capsys) -> None:
+    old, new = (folder.run_dir("a") / "checkpoints" / name for name in (OLD, NEW))
+    own = size(old)
+    (old / "frozen.h5").write_bytes(bytes(5000))
+    (new / "frozen.h5").hardlink_to(old / "frozen.h5")
+    assert told(folder, capsys, everything=True, dry_run=True)["bytes"] == 2 * own + 5000
+    assert told(folder, capsys)["bytes"] == own
+    assert size(new) == own + 5000
+
+
 def test_what_is_said_for_people(folder, capsys) -> None:
     path, freed = folder.path, size(folder.run_dir("a") / "checkpoints" / OLD)
     stays = "the last of each is kept: structlearn export reads it (--all removes it, too)\n"

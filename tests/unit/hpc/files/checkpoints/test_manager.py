@@ -76,7 +76,7 @@ def test_the_manifest_says_whose_it_is(folder):
     save(at(folder), 10)
     manifest = json.loads((folder / name(10) / MANIFEST_FILE).read_text())["manifest"]
     assert {key: manifest[key] for key in ("run_id", "world_size", "step", "version")} == {
-        "run_id": "abc", "world_size": 1, "step": 10, "version": 1,
+        "run_id": "abc", "world_size": 1, "step": 10, "version": 2,
     }  # fmt: skip
 
 
