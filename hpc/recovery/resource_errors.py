@@ -49,7 +49,7 @@ def explain_memory_error(error: BaseException, config: "Config | None" = None) -
     if config is None:
         return RunError(f"{found}; the model or the data are too large: use smaller ones, or {more}")
     more += "" if gpu else ", in a sweep with resources.mem_gb"
-    return RunError(f"{found}; {_memory_advice(activity, config)}; or {more}")
+    return RunError(f"{found}; {_memory_advice(activity, config, gpu=gpu)}; or {more}")
 
 
 def _is_allocation_error(error: BaseException) -> bool:
@@ -60,29 +60,40 @@ def _is_allocation_error(error: BaseException) -> bool:
     return isinstance(error, RuntimeError | ValueError) and _NO_MEMORY.search(str(error)) is not None
 
 
-def _memory_advice(activity: Activity, config: "Config") -> str:
+def _memory_advice(activity: Activity, config: "Config", *, gpu: bool) -> str:
     """Return advice on the keys that reduce the memory use of an activity."""
     model = f"use a smaller model ({_describe_model_size(config)})"
     sample = next((key for key in ("size", "length") if hasattr(config.data, key)), "")
     batch = f"lower data.batch_size (now {config.data.batch_size}; accumulate can keep the global batch)"
     batch += f" or data.{sample} (now {getattr(config.data, sample)})" if sample else ""
-    match activity:
-        case Activity.MODEL | Activity.CHECKPOINT:
-            return model
-        case Activity.DATA:
-            return (
-                f"use less data{f' (or a lower data.{sample})' if sample else ''}, fewer ranks per machine (each has "
-                f"its own copy), or as data.name a Dataset that reads its samples from disk"
-            )
-        case Activity.EVALUATION:
-            now, key = config.evaluation.batch_size, "evaluation.batch_size"
-            return f"lower {key} (now {now})" if now else f"set {key}, to {config.data.batch_size} or less"
-        case Activity.OPTIMIZER:
-            return f"use an optimizer.name with less state (sgd with optimizer.momentum: 0 has none), or {model}"
-        case Activity.BATCH:
-            return batch
-        case _:
-            return f"{batch}, or {model}"
+    now = config.evaluation.batch_size
+    advice = {
+        Activity.MODEL: model,
+        Activity.CHECKPOINT: model,
+        Activity.WEIGHT_COPY: model,
+        Activity.RESUME: f"start fewer --ranks on a {'GPU' if gpu else 'machine'} (each loads the state)",
+        Activity.DATA: (
+            f"use less data{f' (or a lower data.{sample})' if sample else ''}, fewer ranks per machine (each has "
+            f"its own copy), or as data.name a Dataset that reads its samples from disk"
+        ),
+        Activity.EVALUATION: (
+            f"lower evaluation.batch_size (now {now})"
+            if now
+            else f"set evaluation.batch_size, to {config.data.batch_size} or less"
+        ),
+        Activity.OPTIMIZER: (
+            f"use an optimizer.name with less state (sgd with optimizer.momentum: 0 has none), or {model}"
+        ),
+        Activity.BATCH: batch,
+    }
+    if config.answer != "last" and not gpu:  # the best model is on the host
+        advice[Activity.CHECKPOINT] = f"set answer: last, which keeps no copy of the best model, or {model}"
+        advice[Activity.WEIGHT_COPY] = advice[Activity.CHECKPOINT]
+    if getattr(config.pruning, "distill", False) is not False:
+        advice[Activity.PRUNING] = f"set pruning.distill: false, which keeps no teacher, or {model}"
+    if config.exchange.name != "sync":
+        advice[Activity.EXCHANGE] = f"set exchange.name: sync, which keeps no copy of the weights, or {model}"
+    return advice.get(activity, f"{batch}, or {model}")
 
 
 def _describe_model_size(config: "Config") -> str:

@@ -23,7 +23,11 @@ class Activity(StrEnum):
 
     WAITING = "waiting for other ranks"
     IMPORT = "importing a module"
-    CHECKPOINT = "saving or loading a checkpoint"
+    CHECKPOINT = "saving a checkpoint"
+    RESUME = "loading a checkpoint"
+    PRUNING = "pruning"
+    WEIGHT_COPY = "copying the weights for an evaluation"
+    EXCHANGE = "exchanging tensors between ranks"
     EVALUATION = "evaluating"
     OPTIMIZER = "taking an optimizer step"
     BATCH = "loading a batch"
@@ -34,15 +38,25 @@ class Activity(StrEnum):
 
 
 _ENGINE: Final = "structlearn.hpc.engine"
+_CORE: Final = "structlearn.training.core:TrainingCore"
 _ACTIVITY_RULES: Final = (
     (Activity.WAITING, "structlearn.hpc.comm.mpi_communicator:MpiCommunicator._wait"),
     (Activity.WAITING, "structlearn.hpc.comm.torch_group:TorchGroup.wait"),
     (Activity.WAITING, "structlearn.hpc.exchange.messages.progress_thread:Transport._poll_until"),
     (Activity.IMPORT, "importlib"),
+    (Activity.RESUME, "structlearn.hpc.files.checkpoints.manager:CheckpointManager.load"),
+    (Activity.RESUME, "structlearn.hpc.files.checkpoints.manager:CheckpointManager.read_shared"),
+    (Activity.RESUME, "structlearn.hpc.recovery.resume"),
     (Activity.CHECKPOINT, "structlearn.hpc.files.checkpoints.manager"),
-    (Activity.CHECKPOINT, "structlearn.hpc.recovery.resume"),
+    (Activity.CHECKPOINT, f"{_ENGINE}:Engine._save_checkpoint"),
     (Activity.EVALUATION, "structlearn.hpc.task.evaluation"),
+    (Activity.PRUNING, f"{_CORE}.prune_after_step"),
+    (Activity.PRUNING, f"{_CORE}.prune_after_epoch"),
+    (Activity.PRUNING, f"{_CORE}.pruned_copy"),
+    (Activity.WEIGHT_COPY, f"{_CORE}._merged_average"),
+    (Activity.WEIGHT_COPY, "structlearn.hpc.state.run_state:RunState.select_model"),
     (Activity.OPTIMIZER, _ENGINE, "torch.optim"),
+    (Activity.EXCHANGE, "structlearn.hpc.exchange"),
     (Activity.BATCH, _ENGINE, "structlearn.hpc.data"),
     (Activity.STEP, _ENGINE),
     (Activity.MODEL, "structlearn.hpc.methods.build_training"),

@@ -6,15 +6,19 @@ import resource
 import shutil
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 import torch
 from devices import DEVICE
 
+from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.recovery.resource_errors import explain_disk_error, explain_memory_error
+from structlearn.hpc.run import train_run
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs import cli
 from structlearn.jobs.ranks.job_controller import classify_attempt
 
@@ -42,6 +46,35 @@ def test_the_advice_depends_on_where_the_allocation_fails(place, activity, advic
     assert "1,000.0 TB could not be allocated" in line
     assert advice in line
     assert json.loads((tmp_path / "run" / "status.json").read_text())["state"] == "failed"
+
+
+@pytest.mark.parametrize(
+    ("function", "activity", "advice"),
+    [
+        ("hpc.files.checkpoints.manager.CheckpointManager._try_load", "loading a checkpoint", "--ranks"),
+        ("hpc.engine.frozen_tensors", "saving a checkpoint", "answer: last"),
+        ("hpc.state.run_state.copy_to_host", "copying the weights for an evaluation", "answer: last"),
+        ("training.core.preserve_values", "copying the weights for an evaluation", "answer: last"),
+        ("training.core.TrainingCore._copy_teacher_if_due", "pruning", "pruning.distill: false"),
+        ("hpc.exchange.no_exchange.NoExchangeStrategy.synchronize", "exchanging tensors between ranks", "name: sync"),
+    ],
+)
+def test_the_phases_between_steps_have_their_own_advice(function, activity, advice, tmp_path, monkeypatch):
+    config = validate_config(
+        {
+            "run_dir": str(tmp_path),
+            "epochs": 1,
+            "model": {"name": "mlp", "widths": [32]},
+            "optimizer": {"name": "auto"},
+            "exchange": {"name": "none" if "exchange" in function else "sync"},
+            **({"pruning": {"name": "budget", "flops": 0.5}} if activity == "pruning" else {}),
+        }
+    )
+    monkeypatch.setattr(f"structlearn.{function}", Mock(side_effect=MemoryError))
+    error = failure(lambda: [train_run(config, SingleProcess(), StopRequest(), progress="none") for _ in range(2)])
+    message = str(explain_memory_error(error, config))
+    assert message.startswith(f"out of memory while {activity}")
+    assert advice in message
 
 
 def failure(allocate):
