@@ -50,6 +50,8 @@ def check_has_units(structure: Structure) -> None:
         return
     hidden = [f"{name}: {reason}" for name, reason in structure.reasons.items() if reason.text != OUTPUT_REASON]
     why = "; ".join(hidden[:3]) or "All its layers make its outputs; give one with a hidden layer"
+    if structure.failed:
+        why += "; take sizes from tensors there (x.shape, x.flatten(1))"
     raise ValueError(f"this network has no unit that can be cut. {why}")
 
 

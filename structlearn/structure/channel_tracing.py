@@ -75,6 +75,7 @@ class TraceResult:
         norms: The modules that normalize across units, each with the axis of these, counted from the end.
         residual: The modules that could be skipped, each with the length of the tuple that it returns, or 0.
         outputs: The shapes of the model's outputs.
+        output_layers: The layers whose units are an axis of an output.
         on_meta: Whether the forward pass runs on the meta device.
         needs_training: Whether some parameters or buffers are unused in evaluation mode.
         reached: The parameters and buffers that an operator has got, in either mode.
@@ -101,6 +102,7 @@ class TraceResult:
     lines: dict[str, tuple[str, int]] = field(default_factory=dict)
     states: list[TracedState] = field(default_factory=list)
     state_outputs: list[int] = field(default_factory=list)
+    output_layers: set[str] = field(default_factory=set)
 
     def fix(self, labels: Labels, why: Reason) -> None:
         """Fix labels after the pass, so that they are never pruned."""
@@ -245,7 +247,9 @@ def _trace_model(model: nn.Module, arguments: tuple[Any, ...]) -> TraceResult:
     states = StateLabels(tracker, model, () if "forward" in vars(model) else arguments)
     recorder = _CallRecorder(mode, traced)
     hooks = watch_modules(model, recorder.enter, recorder.leave)
-    traced.outputs, traced.state_outputs = _run_traced_forward(mode, model, arguments, states)
+    outputs, traced.state_outputs = _run_traced_forward(mode, model, arguments, states)
+    traced.outputs = [output.shape for output in outputs]
+    traced.output_layers = _output_layers(tracker, outputs, traced.state_outputs)
     traced.residual = mode.flow.residual_modules(model)
     for hook in hooks:
         hook.remove()
@@ -269,6 +273,15 @@ def _trace_model(model: nn.Module, arguments: tuple[Any, ...]) -> TraceResult:
             traced.labels.setdefault(name, {})[axis] = axis_labels
     traced.states = states.states(traced.labels)
     return traced
+
+
+def _output_layers(tracker: LabelTracker, outputs: list[Tensor], states: list[int]) -> set[str]:
+    layers = set()
+    for number, output in enumerate(outputs):
+        for labels in tracker.get(output).labels:
+            if labels is not None and number not in states:
+                layers |= {name.rpartition(".")[0] or name for name, _ in tracker.owning_axes(labels)}
+    return layers
 
 
 def _used_axes(tracker: LabelTracker, found: dict[str, TensorAxes]) -> dict[tuple[str, int], bool]:
@@ -306,8 +319,8 @@ def output_tensors(output: Any) -> list[Tensor]:
 
 def _run_traced_forward(
     mode: LabelingMode, model: nn.Module, arguments: tuple[Any, ...], states: StateLabels
-) -> tuple[list[torch.Size], list[int]]:
-    """Run the model and fix its outputs. Return their shapes, and the numbers of those that are states."""
+) -> tuple[list[Tensor], list[int]]:
+    """Run the model and fix its outputs. Return them, and the numbers of those that are states."""
     with torch.no_grad(), mode:
         output = call_with_arguments(model, arguments)
     outputs = output_tensors(output)
@@ -324,7 +337,7 @@ def _run_traced_forward(
         mode.tracker.tie(axes.labels[:-1] if number in next_states else axes.labels, Reason(OUTPUT_REASON, *line))
         for summary in axes.summaries:
             mode.tracker.tie([summary.labels], summary.why)
-    return [each.shape for each in outputs], next_states
+    return outputs, next_states
 
 
 def _unite_hidden_couplings(tracker: LabelTracker, model: nn.Module, found: dict[str, TensorAxes]) -> None:

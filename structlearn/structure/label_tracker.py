@@ -189,7 +189,7 @@ class LabelTracker:
 
     def derived(self, size: int, *sources: Labels) -> Labels:
         """Return fresh labels for an axis that is made of others, and passes its roles on to these."""
-        owners = [key for each in sources for key in self._owning_axes(each)]
+        owners = [key for each in sources for key in self.owning_axes(each)]
         self.owner.append(owners)
         self.starts.append(len(self.same))
         return self.same.fresh(size)
@@ -246,12 +246,12 @@ class LabelTracker:
         """
         if labels is None or not self.starts:
             return
-        for key in self._owning_axes(labels):
+        for key in self.owning_axes(labels):
             before = self.roles.get(key)
             if before is None or _ROLE_PRIORITY[role] > _ROLE_PRIORITY[before]:
                 self.roles[key] = role
 
-    def _owning_axes(self, labels: Labels) -> list[tuple[str, int]]:
+    def owning_axes(self, labels: Labels) -> list[tuple[str, int]]:
         """Return the axes that these labels were made for."""
         if (whole := self._axis_by_labels.get(id(labels))) is not None:
             return [whole[1]]
@@ -264,7 +264,7 @@ class LabelTracker:
 
     def is_one_free_axis(self, labels: Labels | None) -> bool:
         """Return whether these labels are still prunable, and all come from one axis of one parameter."""
-        return labels is not None and self.free(labels) and len(self._owning_axes(labels)) == 1
+        return labels is not None and self.free(labels) and len(self.owning_axes(labels)) == 1
 
     def tie(self, labels: Sequence[Labels | None], why: str | Reason) -> None:
         """Fix these labels, so that they are never pruned, for the reason `why`."""

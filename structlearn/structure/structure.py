@@ -12,15 +12,16 @@ from torch import Tensor, nn
 
 from structlearn.arguments.checks import check_choice
 from structlearn.arguments.sizes import ALL_UNITS, UnitKind
-from structlearn.structure.channel_tracing import trace_channels
+from structlearn.structure.channel_tracing import OUTPUT_REASON, trace_channels
 from structlearn.structure.coupled_sets import Axis, Coupled, Layout, build_coupled_sets
 from structlearn.structure.cut import Cut
 from structlearn.structure.label_tracker import FIRST_FREE_LABEL
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.plan import Plan
 from structlearn.structure.reasons import Reason
-from structlearn.structure.recurrent_state.state_tracing import initial_state_attributes, with_returned_state
+from structlearn.structure.recurrent_state.state_tracing import with_returned_state
 from structlearn.structure.residual_blocks import Block, choose_blocks, is_inside
+from structlearn.structure.state_sizes import initial_state_attributes
 from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
 from structlearn.structure.trial_cut import skippable_blocks
 from structlearn.structure.trial_search import search
@@ -107,8 +108,14 @@ class Structure:
         self._traits = {name: frozenset(each) for name, each in layout.traits.items()}
         self.attributes = [*initial_state_attributes(model, layout), *attributes]
         """The integer attributes that follow the width of a set."""
-        self.reasons = _fixed_layer_reasons(layout.traced)
-        """Layers whose outputs are never pruned, each with the reason and the line of the model's code."""
+        first_reasons = _fixed_layer_reasons(layout.traced)
+        self.fixed = {name: reason.text for name, reason in first_reasons.items()}
+        """Layers whose outputs are never pruned, each with the first reason that the forward pass shows."""
+        self.reasons = {
+            name: reason._replace(text=OUTPUT_REASON) if name in traced.output_layers else reason
+            for name, reason in first_reasons.items()
+        }
+        """The same with the line of the model's code. An output layer is called so even behind a softmax."""
         self._positional, self._lines = layout.positional_reasons(), layout.traced.lines
         self.failed = failed
         """The sets of channels that a hard-coded size has fixed, each with the error of its trial cut."""
@@ -128,11 +135,6 @@ class Structure:
         self.protections = find_protections(trials, arguments)  # last, since it cuts copies of this structure
         """What the example does not reach, each with the sets and blocks that it may depend on."""
         self.protected = initially_protected(self.protections, self._sets)
-
-    @property
-    def fixed(self) -> dict[str, str]:
-        """The texts of :attr:`reasons`."""
-        return {name: reason.text for name, reason in self.reasons.items()}
 
     @property
     def sets(self) -> dict[str, Coupled]:
@@ -211,6 +213,7 @@ class Structure:
     def fix(self, reasons: Mapping[str, str | Reason]) -> None:
         """Never prune these sets, each for its reason. Call it before the first cut, and before making a pruner."""
         self.reasons = self.reasons | {name: self._locate(name, why) for name, why in reasons.items()}
+        self.fixed = self.fixed | {name: self.reasons[name].text for name in reasons}
         stays = np.repeat([name not in reasons for name in self._sets], list(self.widths.values()))
         number = np.append(np.where(stays, np.cumsum(stays) - 1, -1), -1).astype(np.int64)
         axes = [replace(each, units=number[each.units]) for each in self._axes]

@@ -18,9 +18,9 @@ import numpy as np
 
 from structlearn.structure.coupled_sets import Layout
 from structlearn.structure.reasons import Reason
-from structlearn.structure.recurrent_state.state_tracing import with_layer_state
 from structlearn.structure.residual_blocks import is_inside
 from structlearn.structure.size_attributes import AttributePlace, SizeAttribute, integer_attributes
+from structlearn.structure.state_sizes import with_layer_state
 from structlearn.structure.trial_cut import Failure, TrialCut
 
 if TYPE_CHECKING:

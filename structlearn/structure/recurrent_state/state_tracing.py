@@ -1,4 +1,4 @@
-"""Find the arguments that are recurrent states, the outputs that are their next values, and what gives their size.
+"""Find the arguments that are recurrent states, and the outputs that are their next values.
 
 A state is an argument whose last axis meets the cells of one of torch's recurrent layers, or one that is called
 `hidden` and comes back among the outputs. The first argument and the first output always keep their sizes.
@@ -7,18 +7,13 @@ A state is an argument whose last axis meets the cells of one of torch's recurre
 from __future__ import annotations
 
 import inspect
-import re
 from contextlib import suppress
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import numpy as np
 from torch import Tensor, nn
 
-from structlearn.structure.label_tracker import EXTENDED_REASON, Note, find_tensors
-from structlearn.structure.reasons import Reason
 from structlearn.structure.recurrent_state.state_hook import StateArgument
-from structlearn.structure.size_attributes import SizeAttribute, integer_attributes, names_in_code
 from structlearn.torch_utils.example_inputs import (
     KeywordArguments,
     argument_tensors,
@@ -26,19 +21,13 @@ from structlearn.torch_utils.example_inputs import (
     call_with_arguments,
     runs_on_copy,
 )
-from structlearn.torch_utils.model_copy import copy_model
-from structlearn.torch_utils.restore_state import preserve_rng_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from structlearn.structure.channel_tracing import TraceResult
-    from structlearn.structure.coupled_sets import Layout
     from structlearn.structure.label_tracker import Labels, LabelTracker
 
 _CUSTOM_STATE: Final = "hidden"
-_INITIAL_STATE: Final = re.compile(r"(init|zero|begin).*(hidden|state)", re.IGNORECASE)
-"""The names of methods that make a state."""
 
 
 class TracedState(NamedTuple):
@@ -54,7 +43,7 @@ class StateLabels:
     """Labels the arguments that may be states, before a traced pass."""
 
     def __init__(self, tracker: LabelTracker, model: nn.Module, arguments: tuple[Any, ...]) -> None:
-        self._tracker, self._layers = tracker, _recurrent_layers(model)
+        self._tracker, self._layers = tracker, recurrent_weights(model)
         self._candidates: list[tuple[StateArgument, Tensor, Labels]] = []
         widths = {weight.shape[1] for weight in self._layers.values()}
         for position, keyword, value in list(_named_arguments(model, arguments))[1:]:
@@ -100,7 +89,7 @@ class StateLabels:
             # The layers take old states too, since a script may go around the model's hook by another method.
             for name in filter(None, self._layers_with(labels)):
                 if all(other.module != name for other in found):
-                    found += _layer_states(name, len(labels), *same[0])
+                    found += layer_states(name, len(labels), *same[0])
         return found
 
     def _layers_with(self, labels: Labels) -> list[str]:
@@ -111,25 +100,14 @@ class StateLabels:
         return other is not None and np.array_equal(self._tracker.same.find(one), self._tracker.same.find(other))
 
 
-def _layer_states(layer: str, width: int, tensor: str, axis: int) -> list[TracedState]:
+def layer_states(layer: str, width: int, tensor: str, axis: int) -> list[TracedState]:
     """Return the states of a recurrent layer. The cells of an LSTM with a projection are wider, and are left alone."""
     return [TracedState(layer, StateArgument(1, "hx", index, [list(range(width))]), tensor, axis) for index in (0, 1)]
 
 
-def with_layer_state(model: nn.Module, layer: str, traced: TraceResult) -> TraceResult | None:
-    """Return a trace in which a layer takes states of the uncut size; None if it does already, or is not recurrent."""
-    weight = _recurrent_layers(model).get(layer)
-    name = next((name for name, parameter in model.named_parameters() if parameter is weight), "")
-    labels = traced.labels.get(name, {}).get(1)
-    if labels is None or any(state.module == layer for state in traced.states):
-        return None
-    states, note = _layer_states(layer, len(labels), name, 1), Note(labels, "extended", Reason(EXTENDED_REASON))
-    return replace(traced, states=[*traced.states, *states], notes=[*traced.notes, note])
-
-
 def with_returned_state(model: nn.Module, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return the arguments of a second call, if the state is None in the example and the model returns it last."""
-    if not _recurrent_layers(model):
+    if not recurrent_weights(model):
         return arguments
     with suppress(TypeError, ValueError):  # the trace will say what is wrong with the example
         bound = call_with_arguments(inspect.signature(model.forward).bind, arguments)
@@ -146,36 +124,7 @@ def with_returned_state(model: nn.Module, arguments: tuple[Any, ...]) -> tuple[A
     return arguments
 
 
-def initial_state_attributes(model: nn.Module, layout: Layout) -> list[SizeAttribute]:
-    """Return the integers from which a method such as `init_hidden` takes the width of the states, and nothing else."""
-    traced = layout.traced
-    sets = {name for state in traced.states for name in layout.sets_of(traced.labels[state.tensor][state.axis])}
-    methods = [name for name in dir(type(model)) if _INITIAL_STATE.search(name)]
-    if len(sets) != 1 or not methods:
-        return []
-    (name,), found = sets, []
-    width, trial = len(layout.sets[name]), copy_model(model, "meta")
-    with preserve_rng_state(model):
-        narrower = [(*shape[:-1], width - 1) for shape in _initial_shapes(trial, methods)]
-        for place, value in integer_attributes("", model).items():
-            if narrower and value == width and place.path[-1] not in names_in_code(type(model).__mro__, "forward"):
-                place.write(trial, width - 1)
-                if _initial_shapes(trial, methods) == narrower:
-                    found.append(SizeAttribute(place, name, 1))
-                place.write(trial, width)
-    return found
-
-
-def _initial_shapes(model: nn.Module, methods: list[str]) -> list[tuple[int, ...]]:
-    shapes = []
-    for method in methods:
-        for arguments in ((), (1,), (1, "meta")):  # nothing, a batch size, or also a device
-            with suppress(Exception):
-                shapes += [tuple(tensor.shape) for tensor in find_tensors(getattr(model, method)(*arguments))]
-    return shapes
-
-
-def _recurrent_layers(model: nn.Module) -> dict[str, Tensor]:
+def recurrent_weights(model: nn.Module) -> dict[str, Tensor]:
     """Return a weight of each recurrent layer whose columns take the state."""
     return {
         name: weight

@@ -118,6 +118,11 @@ def test_one_set_stays_whole_with_its_reason_and_line(function, text, code):
     assert code in linecache.getline(reason.file, reason.line)
 
 
+def test_a_layer_before_the_last_softmax_is_the_output():
+    structure = Structure(nn.Sequential(nn.Linear(5, 3), nn.LogSoftmax(1)), X)
+    assert str(structure.reasons["0"]) == "they are the model's output"
+
+
 def test_a_hard_coded_size_far_from_its_layer_fixes_no_other_set():
     class Late(nn.Sequential):
         def forward(self, x):
