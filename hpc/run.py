@@ -27,12 +27,12 @@ from structlearn.hpc.config.loading import config_to_dict, config_to_yaml
 from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
-from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.config.sections.data import DataConfig, SequenceFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.exchange import AutoExchange, Gossip, count_workers
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.data import BatchLoader, DataSet
-from structlearn.hpc.data.sample_history import SampleHistory
+from structlearn.hpc.data.sample_history import MAX_RECORDED_WINDOWS, SampleHistory
 from structlearn.hpc.data.split_overlap import overlap_warnings
 from structlearn.hpc.data.train_test_split import describe_split
 from structlearn.hpc.engine import Engine
@@ -267,7 +267,9 @@ def _load_data_and_weights(
         staged, config.seed, prior, check_files=comm.rank == 0, comm=comm, report=notify, limits=limits
     )
     if comm.rank == 0 and not resumes:
-        history = SampleHistory.from_dataset(dataset, inherited.history if inherited else None)
+        history = None
+        if not isinstance(config.data, SequenceFiles) or len(dataset.train) <= MAX_RECORDED_WINDOWS:
+            history = SampleHistory.from_dataset(dataset, inherited.history if inherited else None)
         data_inheritance.save_inheritance(run_dir, history, inherited)
         for warning in overlap_warnings(dataset, history):
             notify(warning)

@@ -21,7 +21,7 @@ from structlearn.analysis.metric_columns import (
 if TYPE_CHECKING:
     from structlearn.analysis.setting_labels import SettingLabels
 
-_USER_FILE_DATASETS: Final = ("images", "tabular", "text")  # of other data sets, the root is only where a copy lies
+_USER_FILE_DATASETS: Final = ("images", "tabular", "text", "tokens")  # of others, the root is only where a copy lies
 _DATA_COLUMNS: Final = tuple(f"config.data.{key}" for key in ("name", "root", "task", "target", "options"))
 
 

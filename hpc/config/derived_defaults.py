@@ -19,7 +19,7 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.default_sets import active_rules
 from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import IMAGE_FILES, CustomData, Tabular, TextFiles
+from structlearn.hpc.config.sections.data import IMAGE_FILES, CustomData, SequenceFiles, Tabular
 from structlearn.hpc.config.sections.model import (
     IMAGENET_SIDE,
     AlexNet,
@@ -202,7 +202,7 @@ def encode_targets_for_built_in_models(config: Config, _given: Collection[str]) 
 @_rule
 def carry_lstm_state(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
     """Carry an LSTM's state along the text (`data.carry`)."""
-    return {"data.carry": True} if isinstance(config.data, TextFiles) and isinstance(config.model, Lstm) else {}
+    return {"data.carry": True} if isinstance(config.data, SequenceFiles) and isinstance(config.model, Lstm) else {}
 
 
 @_rule

@@ -17,7 +17,7 @@ from structlearn.hpc.config.default_sets import VERSION_KEY, first_change
 from structlearn.hpc.config.dotted_keys import FoundSection, flatten_keys, iter_sections
 from structlearn.hpc.config.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import Tabular, TextFiles
+from structlearn.hpc.config.sections.data import SequenceFiles, Tabular
 from structlearn.hpc.config.sections.data_images import CustomImages
 from structlearn.hpc.config.sections.exchange import HOST_BUCKET_MB, Sync
 from structlearn.hpc.config.sections.model import BuiltinModel, default_norm
@@ -76,7 +76,7 @@ def run_identity(config: Config) -> dict[str, Any]:
         values["exchange.bucket_mb"] = HOST_BUCKET_MB  # it follows the backend, which is no part of the identity
     # The data's folder does not matter: the run's fingerprint shows whether the data are the same. But the name of the
     # user's own file is all that tells one experiment from another.
-    if isinstance(config.data, TextFiles | Tabular):
+    if isinstance(config.data, SequenceFiles | Tabular):
         values["data.root"] = Path(config.data.root).name
     elif isinstance(config.data, CustomImages):
         values["data.root"] = Path(config.data.root).name.removesuffix(".h5")  # a folder equals its packed file

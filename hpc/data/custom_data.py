@@ -1,11 +1,12 @@
 """Custom data: call the user's function (``data.name: "module:function"``), and read its result as pairs or trees.
 
-Pairs that it returns as two arrays stay in memory.
+Pairs that it returns as two arrays become tensors, or lazy rows if they are large and in a file.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Final
 
 from torch import Tensor
@@ -23,10 +24,12 @@ from structlearn.hpc.data.custom.arrays import (
     to_input_tensor,
 )
 from structlearn.hpc.data.custom.class_names import encode_classes
-from structlearn.hpc.data.custom.target_encoding import TargetEncoding, infer_task, largest_token
+from structlearn.hpc.data.custom.stored_arrays import convert_rows, is_stored, slow_storage_notes
+from structlearn.hpc.data.custom.target_encoding import TargetEncoding, TargetScan, infer_task, largest_token
 from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.reading.lazy_rows import Rows, row_blocks
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.trees.columns import Columns, is_columns
 from structlearn.hpc.data.trees.pair_samples import NotAPairError
@@ -66,6 +69,13 @@ def read_custom_data(
     if prior.evaluated and config.task == "auto":
         config = replace(config, task=prior.evaluated["task"])
     parts = _named_parts(result, name)
+    source = _read_parts(config, parts, name, seed, prior, limits)
+    return replace(source, notes=source.notes + slow_storage_notes(parts)[:1])
+
+
+def _read_parts(
+    config: CustomData, parts: Mapping[PartName, Any], name: str, seed: int, prior: PriorTraining, limits: ReadLimits
+) -> RawDataset:
     as_given = config.collate is not None or config.task == "custom"
     if not as_given and not any(_holds_trees(each, config) for each in parts.values()):
         arrays = [part for part in parts if isinstance(pair_or_dataset(parts[part], f"{name} returned", part), tuple)]
@@ -146,27 +156,41 @@ def read_arrays(config: CustomData, parts: Mapping[PartName, Any], name: str, pr
     task = config.task
     if task == "auto":
         task = infer_task([targets["train"]], found["train"], f"the targets of {config.name}")
-    encoding = TargetEncoding(task, is_strict=True, input_axes=found["train"].dim())
-    targets = {part: encoding.check(given, f"{name}: the targets of {part!r}") for part, given in targets.items()}
+    encoding = TargetEncoding(task, is_strict=True, input_axes=found["train"].ndim)
+    what = {part: f"{name}: the targets of {part!r}" for part in parts}
+    encoded: Mapping[PartName, Rows]
     if task == "classification":
+        targets = {part: encoding.check(given, what[part]) for part, given in targets.items()}
         encoding, encoded = encode_classes(encoding, parts, targets, name, prior, config)
     else:
-        scans, size = {}, targets["train"].shape[1:]
-        for part, checked in targets.items():
-            if task == "segmentation" and checked.shape[1:] != size:
+        scans = {part: _scan_targets(encoding, targets[part], found[part], what[part]) for part in parts}
+        sizes = {part: encoding.check(targets[part][:1], what[part]).shape[1:] for part in parts}
+        for part, size in sizes.items():
+            if task == "segmentation" and size != sizes["train"]:
                 raise ConfigError(
-                    f"{name} returned masks of {checked.shape[1:]} for {part!r}, but {size} for 'train'; make them "
-                    f"alike"
+                    f"{name} returned masks of {size} for {part!r}, but {sizes['train']} for 'train'; make them alike"
                 )
-            scans[part] = replace(encoding.scan(checked, largest_token(found[part])), samples=len(checked))
         names = tuple(details.get("target_names", ())) if task == "multilabel" else ()
         encoding = encoding.fit(scans, names, name, prior)
-        encoded = {part: encoding.encode(checked, name) for part, checked in targets.items()}
+        encoded = {part: convert_rows(targets[part], partial(_encode_targets, encoding), what[part]) for part in parts}
     samples = {part: TensorSamples(found[part], encoded[part]) for part in found}
     notes, details = encoding.notes + order_notes, {**details, **encoding.details}
     return RawDataset(
         samples["train"], samples.get("valid"), samples.get("test"), encoding.labels, task, notes, details
     )
+
+
+def _scan_targets(encoding: TargetEncoding, targets: Array, inputs: Rows, what: str) -> TargetScan:
+    """Check and summarize the targets of a part. Stored floats are checked later, when the fingerprint reads them."""
+    blocks: Iterable[Array] = [targets]
+    if is_stored(targets):
+        blocks = [targets[:1]] if encoding.task in {"regression", "multilabel"} else row_blocks(targets)
+    scan = TargetScan.join([replace(encoding.scan(encoding.check(block, what)), masks=()) for block in blocks])
+    return replace(scan, largest_token=largest_token(inputs), samples=len(targets))
+
+
+def _encode_targets(encoding: TargetEncoding, targets: Array, what: str, *, single: bool = False) -> Tensor:
+    return encoding.encode(encoding.check(targets, what, single=single), what)
 
 
 def _inherited_order(names: list[str], metadata: Mapping[str, Any]) -> tuple[list[str], tuple[str, ...]]:
@@ -182,15 +206,18 @@ def _inherited_order(names: list[str], metadata: Mapping[str, Any]) -> tuple[lis
 
 def _convert_arrays(
     pairs: Mapping[PartName, tuple[Any, Any]], name: str, metadata: Mapping[str, Any]
-) -> tuple[dict[PartName, Tensor], dict[PartName, Array], dict[str, Any]]:
+) -> tuple[dict[PartName, Rows], dict[PartName, Array], dict[str, Any]]:
     """Return inputs, targets and their metadata. DataFrames get the column order that was used in training."""
     input_names = metadata.get("input_names") or column_names(pairs["train"][0])
     target_names = metadata.get("target_names") or column_names(pairs["train"][1])
     found, targets = {}, {}
     for part, (given, wanted) in pairs.items():
         of_inputs, of_targets = (f"{name}: the {kind} of {part!r}" for kind in ("inputs", "targets"))
-        found[part] = to_input_tensor(select_columns(given, input_names, of_inputs), of_inputs)
-        targets[part] = to_array(select_columns(wanted, target_names, of_targets), of_targets)
+        found[part] = convert_rows(select_columns(given, input_names, of_inputs), to_input_tensor, of_inputs)
+        if is_stored(wanted):
+            targets[part] = wanted.numpy() if isinstance(wanted, Tensor) else wanted
+        else:
+            targets[part] = to_array(select_columns(wanted, target_names, of_targets), of_targets)
     _check_arrays(found, targets, name)
     names = {key: each for key, each in (("input_names", input_names), ("target_names", target_names)) if each}
     return found, targets, names | describe_inputs(found["train"])
@@ -218,7 +245,7 @@ def pair_or_dataset(result: Any, returned: str, part: PartName) -> Any:
     return result
 
 
-def _check_arrays(found: Mapping[PartName, Tensor], targets: Mapping[PartName, Array], name: str) -> None:
+def _check_arrays(found: Mapping[PartName, Rows], targets: Mapping[PartName, Array], name: str) -> None:
     """Check that parts have samples, as many targets as inputs, and samples of one shape and type."""
     for part, values in found.items():
         if len(values) != len(targets[part]):
@@ -226,7 +253,7 @@ def _check_arrays(found: Mapping[PartName, Tensor], targets: Mapping[PartName, A
                 f"{name} returned {len(values)} inputs, but {len(targets[part])} targets, for {part!r}; give one "
                 f"target for each input"
             )
-        if not values.numel() or not targets[part].size:
+        if not values.shape.numel() or not targets[part].size:
             raise ConfigError(
                 f"{name} returned no samples for {part!r} {tuple(values.shape)}; give some, or leave it out"
             )

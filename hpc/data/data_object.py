@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, RandomSampler, SequentialSampler, defau
 
 from structlearn.hpc.config.python_values import convert_argument
 from structlearn.hpc.data.custom.arrays import is_array
+from structlearn.hpc.data.custom.stored_arrays import is_stored
 from structlearn.hpc.data.custom_data import is_array_pair
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.trees.stream import is_stream
@@ -53,7 +54,7 @@ def some_samples(data: Any) -> Any:
             return {key: some_samples(column) for key, column in part.items()}
         if isinstance(part, tuple) or is_array_pair(part):
             return list(zip(*map(some_samples, part), strict=True))
-        if is_array(part) and not isinstance(part, Tensor | list):
+        if is_array(part) and not isinstance(part, Tensor | list) and not is_stored(part):
             part = np.asarray(part)
         if not is_stream(part):
             return [part[index] for index in evenly_spaced(len(part), _NUM_SAMPLES).tolist()]

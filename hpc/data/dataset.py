@@ -2,17 +2,21 @@
 
 import zlib
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from structlearn.hpc.data import constant_baseline
 from structlearn.hpc.data.lazy_samples import Samples as Samples  # noqa: PLC0414 - imported from here
+from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows, map_rows, row_blocks, select_rows
 from structlearn.hpc.data.sample_hashing import Keys, hash_rows
-from structlearn.hpc.data.standardization import TargetScaler
+from structlearn.hpc.data.standardization import TargetScaler, loss_targets
 from structlearn.hpc.data.stratified_sampling import Indices, Split
+from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import Batch, split_batch
 
 Task = Literal["classification", "regression", "sequence", "multilabel", "segmentation", "custom"]
@@ -22,16 +26,18 @@ InputType = Literal["float32", "int64"]
 
 @dataclass(frozen=True, eq=False)
 class TensorSamples(Samples):
-    """Samples in memory.
+    """Samples in two tensors. Lazy rows may stand in for either one.
 
     Attributes:
         inputs: (N, ...), such as images uint8 (N, C, H, W), rows float32 (N, F) or text int64 (N, T).
         targets: classes int64 (N,); for regression float (N, D) or with more axes; for text int64 (N, T), the next
             character at each position; multi-label float32 (N, K); masks int64 (N, H, W) or with other axes.
+        is_fully_labelled: whether it is known without reading them that no target is ignored.
     """
 
-    inputs: Tensor
-    targets: Tensor
+    inputs: Rows
+    targets: Rows
+    is_fully_labelled: bool = False
 
     def __post_init__(self) -> None:
         assert len(self.inputs) == len(self.targets), "inputs and targets are of different lengths"
@@ -44,7 +50,7 @@ class TensorSamples(Samples):
 
     def select(self, index: Tensor) -> "TensorSamples":
         """Return the samples with these indices."""
-        return TensorSamples(*self[index])
+        return replace(self, inputs=select_rows(self.inputs, index), targets=select_rows(self.targets, index))
 
     def to(self, device: torch.device) -> "TensorSamples":
         """Return the same samples on a device. Tensors that are already there are not copied."""
@@ -56,26 +62,62 @@ class TensorSamples(Samples):
         return self.inputs.nbytes + self.targets.nbytes
 
     @property
+    def is_lazy(self) -> bool:
+        """Whether inputs or targets stay in a file."""
+        return isinstance(self.inputs, LazyRows) or isinstance(self.targets, LazyRows)
+
+    def with_loss_targets(self, scaler: TargetScaler | None = None) -> "TensorSamples":
+        """Return the samples with the targets that the loss takes."""
+        return replace(self, targets=map_rows(lambda rows: loss_targets(rows, scaler), self.targets))
+
+    @property
     def in_memory(self) -> bool:
-        """True."""
+        """True even for lazy rows, so that a split does not depend on where its samples are."""
         return True
 
     @property
     def strata(self) -> Indices | None:
         """The targets, if each sample has one."""
-        return self.targets.numpy() if self.targets.dim() == 1 else None
+        return self.targets[:].numpy() if self.targets.ndim == 1 else None
 
-    def known_targets(self) -> Tensor:
-        """Return all targets."""
-        return self.targets
+    def known_targets(self) -> Tensor | None:
+        """Return all targets, unless they are lazy."""
+        return self.targets if isinstance(self.targets, Tensor) else None
 
-    def read_examples(self, count: int) -> tuple[Tensor, Tensor]:
+    def class_counts(self) -> Indices:
+        """Return the number of targets of each class."""
+        counts = np.zeros(0, np.int64)
+        for block in map(Tensor.numpy, row_blocks(self.targets)):
+            more = np.bincount(block[block >= 0], minlength=len(counts))
+            more[: len(counts)] += counts
+            counts = more
+        return counts
+
+    def target_count(self) -> int:
+        """Return the number of values in all targets."""
+        return self.targets.shape.numel()
+
+    def labelled_fraction(self) -> float:
+        """Return the fraction of the targets that are not ignored."""
+        return 1 - self._ignored_targets / max(1, self.target_count())
+
+    @cached_property
+    def _ignored_targets(self) -> int:
+        if self.targets.dtype.is_floating_point or self.is_fully_labelled:
+            return 0
+        return sum(int((block == IGNORE_INDEX).sum()) for block in row_blocks(self.targets))
+
+    def read_examples(self, count: int) -> tuple[Rows, Rows]:
         """Return all samples."""
         return self.inputs, self.targets
 
     def sample_keys(self) -> Keys:
         """Return a hash of each input."""
-        return hash_rows(self.inputs)
+        keys, start = np.empty(len(self), np.uint64), 0
+        for block in row_blocks(self.inputs):
+            keys[start : start + len(block)] = hash_rows(block)
+            start += len(block)
+        return keys
 
     def fingerprint(self) -> str:
         """Return a checksum of all values."""
@@ -85,7 +127,11 @@ class TensorSamples(Samples):
         """Continue the CRC-32 of a dataset with all values."""
         for values in (self.inputs, self.targets):
             digest = zlib.crc32(str((values.dtype, tuple(values.shape))).encode(), digest)
-            digest = zlib.crc32(values.contiguous().view(-1).view(torch.uint8).numpy().data, digest)
+            if isinstance(values, LazyRows) and values.checksum is not None:
+                digest = zlib.crc32(str(values.checksum).encode(), digest)
+                continue
+            for block in row_blocks(values):
+                digest = zlib.crc32(block.contiguous().view(-1).view(torch.uint8).numpy().data, digest)
         return digest
 
 

@@ -6,7 +6,7 @@ To add a data source:
 2. In ``hpc/config/data_files/locate.py``, add a case to `locate_data_files` that finds its files.
 3. In ``hpc/config/data_files/dataset_metadata.py``, add a case with the sizes that are known without reading them.
 4. Add a module with a function that returns a `RawDataset`, and call it from `read_dataset` here. Its parts are
-   `TensorSamples` if they fit into memory. Otherwise subclass `LazySamples`, with the abstract methods,
+   `TensorSamples` of tensors or `LazyRows`. Otherwise subclass `LazySamples`, with the abstract methods,
    `read_examples` and, for classes, `strata`. Splitting, scaling, prefetching, resuming and scoring need no more.
 5. Test it in ``tests/unit/hpc/data/``, on files that the test writes.
 
@@ -33,11 +33,13 @@ from structlearn.hpc.config.sections.data import (
     InMemoryImages,
     Tabular,
     TextFiles,
+    TokenFiles,
 )
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.data.dataset import DataSet, InputType, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PretrainedData, PriorTraining
+from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.split_overlap import mark_overlap
 from structlearn.hpc.data.standardization import TargetScaler, configured_mean_std, loss_targets, mean_std
 from structlearn.hpc.data.train_test_split import Partition, draw_subset, split_dataset
@@ -143,8 +145,7 @@ def _pair_dataset(
         notes += scaling_notes
     if scaler is None:  # only a scaler needs float64, to subtract the mean
         train, valid, test = (
-            TensorSamples(each.inputs, loss_targets(each.targets)) if isinstance(each, TensorSamples) else each
-            for each in (train, valid, test)
+            part.with_loss_targets() if isinstance(part, TensorSamples) else part for part in (train, valid, test)
         )
     outputs = len(source.labels)
     return DataSet(
@@ -205,7 +206,7 @@ def _fit_scaler(batches: list[Tensor]) -> TargetScaler | None:
     return TargetScaler.fit(targets[:, None] if targets.dim() == 1 else targets)
 
 
-def read_dataset(
+def read_dataset(  # noqa: PLR0911 - one for each kind of data
     config: DataConfig,
     seed: int,
     prior: PriorTraining = NO_PRIOR_TRAINING,
@@ -237,6 +238,10 @@ def read_dataset(
             return character_text.read_character_text(
                 files, config.length, all_characters=bool(prior.evaluated), legacy=config.legacy_reader
             )
+        case TokenFiles():
+            from structlearn.hpc.data.published import token_ids
+
+            return token_ids.read_tokens(config, files)
         case Tabular():
             from structlearn.hpc.data.tables import tabular_dataset
 
@@ -280,7 +285,7 @@ def limit_evaluation_samples(dataset: DataSet, config: DataConfig, max_samples: 
     return replace(dataset, valid=valid, test=test, notes=tuple(notes))
 
 
-def _input_mean_std(inputs: Tensor, config: DataConfig) -> tuple[Tensor, Tensor]:
+def _input_mean_std(inputs: Rows, config: DataConfig) -> tuple[Tensor, Tensor]:
     """Return the mean and standard deviation that normalize the inputs; 0 and 1 if they are not normalized.
 
     Custom uint8 inputs are taken for pixels and divided by 255, because few models learn on values from 0 to 255.

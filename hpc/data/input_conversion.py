@@ -12,6 +12,7 @@ from torch import Tensor
 
 from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
 from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows, row_blocks
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -21,14 +22,17 @@ _ROUNDING: Final = 0.07  # of a byte that was divided by 255 and stored as float
 _SAMPLED_VALUES: Final = 1 << 18  # values
 
 
-def value_range(inputs: Tensor) -> ValueRange | None:
+def value_range(inputs: Rows) -> ValueRange | None:
     """Classify inputs that may be pixels; None for other values, and if there are only zeros and ones."""
-    if not inputs.numel():
+    if not inputs.shape.numel():
         return None
-    least, most = map(float, torch.aminmax(inputs))
-    if least < 0 or most > 255:
-        return None
-    some = inputs[:: 1 + inputs.numel() // _SAMPLED_VALUES].double()
+    most = 0.0
+    for block in row_blocks(inputs):
+        least, largest = map(float, torch.aminmax(block))
+        most = max(most, largest)
+        if least < 0 or most > 255:
+            return None
+    some = _sampled_rows(inputs).double()
     if torch.equal(some, some.round()):
         return "bytes" if most > 1 else None
     if most > 1:
@@ -36,14 +40,18 @@ def value_range(inputs: Tensor) -> ValueRange | None:
     return "bytes/255" if float((some * 255 - (some * 255).round()).abs().max()) <= _ROUNDING else "unit"
 
 
-def describe_inputs(inputs: Tensor) -> dict[str, Any]:
+def _sampled_rows(inputs: Rows) -> Tensor:
+    return inputs[:: 1 + inputs.shape.numel() // _SAMPLED_VALUES]
+
+
+def describe_inputs(inputs: Rows) -> dict[str, Any]:
     """Return what :func:`input_converter` needs to know about training inputs, as keys for ``DataSet.metadata``."""
     found = value_range(inputs)
     return {"input_range": found} if found and (found != "bytes" or inputs.dtype == torch.uint8) else {}
 
 
 def input_converter(
-    examples: Tensor, config: DataConfig, metadata: Mapping[str, Any], what: str
+    examples: Rows, config: DataConfig, metadata: Mapping[str, Any], what: str
 ) -> Callable[[Tensor], Tensor]:
     """Return a function that converts inputs to the form of a run's training inputs, before normalization.
 
@@ -65,6 +73,7 @@ def input_converter(
     always_bytes = isinstance(config, InMemoryImages | ImageFolders) or metadata["std"] == 255
     trained = metadata.get("input_range", "bytes" if always_bytes else None)
     given = trained and value_range(examples)
+    examples = _sampled_rows(examples) if isinstance(examples, LazyRows) else examples
     if ranges := metadata.get("pixel_ranges"):
         black, white = min(ranges.values(), key=lambda each: abs(each[1] - float(examples.max())))
         if examples.dtype != torch.uint8 and (white <= 1 or given not in {"unit", "bytes/255"}):

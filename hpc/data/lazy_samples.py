@@ -20,6 +20,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.reading.prefetch import PendingBatch
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.standardization import TargetScaler, loss_targets
@@ -137,7 +138,7 @@ class Samples(ABC):
         """Return whether the keys of the samples may depend on the random generators."""
         return False
 
-    def read_examples(self, count: int) -> tuple[Tensor, Tensor]:
+    def read_examples(self, count: int) -> tuple[Rows, Rows]:
         """Return the unscaled inputs and targets of `count` samples or more, if there are so many, for statistics."""
         raise NotImplementedError
 

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from enum import IntEnum
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -10,6 +11,9 @@ from structlearn.hpc.data.dataset import DataSet, Samples
 from structlearn.hpc.data.sample_hashing import Keys
 
 Roles = npt.NDArray[np.uint8]
+
+MAX_RECORDED_WINDOWS: Final = 2_000_000
+"""A run on more windows of text or tokens keeps no history, which would take up to a fifth of the size of its files."""
 
 
 class SampleRole(IntEnum):
@@ -43,7 +47,8 @@ class SampleHistory:
         assert split is not None
         keys, roles = np.zeros(split.samples, np.uint64), np.zeros(split.samples, np.uint8)
         for role, part, index in zip(list(SampleRole)[1:], dataset.parts().values(), split.indices, strict=True):
-            keys[index], roles[index] = sample_keys(part), role
+            rows = slice(index.start, index.stop) if isinstance(index, range) else index
+            keys[rows], roles[rows] = sample_keys(part), role
         if earlier is None:
             return cls(keys, roles, split.samples)
         roles[(roles != SampleRole.UNUSED) & (earlier.roles_of(keys) == SampleRole.TRAIN)] = SampleRole.TRAIN

@@ -55,9 +55,9 @@ def mark_overlap(source: RawDataset, config: CustomData | Tabular) -> RawDataset
     return replace(source, overlap=left_out.tolist(), notes=(*source.notes, *notes))
 
 
-def overlap_warnings(dataset: DataSet, history: SampleHistory) -> list[str]:
+def overlap_warnings(dataset: DataSet, history: SampleHistory | None) -> list[str]:
     """Return warnings on the overlaps that :func:`mark_overlap` cannot see, given the history of a new run."""
-    if dataset.split is None or dataset.train.user_dataset is None:
+    if history is None or dataset.split is None or dataset.train.user_dataset is None:
         return []
     train_keys, *held_keys = (history.keys[index] for index in dataset.split.indices)
     warnings = []

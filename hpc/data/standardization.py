@@ -1,5 +1,6 @@
 """Means and standard deviations for standardizing inputs and regression targets: measured or configured."""
 
+import math
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
@@ -7,6 +8,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.config.sections.data_common import MeanStd, channel_problems
+from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows, row_blocks
 from structlearn.hpc.runtime.errors import ConfigError
 
 _BLOCK_VALUES: Final = 1 << 16  # numbers that fit into a CPU's cache
@@ -25,7 +27,7 @@ class TargetScaler:
     std: Tensor
 
     @classmethod
-    def fit(cls, targets: Tensor) -> Self:
+    def fit(cls, targets: Rows) -> Self:
         """Fit a scaler to training targets, (N, ...)."""
         return cls(*exact_mean_std(targets))
 
@@ -52,21 +54,24 @@ def loss_targets(targets: Tensor, scaler: TargetScaler | None = None) -> Tensor:
     return targets.float() if targets.is_floating_point() else targets
 
 
-def mean_std(inputs: Tensor) -> tuple[Tensor, Tensor]:
+def mean_std(inputs: Rows) -> tuple[Tensor, Tensor]:
     """Return the mean and standard deviation of inputs as :func:`exact_mean_std` does, but in float32."""
-    mean, std = (
-        _column_mean_std(inputs) if inputs.dim() == 2 and inputs.numel() > _BLOCK_VALUES else exact_mean_std(inputs)
-    )
+    if isinstance(inputs, Tensor) and inputs.dim() == 2 and inputs.numel() > _BLOCK_VALUES:
+        mean, std = _blockwise_mean_std(inputs)
+    else:
+        mean, std = exact_mean_std(inputs)
     return mean.float(), std.float()
 
 
-def exact_mean_std(samples: Tensor) -> tuple[Tensor, Tensor]:
+def exact_mean_std(samples: Rows) -> tuple[Tensor, Tensor]:
     """Return mean and standard deviation in float64, broadcastable to one sample. A constant has the deviation 1.
 
     Args:
         samples: for (N, F), the statistics are per column, (F,); for (N, A, B) over all values, (1, 1); with more axes,
             such as (N, C, H, W), per channel, (C, 1, 1).
     """
+    if isinstance(samples, LazyRows):
+        return _blockwise_mean_std(samples)
     if samples.dim() == 2:
         exact = samples.double()
         mean, std = exact.mean(0), exact.std(0, correction=0)
@@ -78,16 +83,20 @@ def exact_mean_std(samples: Tensor) -> tuple[Tensor, Tensor]:
     return mean.view(shape), std.view(shape)
 
 
-def _column_mean_std(rows: Tensor) -> tuple[Tensor, Tensor]:
-    """Compute per-column statistics in blocks of rows, so that only one block is copied to float64."""
-    pieces = rows.split(max(1, _BLOCK_VALUES // rows.shape[1]))
-    mean, squares = torch.zeros(2, rows.shape[1], dtype=torch.float64)
-    for piece in pieces:
-        mean += piece.double().sum(0)
-    mean /= len(rows)  # of a constant it is exact, for float32 leaves 29 bits to spare
-    for piece in pieces:
-        squares += piece.to(torch.float64, copy=True).sub_(mean).square_().sum(0)
-    return mean, torch.where(squares == 0, 1.0, (squares / len(rows)).sqrt())
+def _blockwise_mean_std(rows: Rows) -> tuple[Tensor, Tensor]:
+    """Compute the statistics of :func:`exact_mean_std` in blocks of rows, so that only one is copied to float64."""
+    axes = [axis for axis in range(rows.ndim) if axis != 1 or rows.ndim == 3]
+    count, first = math.prod(rows.shape[axis] for axis in axes), rows[:1].amax(axes, keepdim=True)
+    mean, squares = first.new_zeros((2, *first.shape), dtype=torch.float64)
+    varies = torch.zeros_like(first, dtype=torch.bool)
+    for block in row_blocks(rows, _BLOCK_VALUES):
+        mean += block.double().sum(axes, keepdim=True)
+        if not varies.all():
+            varies |= (block != first).any(axes, keepdim=True)
+    mean /= count
+    for block in row_blocks(rows, _BLOCK_VALUES):
+        squares += block.to(torch.float64, copy=True).sub_(mean).square_().sum(axes, keepdim=True)
+    return mean[0], torch.where(varies, (squares / count).sqrt(), 1.0)[0]
 
 
 def _uint8_mean_std(channels: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:

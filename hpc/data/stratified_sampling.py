@@ -11,7 +11,7 @@ Indices = npt.NDArray[np.int64]
 class Split(NamedTuple):
     """How a dataset was split into training, validation and test samples."""
 
-    indices: tuple[Indices, Indices, Indices]
+    indices: tuple[Indices | range, ...]
     """Each part's indices into the concatenation of the published training, validation and test samples."""
     samples: int
     """Number of samples of the source."""

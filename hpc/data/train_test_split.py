@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
-from structlearn.hpc.config.sections.data import DataConfig, TextFiles
+from structlearn.hpc.config.sections.data import DataConfig, SequenceFiles
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, Task
 from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_hashing import Keys
@@ -47,6 +47,8 @@ def split_dataset(
     Raises:
         ConfigError: the data have fewer samples than requested.
     """
+    if isinstance(config, SequenceFiles) and config.train_size is None and inherited is None:
+        return _published_split(source, config, seed)
     splitter = _Splitter(source, config)
     indices, split_seed, notes = splitter.by_seed(seed), seed, list[str]()
     if inherited is not None:
@@ -64,6 +66,19 @@ def split_dataset(
     return Partition(tuple(map(splitter.select, indices)), split, tuple(notes))
 
 
+def _published_split(source: RawDataset, config: DataConfig, seed: int) -> Partition:
+    """Return three given parts as they are. An array of indices would take a sixth of the size of a text."""
+    train, valid, test = source.train, source.valid, source.test
+    assert valid is not None
+    assert test is not None
+    positions = range(len(train) + len(valid) + len(test))
+    of_test = positions[len(train) + len(valid) :]
+    if not config.validation:
+        valid = valid.select(torch.arange(0, device="cpu"))
+    indices = positions[: len(train)], positions[len(train) : len(train) + len(valid)], of_test
+    return Partition((train, valid, test), Split(indices, len(positions), seed, seed, inherited=False), ())
+
+
 def draw_subset(part: Samples, count: int, config: DataConfig, task: Task, rng: np.random.Generator) -> Samples:
     """Draw a subset that is stratified by class. For a text with carried state, draw one contiguous piece."""
     return part.select(torch.from_numpy(_subset_indices(_strata_of(part, task), count, config, rng)))
@@ -77,7 +92,7 @@ def _subset_indices(strata: Indices, count: int, config: DataConfig, rng: np.ran
 
 
 def _is_continuous(config: DataConfig) -> bool:
-    return isinstance(config, TextFiles) and config.carry
+    return isinstance(config, SequenceFiles) and config.carry
 
 
 def _strata_of(part: Samples, task: Task) -> Indices:

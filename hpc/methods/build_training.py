@@ -18,7 +18,7 @@ from structlearn.arguments.option_error import OptionError
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
-from structlearn.hpc.config.sections.data import TextFiles
+from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.model import CustomModel, ModelConfig, TokenModel
 from structlearn.hpc.config.sections.pruning import MaskFile
 from structlearn.hpc.config.sections.regularization import CustomMethod
@@ -160,7 +160,7 @@ def build_training(
     model = build_model.build_model(config.model, data, config.seed)
     for layer in model.modules():
         if isinstance(layer, Recurrent):
-            layer.carries = isinstance(config.data, TextFiles) and config.data.carry
+            layer.carries = isinstance(config.data, SequenceFiles) and config.data.carry
     load(model)
     enter_training_mode(model)
     frozen = build_model.freeze_patterns(config.model, model)

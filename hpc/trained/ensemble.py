@@ -20,7 +20,7 @@ import numpy as np
 
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import run_identity
-from structlearn.hpc.config.sections.data import TextFiles
+from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.dataset import PartName, TensorSamples
 from structlearn.hpc.data.sample_history import SampleRole, sample_keys
@@ -234,11 +234,13 @@ def score_ensemble(
 
 
 def _carries_state(split: ScoredSplit) -> bool:
-    return isinstance(split.config, TextFiles) and split.config.carry
+    return isinstance(split.config, SequenceFiles) and split.config.carry
 
 
 def _without_carry(split: ScoredSplit) -> ScoredSplit:
-    return replace(split, config=replace(split.config, carry=False)) if isinstance(split.config, TextFiles) else split
+    return (
+        replace(split, config=replace(split.config, carry=False)) if isinstance(split.config, SequenceFiles) else split
+    )
 
 
 def _mean(values: Sequence[float | None]) -> float | None:
@@ -288,5 +290,5 @@ def _sample_digest(split: ScoredSplit) -> bytes:
     samples, about = split.samples, split.network.about
     if about.get("encoding") and isinstance(samples, TensorSamples):
         rows = about["split"].get("samples") if split.is_held_out else len(samples)
-        return hashlib.blake2b(str(rows).encode() + samples.targets.float().numpy().tobytes()).digest()
+        return hashlib.blake2b(str(rows).encode() + samples.targets[:].float().numpy().tobytes()).digest()
     return hashlib.blake2b(sample_keys(samples).tobytes()).digest()

@@ -20,7 +20,7 @@ from onnxruntime import quantization
 from torch import Tensor
 
 from structlearn.hpc import data
-from structlearn.hpc.config.sections.data import TextFiles
+from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -119,7 +119,7 @@ def _calibration_batches(network: TrainedModel) -> list[Batch]:
         batches: Iterable[Batch] = islice(loader.training_batches(0), -(-CALIBRATION_SAMPLES // config.batch_size))
     else:
         chosen = np.sort(make_generator(seed, "probe").permutation(len(dataset.train))[:CALIBRATION_SAMPLES])
-        independent = replace(config, carry=False) if isinstance(config, TextFiles) else config
+        independent = replace(config, carry=False) if isinstance(config, SequenceFiles) else config
         batches = network.batches(dataset.train.select(torch.from_numpy(chosen)), independent)
     return [map_tensors(torch.clone, batch) for batch in batches]  # a loader may reuse its buffers
 

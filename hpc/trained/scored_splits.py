@@ -15,12 +15,13 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import config_to_dict, validate_config
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.python_values import GivenObject
-from structlearn.hpc.config.sections.data import CustomData, DataConfig, TextFiles
+from structlearn.hpc.config.sections.data import CustomData, DataConfig, SequenceFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.data.data_object import name_data
 from structlearn.hpc.data.dataset import DataSet, PartName, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.input_conversion import input_converter
+from structlearn.hpc.data.reading.lazy_rows import map_rows
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
@@ -71,7 +72,7 @@ class ScoredSplit:
             return self
         order = np.argsort(self.positions)
         index = order[np.searchsorted(self.positions, positions, sorter=order)]
-        config = replace(self.config, carry=False) if isinstance(self.config, TextFiles) else self.config
+        config = replace(self.config, carry=False) if isinstance(self.config, SequenceFiles) else self.config
         return replace(self, samples=self.samples.select(torch.from_numpy(index)), config=config, positions=positions)
 
     def batches(self) -> Iterator[Batch]:
@@ -146,7 +147,7 @@ def splits_to_score(
     if run_data is not None and (not data or _has_same_encoding(run_data, network.about)):
         assert run_data.split is not None
         return [
-            ScoredSplit(network, name, part, config, positions, is_held_out=True)
+            ScoredSplit(network, name, part, config, np.asarray(positions), is_held_out=True)
             for (name, part), positions in zip(run_data.parts().items(), run_data.split.indices, strict=True)
             if part and name != "train"
         ]
@@ -226,7 +227,7 @@ def _output_indices(
         return torch.tensor([column if column >= 0 else next(renamed) for column in columns])
     position = {name: i for i, name in reversed(list(enumerate(known)))}
     numbers = list(range(len(known))) if list(source.labels) == known else [position.get(x, -1) for x in source.labels]
-    used = _used_classes(scored, len(numbers), text=isinstance(config, TextFiles))
+    used = _used_classes(scored, len(numbers), text=isinstance(config, SequenceFiles))
     if unknown := [source.labels[i] for i in used if numbers[i] < 0]:
         raise ConfigError(
             f"data: the network does not know the class {unknown[0]!r} ({len(unknown)} of {len(used)} are "
@@ -241,8 +242,8 @@ def _used_classes(parts: Iterable[Samples], count: int, *, text: bool) -> list[i
     for part in parts:
         if not isinstance(part, TensorSamples):
             used.update(range(count) if part.strata is None else np.unique(part.strata).tolist())
-        elif text or part.targets.dim() == 1:
-            used.update(part.targets.unique().tolist(), part.inputs[0, :1].tolist() if text else ())
+        elif text or part.targets.ndim == 1:
+            used.update(np.flatnonzero(part.class_counts()).tolist(), part.inputs[0][:1].tolist() if text else ())
         else:
             used.update(range(count))
     return sorted(used - {IGNORE_INDEX})
@@ -262,8 +263,10 @@ def _convert_samples(part: Samples, name: str, network: TrainedModel, source: Ra
             f"data: a sample is {tuple(part.inputs.shape[1:])}, but the network takes {tuple(about['input_shape'])}; "
             f"make them alike"
         )
-    inputs = input_converter(part.inputs, network.config.data, about, what)(part.inputs)
-    return TensorSamples(inputs, part.targets[..., numbers] if source.task == "regression" else part.targets)
+    inputs = map_rows(input_converter(part.inputs, network.config.data, about, what), part.inputs)
+    if source.task == "regression":
+        return TensorSamples(inputs, map_rows(lambda targets: targets[..., numbers], part.targets))
+    return replace(part, inputs=inputs)
 
 
 def _renumber_batches(
@@ -279,4 +282,4 @@ def _renumber_batches(
             targets = targets[:, numbers]
         else:
             targets = torch.where(targets == IGNORE_INDEX, IGNORE_INDEX, numbers[targets.clamp(min=0)])
-        yield (numbers[inputs], targets) if isinstance(config, TextFiles) else with_targets(batch, targets)
+        yield (numbers[inputs], targets) if isinstance(config, SequenceFiles) else with_targets(batch, targets)

@@ -9,7 +9,7 @@ from structlearn.hpc.config.data_files.image_roots import is_shard
 from structlearn.hpc.config.data_files.locate import is_table, locate_data_files
 from structlearn.hpc.config.data_files.split_sizes import check_padding, split_sizes, steps_per_epoch
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import CustomData, InMemoryImages, Tabular, TextFiles
+from structlearn.hpc.config.sections.data import CustomData, InMemoryImages, SequenceFiles, Tabular
 from structlearn.hpc.config.sections.data_common import MeanStd, channel_problems
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.model import (
@@ -30,7 +30,7 @@ def unused_data_key_problems(config: Config) -> Iterator[str]:
     data = config.data
     if isinstance(data, Tabular | CustomData) and data.standardize_targets and data.task not in {"regression", "auto"}:
         yield f"data.standardize_targets: true is for a regression, but data.task is {data.task}; leave it out"
-    if isinstance(data, TextFiles) and data.carry and not isinstance(config.model, Lstm):
+    if isinstance(data, SequenceFiles) and data.carry and not isinstance(config.model, Lstm):
         yield f"data.carry: true is for the state of model.name: lstm, but it is {config.model.name}; leave it out"
 
 
@@ -44,8 +44,8 @@ def model_data_problems(config: Config) -> Iterator[str]:
         yield f"compute.channels_last: only images have channels, but data.name is {data.name}; leave it false"
     if isinstance(model, CustomModel) or isinstance(data, CustomData):  # what a function returns is checked when it has
         return
-    if isinstance(data, TextFiles) != isinstance(model, TokenModel):
-        fitting = "lstm or gpt" if isinstance(data, TextFiles) else "any network but lstm and gpt"
+    if isinstance(data, SequenceFiles) != isinstance(model, TokenModel):
+        fitting = "lstm or gpt" if isinstance(data, SequenceFiles) else "any network but lstm and gpt"
         yield f"model.name: {model.name} does not take the data set {data.name}; use {fitting}"
     elif not images and not isinstance(model, Mlp | TokenModel):
         yield (

@@ -10,7 +10,7 @@ from typing import Any
 
 from structlearn import methods
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import TextFiles
+from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.model import (
     Lstm,
     effective_norm,
@@ -131,7 +131,7 @@ def regularizer_problems(config: Config) -> Iterator[str]:
                 f"regularizers.{number}.name: shade is for units before a rectifier, and {has}; take an activation "
                 f"such as relu, or leave shade out"
             )
-        if isinstance(method, methods.input_noise) and isinstance(config.data, TextFiles):
+        if isinstance(method, methods.input_noise) and isinstance(config.data, SequenceFiles):
             yield f"regularizers.{number}.name: input_noise is for numbers, and a text has characters; leave it out"
         if isinstance(method, methods.norm_noise) and not _may_have_batch_norm(config):
             yield (

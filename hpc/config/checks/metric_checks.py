@@ -6,7 +6,7 @@ from difflib import get_close_matches
 from typing import get_args
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.data import TextFiles
+from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.metrics import (
     RESERVED_NAMES,
     STANDARD_SCORES,
@@ -26,7 +26,7 @@ _REGRESSION_METRICS = ", ".join(get_args(RegressionMetricName))
 
 def metric_problems(config: Config) -> Iterator[str]:
     """Check that each metric suits the task, and has a name of its own."""
-    kind = "sequence" if isinstance(config.data, TextFiles) else getattr(config.data, "task", "classification")
+    kind = "sequence" if isinstance(config.data, SequenceFiles) else getattr(config.data, "task", "classification")
     is_known = kind not in {"auto", "custom"} and config.task is None
     for number, metric in enumerate(config.metrics):
         key = f"metrics.{number}"

@@ -11,13 +11,20 @@ import struct
 import zipfile
 import zlib
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from structlearn.hpc.config.data_files.text_decoding import read_text_file
-from structlearn.hpc.config.sections.data import CustomData, DataConfig, Digits, ImageFiles, Tabular, TextFiles
+from structlearn.hpc.config.data_files.text_decoding import detect_text_encoding
+from structlearn.hpc.config.sections.data import (
+    CustomData,
+    DataConfig,
+    Digits,
+    ImageFiles,
+    Tabular,
+    TextFiles,
+    TokenFiles,
+)
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.runtime.errors import RunError
 
@@ -51,12 +58,8 @@ def read_dataset_metadata(config: DataConfig, files: Mapping[str, Path]) -> Data
                 return DatasetMetadata((1797, None, None), (8, 8))
             case ImageFolders() | CustomData():  # to count files takes as long as the run's own start
                 return DatasetMetadata(image=(config.size, config.size) if isinstance(config, ImageFolders) else None)
-            case TextFiles():
-                sizes = {part: _count_characters(path) for part, path in files.items()}
-                if "all" in sizes:
-                    sizes = {part: len(span) for part, span in split_text(sizes["all"]).items()}
-                counts = {part: (size - 1) // config.length for part, size in sizes.items()}
-                return DatasetMetadata(_nonempty_counts(counts["train"], counts["valid"], counts["test"]))
+            case TextFiles() | TokenFiles():
+                return _window_metadata(config, files)
             case Tabular():
                 shapes = {part: _npz_shape(path) for part, path in files.items()}
                 rows = {part: shape[0] for part, shape in shapes.items()}
@@ -69,10 +72,29 @@ def read_dataset_metadata(config: DataConfig, files: Mapping[str, Path]) -> Data
         return DatasetMetadata()
 
 
-def split_text(characters: int) -> dict[str, range]:
-    """Return the positions of each split in a text of one file: the last two twentieths are held out."""
-    valid, test = characters * 18 // 20, characters * 19 // 20
-    return {"train": range(valid), "valid": range(valid, test), "test": range(test, characters)}
+def split_sequences(sizes: Mapping[str, int]) -> dict[str, tuple[str, range]]:
+    """Return the file of each split and its positions there, given the characters or tokens in each file.
+
+    Without a validation file, each missing split is a twentieth at the end of the training file.
+    """
+    spans = {name: (name, range(size)) for name, size in sizes.items()}
+    if "valid" in sizes:
+        return spans
+    name, whole = spans.pop("all" if "all" in sizes else "train")
+    valid, test = (len(whole) * twentieths // 20 for twentieths in ((19, 20) if "test" in sizes else (18, 19)))
+    return {"train": (name, whole[:valid]), "valid": (name, whole[valid:test]), "test": (name, whole[test:]), **spans}
+
+
+def _window_metadata(config: TextFiles | TokenFiles, files: Mapping[str, Path]) -> DatasetMetadata:
+    if isinstance(config, TokenFiles):
+        from structlearn.hpc.config.data_files.token_files import open_tokens
+
+        sizes = {name: len(open_tokens(path, config.dtype)) for name, path in files.items()}
+    else:
+        sizes = {name: _count_characters(path) for name, path in files.items()}
+    counts = {part: (len(span) - 1) // config.length for part, (_, span) in split_sequences(sizes).items()}
+    train, valid, test = _nonempty_counts(counts["train"], counts["valid"], counts.get("test"))
+    return DatasetMetadata((train, valid, test or 0))
 
 
 def _image_metadata(name: str, files: Mapping[str, Path]) -> DatasetMetadata:
@@ -147,13 +169,10 @@ def _count_mat_images(path: Path) -> int:
 
 
 def _count_characters(path: Path) -> int:
-    """Count the characters of a text as its reader does. Those of plain UTF-8 are not kept in memory."""
-    with suppress(UnicodeDecodeError), path.open(encoding="utf-8-sig") as file:
-        start = file.read(1 << 20)
-        if "\0" not in start:
-            return len(start) + sum(map(len, iter(lambda: file.read(1 << 20), "")))
+    """Count the characters of a text as its reader does."""
     try:
-        return len(read_text_file(path)[0])
+        with path.open(encoding=detect_text_encoding(path)) as file:
+            return sum(map(len, iter(lambda: file.read(1 << 20), "")))
     except RunError as error:
         raise _UnknownSize from error
 

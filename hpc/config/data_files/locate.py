@@ -8,7 +8,15 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern
-from structlearn.hpc.config.sections.data import CustomData, DataConfig, Digits, ImageFiles, Tabular, TextFiles
+from structlearn.hpc.config.sections.data import (
+    CustomData,
+    DataConfig,
+    Digits,
+    ImageFiles,
+    Tabular,
+    TextFiles,
+    TokenFiles,
+)
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -109,7 +117,7 @@ PUBLISHED_DATASETS: Final[Mapping[str, PublishedDataset]] = {
 }
 
 
-def locate_data_files(config: DataConfig) -> dict[str, Path]:
+def locate_data_files(config: DataConfig) -> dict[str, Path]:  # noqa: PLR0911 - one for each kind of data
     """Return the files of a data set: the purpose of each, and its path. No file is read.
 
     - ``digits``, and a function of the user's own: none.
@@ -117,6 +125,7 @@ def locate_data_files(config: DataConfig) -> dict[str, Path]:
       else the first of ``$STRUCTLEARN_DATA/NAME``, ``~/.cache/structlearn/NAME``, ``./data/NAME`` and Debian's
       folder that holds all files. ``labels`` is included if the file with the names of the classes is there.
     - ``text``: ``all`` for a single file, else ``train``, ``valid``, ``test``, each with that word in its name.
+    - ``tokens``: ``train`` and, where they exist, ``valid`` and ``test``.
     - ``tabular``: ``all`` for a single file, else ``train``, ``test`` and, where there is one, ``valid``.
 
     Raises:
@@ -140,6 +149,8 @@ def locate_data_files(config: DataConfig) -> dict[str, Path]:
                 return {"all": root}
             _require_folder(root, "a text file, or of three .txt files with train, valid and test in their names")
             return _locate_splits(root, (".txt",), needed=("train", "valid", "test"))
+        case TokenFiles():
+            return _locate_tokens(Path(config.root).expanduser())
         case Tabular():
             return _locate_tables(config)
 
@@ -188,6 +199,22 @@ def _find_in_folder(folder: Path, files: Mapping[str, tuple[str, ...]]) -> tuple
 
 def _first_existing(paths: Iterable[Path]) -> Path | None:
     return next((path for path in paths if path.is_file()), None)
+
+
+def _locate_tokens(root: Path) -> dict[str, Path]:
+    suffixes = (".bin", ".npy")
+    if not root.is_file():
+        _require_folder(root, "a .bin or .npy file of token ids")
+        return _locate_splits(root, suffixes, needed=("train",), optional=("valid", "test"))
+    if root.suffix.lower() not in suffixes:
+        raise ConfigError(f"data.root: got {root}, but token ids are read from a .bin or .npy file; convert it")
+    files = {"train": root}
+    before, found, after = root.name.rpartition("train")
+    for part in ("valid", "test"):
+        path = _first_existing(root.with_name(before + word + after) for word in SPLIT_WORDS[part])
+        if found and path:
+            files[part] = path
+    return files
 
 
 def _locate_tables(config: Tabular) -> dict[str, Path]:

@@ -4,6 +4,7 @@ import codecs
 import re
 import unicodedata
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -38,8 +39,8 @@ _MAX_ACCENTED_SHARE: Final = 0.2
 """The limit for text in Windows-1252. The code pages of other scripts have far more bytes above 127."""
 
 
-def read_text_file(path: Path) -> tuple[str, str]:
-    """Return the text of a file and its encoding: UTF-8, UTF-16, UTF-32 or Windows-1252. Each line ends with LF.
+def detect_text_encoding(path: Path) -> str:
+    """Return the encoding in which all of a file can be read: UTF-8, UTF-16, UTF-32 or Windows-1252.
 
     Raises:
         ConfigError: the file is binary.
@@ -51,14 +52,25 @@ def read_text_file(path: Path) -> tuple[str, str]:
     if encoding is None:
         _check_not_binary(path, head)
         encoding = "utf-8-sig"
+    decoder, position = codecs.getincrementaldecoder(encoding)(), 0
     try:
-        return path.read_text(encoding), encoding
+        for block in _read_blocks(path):
+            position += len(block)
+            decoder.decode(block)
+        decoder.decode(b"", final=True)
     except UnicodeDecodeError as error:
-        if encoding == "utf-8-sig" and _is_windows_1252(path.read_bytes()):
-            return path.read_text("cp1252"), "cp1252"
+        if encoding == "utf-8-sig" and _is_windows_1252(path):
+            return "cp1252"
+        position += error.start - len(error.object)
         raise RunError(
-            f"{path}: not {error.encoding.upper()} text at byte {error.start} ({error.reason}); convert it to UTF-8"
+            f"{path}: not {error.encoding.upper()} text at byte {position} ({error.reason}); convert it to UTF-8"
         ) from error
+    return encoding
+
+
+def _read_blocks(path: Path) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        yield from iter(lambda: file.read(_HEAD_BYTES), b"")
 
 
 def detect_wide_encoding(head: bytes) -> str | None:
@@ -96,7 +108,8 @@ def _check_not_binary(path: Path, head: bytes) -> None:
     if kind or _has_many_controls(head):
         raise ConfigError(
             f"{path}: this is no text, but {kind or 'binary data, perhaps token numbers'}; give data.name: text the "
-            f'plain text, or return the samples from a function of your own (data.name: "module:function")'
+            f"plain text, set data.name: tokens for token ids, or return the samples from a function of your own "
+            f'(data.name: "module:function")'
         )
 
 
@@ -110,13 +123,14 @@ def _has_many_controls(head: bytes) -> bool:
     return len(_CONTROL.findall(head.decode("latin-1"))) > allowed * len(head)
 
 
-def _is_windows_1252(content: bytes) -> bool:
-    """Return whether bytes that are not UTF-8 are a Western text, rather than damaged UTF-8 or another script."""
-    try:
-        text = content.decode("cp1252")
-    except UnicodeDecodeError:
-        return False
-    ascii_length = len(text.encode("ascii", "ignore"))
-    in_utf8 = len(content.decode("utf-8", "ignore").encode()) - ascii_length
-    accented = len(text) - ascii_length
-    return accented <= _MAX_ACCENTED_SHARE * len(text) and 2 * in_utf8 < accented
+def _is_windows_1252(path: Path) -> bool:
+    """Return whether a file that is not UTF-8 is a Western text, rather than damaged UTF-8 or another script."""
+    decoder, accented, in_utf8 = codecs.getincrementaldecoder("utf-8")("ignore"), 0, 0
+    for block in _read_blocks(path):
+        try:
+            ascii_length = len(block.decode("cp1252").encode("ascii", "ignore"))
+        except UnicodeDecodeError:
+            return False
+        in_utf8 += len(decoder.decode(block).encode()) - ascii_length
+        accented += len(block) - ascii_length
+    return accented <= _MAX_ACCENTED_SHARE * path.stat().st_size and 2 * in_utf8 < accented

@@ -56,26 +56,53 @@ class ImageFiles(InMemoryImages):
 
 
 @section
-class TextFiles(DataSection):
+class SequenceFiles(DataSection):
+    """Keys common to text and token ids."""
+
+    root: PathText
+    length: Count = 50
+    """Characters or tokens in a sample."""
+    carry: Flag = False
+    """Carry the model's state from each sample to the next one in the text (truncated backpropagation through time). A
+    batch then continues the previous one, at `batch_size` positions of the text. false: samples come in random order,
+    and each starts with a zero state. Only for `lstm`, where the default is true."""
+
+
+@section
+class TextFiles(SequenceFiles):
     """Text for a character model: one file, or one each for training, validation and test (Penn Treebank's form).
 
     Windows of ``length`` characters are the samples; the target of each character is the next one. Files are in UTF-8,
-    UTF-16, UTF-32 or Windows-1252. Binary files, such as token numbers or archives, are refused.
+    UTF-16, UTF-32 or Windows-1252. Binary files, such as token numbers or archives, are refused. A file above 16 MiB
+    is read as needed, and must not change during the run.
     """
 
     name: Literal["text"] = "text"
     root: PathText
     """A text file, whose last two twentieths are the validation and the test split; or a folder of three .txt files
     with `train`, `valid` and `test` in their names. Of the Penn Treebank, `ptb.*` are read and `ptb.char.*` skipped."""
-    length: Count = 50
-    """Characters in a sample."""
-    carry: Flag = False
-    """Carry the model's state from each sample to the next one in the text (truncated backpropagation through time). A
-    batch then continues the previous one, at `batch_size` positions of the text. false: samples come in random order,
-    and each starts with a zero state. Only for `lstm`, where the default is true."""
     legacy_reader: Flag = False
     """Read any valid UTF-8 as such, as earlier versions did, even if it is binary data or UTF-16. Their runs set this
     by themselves when they resume, and say if it matters."""
+
+
+@section
+class TokenFiles(SequenceFiles):
+    """Token ids for a language model, in .bin or .npy files that are read as needed.
+
+    Consecutive windows of ``length`` tokens are the samples; the target of each token is the next one. A .bin file has
+    bare little-endian numbers, as nanoGPT writes them, or begins with llm.c's header. The rows of an .npy file are
+    joined. nanoGPT's `meta.pkl` is never opened, because a pickle can run code.
+    """
+
+    name: Literal["tokens"] = "tokens"
+    root: PathText
+    """A file such as `train.bin`, or its folder. Files beside it with `val` or `test` in the place of `train` are those
+    splits. Of a file alone, the last two twentieths are held out for them."""
+    dtype: Literal["uint8", "uint16", "uint32", "int16", "int32", "int64"] | None = None
+    """Type of the ids; null: that in the file's header, or else uint16."""
+    vocab_size: Count | None = None
+    """Size of the tokenizer's vocabulary, and so of a built-in model's; null: the largest id in the files, plus 1."""
 
 
 Cell = Annotated[str, BeforeValidator(as_text)]
@@ -184,6 +211,9 @@ class CustomData(CustomSection, DataSection):
     Missing splits are held out by the seed, stratified where each sample has one known class. If your own splits
     overlap, training leaves the held-out samples out. It only warns if they are most of its samples, or are read on
     demand from different data sets.
+
+    **Arrays in files** above 16 MiB are read as needed: memory-mapped arrays and tensors, and datasets of an open h5py
+    file. They are read through at the start, to check them. Splitting takes about 100 bytes for each sample.
 
     **Pairs** of a built-in task are converted. Inputs become float32, and uint8 is divided by 255; int32 and int64
     become int64 tokens. Classes may be integers or text. Regression targets are standardized; a single number has the
@@ -294,6 +324,7 @@ DataConfig = Annotated[
     | Annotated[CustomImages, Tag("images")]
     | Annotated[ImageNet, Tag("imagenet")]
     | Annotated[TextFiles, Tag("text")]
+    | Annotated[TokenFiles, Tag("tokens")]
     | Annotated[Tabular, Tag("tabular")]
     | Annotated[CustomData, Tag(CUSTOM_TAG)],
     name_discriminator("digits", dict.fromkeys(IMAGE_FILES, "image files"), custom=True),

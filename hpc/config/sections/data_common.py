@@ -22,7 +22,7 @@ class DataSection:
     validation split, any value above 0 selects it. 0: no validation."""
     placement: Literal["auto", "device", "host"] = "auto"
     """Where samples are kept: on the `device`, or on the `host` with prefetching. `auto`: on the device if they take at
-    most a quarter of its free memory."""
+    most a quarter of its free memory. On a CPU, large arrays and texts stay in their files unless this is `device`."""
     prefetch: Count = 2
     """Number of batches prepared ahead of the step, if samples are kept on the host or read on demand."""
 

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data.dataset import PartName
+from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.runtime.errors import ConfigError
 
 Array = npt.NDArray[Any]
@@ -163,13 +164,13 @@ def to_tensor(converted: Array) -> Tensor:
     return torch.from_numpy(np.require(converted, requirements=["C", "W"]))
 
 
-def check_parts_match(found: Mapping[PartName, Tensor], name: str) -> None:
+def check_parts_match(found: Mapping[PartName, Rows], name: str) -> None:
     """Raise ConfigError if the inputs of a part differ from the training inputs in shape or dtype."""
     first = found["train"]
     for part, values in found.items():
         if values.shape[1:] != first.shape[1:] or values.dtype != first.dtype:
             ours, theirs = (f"{str(each.dtype)[6:]} {tuple(each.shape[1:])}" for each in (values, first))
-            pad = ", or set data.collate: pad" if values.dtype == first.dtype and values.dim() == first.dim() else ""
+            pad = ", or set data.collate: pad" if values.dtype == first.dtype and values.ndim == first.ndim else ""
             raise ConfigError(
                 f"{name} returned samples of {ours} for {part!r}, but {theirs} for 'train'; make them alike{pad}"
             )

@@ -27,6 +27,7 @@ from structlearn.hpc.data.dataset import PartName, Task
 from structlearn.hpc.data.integer_targets import are_mostly_distinct
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
 from structlearn.hpc.data.prior_training import PriorTraining
+from structlearn.hpc.data.reading.lazy_rows import Rows, row_blocks
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import iter_tensors
@@ -85,8 +86,8 @@ def _certain_task(targets: Array, inputs: Tensor) -> Task | None:
     if inputs.dtype == torch.int64 and inputs.shape[1:] == targets.shape[1:]:
         return "sequence"
     by_pixel = targets.ndim > 2 and targets.shape[1:] == inputs.shape[2:]
-    if by_pixel and ((targets < MAX_UNCHECKED_CLASSES) | (targets == WHITE)).all():  # larger ones may be an image
-        return "segmentation"
+    if by_pixel and all(((block < MAX_UNCHECKED_CLASSES) | (block == WHITE)).all() for block in row_blocks(targets)):
+        return "segmentation"  # larger numbers may be an image
     return None
 
 
@@ -107,12 +108,14 @@ def _guessed_task(batches: Sequence[Array], inputs: Any) -> Task | None:
 
 
 def _are_flags(batches: Sequence[Array]) -> bool:
-    return all(np.isin(targets, (0, 1, IGNORE_INDEX)).all() for targets in batches)
+    return all(np.isin(block, (0, 1, IGNORE_INDEX)).all() for targets in batches for block in row_blocks(targets))
 
 
-def largest_token(inputs: Tensor | None) -> int:
+def largest_token(inputs: Rows | None) -> int:
     """Return the largest of inputs that are tokens; 0 for other inputs."""
-    return int(inputs.max()) if inputs is not None and inputs.dtype == torch.int64 and inputs.numel() else 0
+    if inputs is None or inputs.dtype != torch.int64 or not inputs.shape.numel():
+        return 0
+    return int(inputs.max()) if isinstance(inputs, Tensor) else max(map(largest_token, row_blocks(inputs)))
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -376,4 +379,4 @@ def _regression_targets(values: Array, what: str, *, single: bool) -> Array:
 
 def _is_integral(values: Array) -> bool:
     with np.errstate(invalid="ignore"):
-        return bool((values == np.floor(values)).all())
+        return all((block == np.floor(block)).all() for block in row_blocks(values))

@@ -46,6 +46,8 @@ class BatchLoader(ABC):
         ConfigError: there are too few samples for one global batch.
     """
 
+    _index_type: npt.DTypeLike = np.int64
+
     def __init__(self, samples: int, batch_size: int, *, seed: int, rank: int | None, world_size: int) -> None:
         self.steps_per_epoch = steps_per_epoch(samples, batch_size, world_size)
         self._samples, self._batch_size, self._seed = samples, batch_size, seed
@@ -127,6 +129,7 @@ class BatchLoader(ABC):
             epoch=epoch,
             rank=self._rank,
             world_size=self._world_size,
+            dtype=self._index_type,
         )
         return order[start:].reshape(-1, self._batch_size)
 
@@ -137,10 +140,11 @@ class BatchLoader(ABC):
 
 
 def rank_batches(
-    samples: int, batch_size: int, *, seed: int, epoch: int, rank: int, world_size: int
+    samples: int, batch_size: int, *, seed: int, epoch: int, rank: int, world_size: int, dtype: Any = np.int64
 ) -> npt.NDArray[np.int64]:
-    """Return one rank's sample indices in one epoch: int64 (steps, batch_size), row s for step s."""
-    permutation = make_generator(seed, "order", epoch).permutation(samples)
+    """Return one rank's sample indices in one epoch: (steps, batch_size), row s for step s."""
+    permutation = np.arange(samples, dtype=dtype)
+    make_generator(seed, "order", epoch).shuffle(permutation)
     return rank_shard(permutation, batch_size, rank, world_size)
 
 
@@ -153,7 +157,15 @@ def rank_shard(values: npt.NDArray[Any], batch_size: int, rank: int, world_size:
 
 
 def rank_stretches(
-    samples: int, batch_size: int, steps: int, *, seed: int, epoch: int, rank: int, world_size: int
+    samples: int,
+    batch_size: int,
+    steps: int,
+    *,
+    seed: int,
+    epoch: int,
+    rank: int,
+    world_size: int,
+    dtype: Any = np.int64,
 ) -> npt.NDArray[np.int64]:
     """Return one rank's sample indices in one epoch, such that each batch continues the text of the previous one.
 
@@ -161,11 +173,11 @@ def rank_stretches(
     samples. The samples before the first stretch and after the last are dropped, different ones in each epoch.
 
     Returns:
-        int64 (steps, batch_size).
+        The indices, (steps, batch_size).
     """
     first = make_generator(seed, "order", epoch).integers(samples - world_size * batch_size * steps + 1)
     starts = first + steps * np.arange(rank * batch_size, (rank + 1) * batch_size)
-    return np.asarray(starts + np.arange(steps)[:, None], np.int64)
+    return np.asarray(starts.astype(dtype) + np.arange(steps, dtype=dtype)[:, None])
 
 
 def evaluation_stretches(samples: int, max_stretches: int, rank: int, world_size: int) -> list[npt.NDArray[np.int64]]:

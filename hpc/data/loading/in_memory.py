@@ -1,4 +1,4 @@
-"""The loader for datasets that fit into memory.
+"""The loader for samples in tensors, or in lazy rows that stand in for them.
 
 Samples are kept either on the device, so that a step only selects rows, or on the host, where a thread prefetches them
 ahead of the step. Both give bit-identical batches.
@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad as pad_with
 
-from structlearn.hpc.config.sections.data import Augment, DataConfig, InMemoryImages, TextFiles
+from structlearn.hpc.config.sections.data import Augment, DataConfig, InMemoryImages, SequenceFiles
 from structlearn.hpc.data.dataset import DataSet, PartName, TensorSamples
 from structlearn.hpc.data.loading.batch_loader import (
     EVALUATION_BATCH,
@@ -35,7 +35,6 @@ from structlearn.hpc.data.loading.batch_loader import (
 )
 from structlearn.hpc.data.reading.prefetch import DeviceCopier, read_ahead, start_reading
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
-from structlearn.hpc.data.standardization import loss_targets
 from structlearn.torch_utils.seeding import make_generator
 
 _MAX_EVALUATION_VALUES: Final = 1 << 18
@@ -43,7 +42,7 @@ _TYPICAL_EMBEDDING: Final = 64
 
 
 class InMemoryLoader(BatchLoader):
-    """Load batches of samples that are in memory.
+    """Load batches of ``TensorSamples``.
 
     Inputs are float32 ``(x - mean) / std``, except tokens, which stay int64. Targets are as in ``TensorSamples``, with
     regression targets standardized. Images are zero-padded before they are normalized.
@@ -53,7 +52,8 @@ class InMemoryLoader(BatchLoader):
     normalized once and kept as float32, if that takes at most a quarter of the remaining free memory; a step is then a
     single ``index_select``. On the CPU the limit is a quarter of the host's memory divided by ``world_size``, because
     all ranks may share the host, and at most 1 GiB, because a job may be allowed less than its host has. Otherwise each
-    batch is normalized separately, with bit-identical results.
+    batch is normalized separately, with bit-identical results. Lazy rows stay in their file, unless they go to a GPU
+    or ``placement`` is ``device``.
 
     Args:
         dataset: the samples.
@@ -88,21 +88,28 @@ class InMemoryLoader(BatchLoader):
         self._config, self._device = config, device
         self._channels_last, self._sharing = channels_last, sharing
         self._augment = config.augment if isinstance(config, InMemoryImages) and config.augment != Augment() else None
-        self._carry = isinstance(config, TextFiles) and config.carry
+        self._carry = isinstance(config, SequenceFiles) and config.carry
         self._scaled = dataset.input_type != "int64"
         self._mean, self._std = dataset.mean.to(device), dataset.std.to(device)
         self._parts = {
-            name: TensorSamples(part.inputs, loss_targets(part.targets, dataset.scaler))
+            name: part.with_loss_targets(dataset.scaler)
             for name, part in dataset.parts().items()
             if isinstance(part, TensorSamples)
         }
-        size = sum(part.nbytes for part in self._parts.values())
-        self._resident = config.placement == "device" or (
-            config.placement == "auto" and (device.type == "cpu" or size <= _memory_budget(device, world_size, sharing))
-        )
+        is_lazy = any(part.is_lazy for part in self._parts.values())
+        if config.placement != "auto":
+            self._resident = config.placement == "device"
+        elif device.type == "cpu":
+            self._resident = not is_lazy
+        else:
+            size = sum(part.nbytes for part in self._parts.values())
+            self._resident = size <= _memory_budget(device, world_size, sharing)
         self._storage_device = device if self._resident else torch.device("cpu")
-        self._parts = {name: part.to(self._storage_device) for name, part in self._parts.items()}
         self._cheap_batch_size = _cheap_batch_size(dataset)
+        if self._resident or not is_lazy:
+            self._parts = {name: part.to(self._storage_device) for name, part in self._parts.items()}
+        if is_lazy and self._samples < 2**31:  # the order of an epoch is then most of what a rank holds
+            self._index_type = np.int32
         self._copier = DeviceCopier(device)
         self._normalized_train = self._normalize_train()
         self._cache_bytes = _memory_budget(device, world_size) // 4 if keep and device.type == "cpu" else 0
@@ -110,7 +117,8 @@ class InMemoryLoader(BatchLoader):
 
     def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
         """Return the epoch's training batches from step ``start`` on."""
-        index = torch.from_numpy(self._sample_order(epoch, start)).to(self._storage_device)
+        order = torch.from_numpy(self._sample_order(epoch, start)).to(self._storage_device)
+        index = (order[step] for step in range(len(order)))  # iterating over a tensor makes all its rows at once
         if self._normalized_train is not None:
             return self._select_normalized(*self._normalized_train, index)
         if self._augment is None:
@@ -119,7 +127,7 @@ class InMemoryLoader(BatchLoader):
         changes = draw_crops_and_flips(self._samples, self._augment.pad, self._augment.flip, rng)
         assert self._rank is not None
         shard = rank_shard(changes, self._batch_size * self._accumulation_steps, self._rank, self._world_size)[start:]
-        shard = shard.reshape(*index.shape, *shard.shape[2:])
+        shard = shard.reshape(*order.shape, *shard.shape[2:])
         return self._gather_batches("train", index, torch.from_numpy(shard).to(self._device))
 
     def evaluation_batches(
@@ -173,7 +181,7 @@ class InMemoryLoader(BatchLoader):
         assert self._rank is not None, "a rank that does not train has no batches"
         order = rank_stretches(
             self._samples, self._batch_size, self.steps_per_epoch * self._accumulation_steps,
-            seed=self._seed, epoch=epoch, rank=self._rank, world_size=self._world_size,
+            seed=self._seed, epoch=epoch, rank=self._rank, world_size=self._world_size, dtype=self._index_type,
         )  # fmt: skip
         return order[start * self._accumulation_steps :]
 
@@ -218,11 +226,13 @@ class InMemoryLoader(BatchLoader):
         if not self._resident or self._augment is not None:
             return None
         part = self._parts["train"]
-        if self._scaled and 4 * part.inputs.numel() > _memory_budget(self._device, self._world_size, self._sharing):
+        if self._scaled and 4 * part.inputs.shape.numel() > _memory_budget(
+            self._device, self._world_size, self._sharing
+        ):
             return None
-        inputs = self._preprocess(part.inputs, None)
+        inputs = self._preprocess(part.inputs[:], None)
         del self._parts["train"]  # the stored form is no longer needed: free it on the device
-        return inputs.permute(0, 2, 3, 1) if self._channels_last else inputs, part.targets
+        return inputs.permute(0, 2, 3, 1) if self._channels_last else inputs, part.targets[:]
 
 
 def _cheap_batch_size(dataset: DataSet) -> int:

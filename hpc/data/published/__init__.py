@@ -1,4 +1,4 @@
-"""Readers of published datasets: MNIST, CIFAR, SVHN, scikit-learn's digits and character-level text.
+"""Readers of published datasets: MNIST, CIFAR, SVHN, scikit-learn's digits, character-level text and token ids.
 
 To add a published image dataset:
 

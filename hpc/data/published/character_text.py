@@ -8,21 +8,82 @@ silent substitute would make the loss incomparable with published ones.
 The user of a single file has not chosen the split, so its vocabulary is that of the whole text.
 """
 
+import sys
+import threading
+import weakref
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
-from structlearn.hpc.config.data_files.dataset_metadata import split_text
-from structlearn.hpc.config.data_files.text_decoding import read_text_file
+from structlearn.hpc.config.data_files.dataset_metadata import split_sequences
+from structlearn.hpc.config.data_files.text_decoding import detect_text_encoding
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
 from structlearn.hpc.data.prior_training import legacy_reading_note
+from structlearn.hpc.data.published.token_ids import count_windows, lazy_windows
+from structlearn.hpc.data.reading import lazy_rows
+from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.runtime.errors import RunError
 
 Codes = npt.NDArray[np.uint32]
+
+_PAGE: Final = 8192
+"""Characters between two positions at which decoding can start."""
+
+
+class _TextFile:
+    """An open text whose characters can be read from any position, whatever its encoding and line ends.
+
+    Attributes:
+        size: number of characters.
+        characters: the code points that occur, sorted.
+    """
+
+    def __init__(self, path: Path, encoding: str) -> None:
+        self.path, self.size = path, 0
+        self._file, self._lock = path.open(encoding=encoding), threading.Lock()
+        weakref.finalize(self, self._file.close)
+        self._pages, occurs = [self._file.tell()], np.zeros(sys.maxunicode + 1, np.bool_)
+        while page := self._file.read(_PAGE):
+            occurs[_code_points(page).astype(np.intp)] = True
+            self.size += len(page)
+            self._pages.append(self._file.tell())
+        self.characters = np.flatnonzero(occurs)
+
+    def read(self, start: int, count: int) -> str:
+        """Return up to `count` characters from a position on."""
+        page, skipped = divmod(start, _PAGE)
+        with self._lock:
+            self._file.seek(self._pages[page])
+            return self._file.read(skipped + count)[skipped:]
+
+    def read_windows(self, ids: Indices, length: int, starts: Indices) -> Indices:
+        """Return the windows that begin at these positions, given the id of each code point."""
+        runs = np.split(starts, 1 + np.flatnonzero(np.diff(starts) != length))
+        try:
+            text = "".join(self.read(int(run[0]), len(run) * length) for run in runs)
+            return ids.take(_code_points(text)).reshape(len(starts), length)
+        except (ValueError, IndexError) as error:
+            raise RunError(f"{self.path} has changed during the run; put it back, and resume") from error
+
+    def line_of(self, character: str) -> int:
+        """Return the number of the first line that has a character."""
+        line = 1
+        for start in range(0, self.size, _PAGE):
+            before, found, _ = self.read(start, _PAGE).partition(character)
+            line += before.count("\n")
+            if found:
+                break
+        return line
+
+
+def _code_points(text: str) -> Codes:
+    return np.frombuffer(text.encode("utf-32-le"), np.uint32)
 
 
 def read_character_text(
@@ -42,59 +103,53 @@ def read_character_text(
     Raises:
         RunError: a file is no text, is too short, or has a character that is not in the training file.
     """
-    codes, notes = dict[str, Codes](), tuple[str, ...]()
-    for part, path in files.items():
-        text, file_notes = _read_text(path, legacy=legacy)
-        codes[part] = np.frombuffer(text.encode("utf-32-le"), np.uint32)
+    texts, notes = dict[str, _TextFile](), tuple[str, ...]()
+    for name, path in files.items():
+        texts[name], file_notes = _open_text(path, legacy=legacy)
         notes += file_notes
-    vocabulary = np.unique(np.concatenate(list(codes.values())) if all_characters or "all" in codes else codes["train"])
-    if "all" in codes:
-        whole, spans = codes["all"], split_text(len(codes["all"]))
-        codes = {part: whole[span.start : span.stop] for part, span in spans.items()}
-        files = dict.fromkeys(codes, files["all"])
-    parts = {
-        part: _cut_windows(files[part], _token_ids(codes[part], vocabulary, files, part), length) for part in files
-    }
+    known = [text.characters for name, text in texts.items() if all_characters or name in {"all", "train"}]
+    vocabulary, parts = np.unique(np.concatenate(known)), {}
+    for part, (name, span) in split_sequences({name: text.size for name, text in texts.items()}).items():
+        _check_characters(texts[name], vocabulary, files)
+        parts[part] = _cut_windows(texts[name], span, vocabulary, length)
     return RawDataset(parts["train"], parts["valid"], parts["test"], tuple(map(chr, vocabulary)), "sequence", notes)
 
 
-def _read_text(path: Path, *, legacy: bool) -> tuple[str, tuple[str, ...]]:
+def _open_text(path: Path, *, legacy: bool) -> tuple[_TextFile, tuple[str, ...]]:
     """Return the text of a file, and notes for the user."""
     if legacy and not _is_utf8_text(path):
         with suppress(UnicodeDecodeError):  # no run has begun on such a file
             note = legacy_reading_note(f"{path} is no UTF-8 text, but its bytes are read as characters")
-            return path.read_text("utf-8-sig"), (note,)
-    text, encoding = read_text_file(path)
-    return text, () if encoding.startswith("utf") else (f"{path}: not in UTF-8, read as {encoding}",)
+            return _TextFile(path, "utf-8-sig"), (note,)
+    encoding = detect_text_encoding(path)
+    notes = () if encoding.startswith("utf") else (f"{path}: not in UTF-8, read as {encoding}",)
+    return _TextFile(path, encoding), notes
 
 
 def _is_utf8_text(path: Path) -> bool:
     try:
-        return read_text_file(path)[1] == "utf-8-sig"
+        return detect_text_encoding(path) == "utf-8-sig"
     except RunError:
         return False
 
 
-def _token_ids(codes: Codes, vocabulary: Codes, files: Mapping[str, Path], part: str) -> npt.NDArray[np.int64]:
-    """Return each character's index in the vocabulary."""
-    unknown = np.setdiff1d(codes, vocabulary)
+def _check_characters(text: _TextFile, vocabulary: Indices, files: Mapping[str, Path]) -> None:
+    """Raise RunError if a text has a character that is not in the vocabulary."""
+    unknown = np.setdiff1d(text.characters, vocabulary)
     if len(unknown):
-        line = 1 + np.count_nonzero(codes[: np.argmax(codes == unknown[0])] == ord("\n"))
+        line = text.line_of(chr(unknown[0]))
         more = f" and {len(unknown) - 1} more" if len(unknown) > 1 else ""
         raise RunError(
-            f"{files[part]}: character {chr(unknown[0])!r} (U+{unknown[0]:04X}, line {line}){more} is not in "
+            f"{text.path}: character {chr(unknown[0])!r} (U+{unknown[0]:04X}, line {line}){more} is not in "
             f"the training file {files['train']}; replace it, or make the training file contain it"
         )
-    return np.searchsorted(vocabulary, codes)
 
 
-def _cut_windows(path: Path, ids: npt.NDArray[np.int64], length: int) -> TensorSamples:
-    count = (len(ids) - 1) // length
-    if count < 1:
-        raise RunError(
-            f"{path}: {len(ids)} characters, but one sample takes {length + 1} (data.length + 1); "
-            f"lower data.length or use a longer text"
-        )
-    stream = torch.from_numpy(ids)
+def _cut_windows(text: _TextFile, span: range, vocabulary: Indices, length: int) -> TensorSamples:
+    count = count_windows(text.path, len(span), length, "characters")
+    ids = np.searchsorted(vocabulary, np.arange(vocabulary[-1] + 1))
+    if text.path.stat().st_size > lazy_rows.MAX_HELD_BYTES:
+        return lazy_windows(partial(text.read_windows, ids, length), span.start, count, length)
+    stream = torch.from_numpy(ids[_code_points(text.read(span.start, len(span)))])
     end = count * length  # inputs and targets are two views of one stream: no memory twice
     return TensorSamples(stream[:end].view(count, length), stream[1 : end + 1].view(count, length))

@@ -206,7 +206,7 @@ def _encode_parts(
     if not layout.columns:
         details |= describe_inputs(parts[0].inputs)
     if learn and layout.columns:
-        columns = fit_columns(layout.columns, parts[0].inputs.numpy())
+        columns = fit_columns(layout.columns, parts[0].inputs[:].numpy())
         widest = max(columns, key=lambda column: len(column.values))
         if (size := 4 * len(widest.values) * sum(map(len, parts))) > MAX_ONE_HOT_BYTES:
             raise ConfigError(
@@ -214,7 +214,7 @@ def _encode_parts(
                 f"{size / 2**30:.1f} GiB, and at most {MAX_ONE_HOT_BYTES >> 30} are allowed; name it in "
                 f"data.columns.ignore"
             )
-        encodings = [encode_rows(part.inputs.numpy(), layout.columns, columns) for part in parts]
+        encodings = [encode_rows(part.inputs[:].numpy(), layout.columns, columns) for part in parts]
         parts = [
             TensorSamples(torch.from_numpy(rows), part.targets)
             for (rows, _), part in zip(encodings, parts, strict=True)

@@ -1,6 +1,7 @@
 """Arrays with a row for each sample, in a dict or a tuple, as a map-style dataset."""
 
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -8,6 +9,8 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.data.custom.arrays import is_array
+from structlearn.hpc.data.custom.stored_arrays import convert_rows, is_stored
+from structlearn.hpc.data.reading.lazy_rows import Rows
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.collate import array_to_tensor
 from structlearn.hpc.runtime.errors import ConfigError
@@ -33,7 +36,7 @@ class Columns:
     """
 
     def __init__(self, tree: Any, what: str) -> None:
-        self.tree = _map_columns(_to_column, tree)
+        self.tree = _map_columns(partial(_to_column, what), tree)
         (first, column), *others = _named_columns(self.tree, "")
         self._length = len(column)
         for name, other in others:
@@ -42,7 +45,7 @@ class Columns:
                     f"{what} has {self._length} rows in {first}, but {len(other)} in {name}; give each column a row "
                     f"for each sample"
                 )
-        self.has_only_tensors = all(isinstance(each, Tensor) for _, each in _named_columns(self.tree, ""))
+        self.has_only_tensors = all(isinstance(each, Rows) for _, each in _named_columns(self.tree, ""))
 
     def __len__(self) -> int:
         return self._length
@@ -57,11 +60,13 @@ class Columns:
         return _map_columns(lambda column: column.index_select(0, rows), self.tree)
 
 
-def _to_column(values: Any) -> Tensor | list[Any]:
+def _to_column(what: str, values: Any) -> Rows | list[Any]:
     if isinstance(values, list):
         return values
     if isinstance(values, Tensor):
         return values.detach().to("cpu", torch.float32 if values.dtype == torch.float64 else values.dtype)
+    if is_stored(values):
+        return convert_rows(values, lambda rows, _: array_to_tensor(rows), what)
     array = np.asarray(values)
     return array_to_tensor(array) if array.dtype.kind in "biuf" else list(array.tolist())
 

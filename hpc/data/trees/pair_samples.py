@@ -147,16 +147,19 @@ class PairSamples(TreeSamples):
         inputs = to_input_tensor(_add_batch_axis(sample[0]), f"{what}: its inputs", single=True)
         return inputs if self.convert is None else self.convert(inputs), sample[1]
 
-    def map_pairs(self, function: Callable[[int, Tensor, Any], T]) -> list[T]:
-        """Read the whole dataset in all threads, and return a function of each sample's index, input and target."""
+    def map_pairs(self, function: Callable[[int, Tensor, Any], T], join: Callable[[list[T]], T]) -> list[T]:
+        """Read the whole dataset in all threads, and apply a function to each sample's index, input and target.
 
-        def read(start: int) -> list[T]:
+        The results are joined for a few samples at a time. One for each sample would keep the memory around it in use.
+        """
+
+        def read(start: int) -> T:
             numbers = range(start, min(start + _SAMPLES_PER_TASK, len(self.dataset)))
-            return [function(number, *self.read_pair(number)) for number in numbers]
+            return join([function(number, *self.read_pair(number)) for number in numbers])
 
         tasks = [self.reader.submit(partial(read, start)) for start in range(0, len(self.dataset), _SAMPLES_PER_TASK)]
         try:
-            return [value for task in tasks for value in self.reader.result(task)]
+            return [self.reader.result(task) for task in tasks]
         finally:
             for task in tasks:
                 task.cancel()

@@ -123,7 +123,7 @@ def scan_pairs(part: PairSamples) -> TargetScan:
     elif encoding.task == "sequence":
         targets = _stored_pair_targets(part)
     if targets is None:
-        scan = TargetScan.join(part.map_pairs(scan_sample))
+        scan = TargetScan.join(part.map_pairs(scan_sample, TargetScan.join))
     else:
         scan = encoding.scan(encoding.check(targets, f"{part.batcher.name}: the targets of {part.part!r}"))
     return replace(scan, samples=len(part))
@@ -134,8 +134,10 @@ def pair_targets(part: PairSamples) -> Array:
     stored = _stored_pair_targets(part)
     if stored is not None:
         return stored
-    targets = part.map_pairs(lambda _number, _inputs, target: np.asarray(readable_by_numpy(target)))
-    return to_array(targets, f"{part.batcher.name}: the targets of {part.part!r}")
+    stack = partial(to_array, what=f"{part.batcher.name}: the targets of {part.part!r}")
+    blocks = part.map_pairs(lambda _number, _inputs, target: np.asarray(readable_by_numpy(target)), stack)
+    stack([block[0] for block in blocks])  # raises if their sizes differ
+    return np.concatenate(blocks)
 
 
 def _stored_pair_targets(part: PairSamples) -> Array | None:

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from structlearn.hpc.data.reading.lazy_rows import LazyRows, row_blocks
 from structlearn.hpc.data.trees.collate import has_entries
 from structlearn.tasks.batch_tree import split_batch
 
@@ -39,6 +40,10 @@ def _pieces(value: Any) -> Iterator[bytes | memoryview]:
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind != "O":
         yield f"{value.dtype.str}{value.shape}".encode()
         yield np.ascontiguousarray(value).reshape(-1).view(np.uint8).data
+    elif isinstance(value, LazyRows):  # the same bytes as for a tensor
+        yield f"{value[0].numpy().dtype.str}{tuple(value.shape)}".encode()
+        for block in row_blocks(value):
+            yield block.numpy().tobytes()
     elif isinstance(value, bytes):
         yield value
     elif value is None or isinstance(value, str | int | float):

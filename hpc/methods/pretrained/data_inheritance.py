@@ -73,7 +73,7 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
     return None
 
 
-def save_inheritance(run_dir: Path, history: SampleHistory, inherited: PretrainedData | None) -> None:
+def save_inheritance(run_dir: Path, history: SampleHistory | None, inherited: PretrainedData | None) -> None:
     """Write which samples a new run uses, for runs that start from its weights, and what it has inherited."""
     _write_npz(run_dir / SAMPLES_FILE, _history_to_arrays(history))
     if inherited is None:

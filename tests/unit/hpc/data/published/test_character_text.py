@@ -14,8 +14,12 @@ import torch
 from PIL import Image
 from torch import Tensor
 
+from structlearn.hpc.config.sections.data import TextFiles
+from structlearn.hpc.data import load_dataset
 from structlearn.hpc.data.published import character_text
+from structlearn.hpc.data.reading import lazy_rows
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from tests.support.same_data import assert_same_data
 
 
 @pytest.fixture
@@ -87,6 +91,21 @@ def test_any_encoding_gives_the_samples_of_utf8(tmp_path: Path, text: str, encod
     expected = text.replace("\r\n", "\n")
     assert source.labels == tuple(sorted(set(expected)))
     assert "".join(spell(source.train.inputs, source.labels))[:300] == expected[:300]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "cp1252", *WIDE])
+def test_a_large_text_is_read_as_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
+    pieces = [*"plain text é", "\r", "\n", "\r\n", *("" if encoding == "cp1252" else "春😀\ufeff")]
+    (tmp_path / "a.txt").write_bytes("".join(np.random.default_rng(0).choice(pieces, 12_000)).encode(encoding))
+    config = TextFiles(root=str(tmp_path / "a.txt"), length=9, batch_size=4, carry="16" in encoding)
+    held = load_dataset(config, 0)
+    monkeypatch.setattr(lazy_rows, "MAX_HELD_BYTES", 0)
+    monkeypatch.setattr(character_text, "_PAGE", 13)
+    stored = load_dataset(config, 0)
+    assert stored.train.is_lazy
+    assert_same_data(held, stored, config)
+    backwards = stored.train.inputs.index_select(0, torch.arange(len(held.train), device="cpu").flip(0))
+    assert (tmp_path / "a.txt").read_text(encoding).startswith("".join(spell(backwards.flip(0), held.labels)))
 
 
 def saved(write) -> bytes:

@@ -1,0 +1,82 @@
+"""Windows of token ids, which stay in their files. The characters of a text are cut in the same way."""
+
+import zlib
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from structlearn.hpc.config.data_files.dataset_metadata import split_sequences
+from structlearn.hpc.config.data_files.token_files import open_tokens
+from structlearn.hpc.config.sections.data import TokenFiles
+from structlearn.hpc.data.custom.target_encoding import numbered_labels
+from structlearn.hpc.data.dataset import RawDataset, TensorSamples
+from structlearn.hpc.data.reading.lazy_rows import LazyRows, row_blocks
+from structlearn.hpc.data.stratified_sampling import Indices
+from structlearn.hpc.data.trees.tree_dataset import MAX_CLASSES
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+
+
+def read_tokens(config: TokenFiles, files: Mapping[str, Path]) -> RawDataset:
+    """Check all ids once, and return their windows. Raises RunError if a file is too short or has a wrong id."""
+    ids = {name: open_tokens(path, config.dtype) for name, path in files.items()}
+    largest, checksum = 0, 0
+    for name, path in files.items():
+        position = 0
+        for block in row_blocks(ids[name]):
+            _check_ids(block, position, path, config.vocab_size)
+            largest, checksum = max(largest, int(block.max())), zlib.crc32(block.data, checksum)
+            position += len(block)
+    parts = {}
+    for part, (name, span) in split_sequences({name: len(ids[name]) for name in ids}).items():
+        count = count_windows(files[name], len(span), config.length, f"tokens for {part!r}")
+        parts[part] = lazy_windows(
+            partial(_read_windows, ids[name], config.length), span.start, count, config.length, checksum
+        )
+    test = parts.get("test") or parts["valid"].select(torch.arange(0, device="cpu"))
+    labels = numbered_labels(config.vocab_size or largest + 1)
+    read = ", ".join(f"{path.name} ({len(ids[name]):,} {ids[name].dtype.name})" for name, path in files.items())
+    note = f"data: token ids from {read}, with a vocabulary of {len(labels):,}"
+    return RawDataset(parts["train"], parts["valid"], test, labels, "sequence", (note,))
+
+
+def _check_ids(block: npt.NDArray[Any], position: int, path: Path, vocab_size: int | None) -> None:
+    limit = vocab_size or MAX_CLASSES
+    if block.min() >= 0 and block.max() < limit:
+        return
+    wrong = int(np.argmax((block < 0) | (block >= limit)))
+    advice = "raise data.vocab_size, or check" if vocab_size and block[wrong] > 0 else "check"
+    raise ConfigError(
+        f"{path}: token {position + wrong:,} is {block[wrong]}, but the vocabulary has at most the ids 0 to "
+        f"{limit - 1}; {advice} that the file was written as {block.dtype.name} (data.dtype)"
+    )
+
+
+def _read_windows(ids: npt.NDArray[Any], length: int, starts: Indices) -> Indices:
+    windows: Indices = np.lib.stride_tricks.sliding_window_view(ids, length)[starts].astype(np.int64)
+    return windows
+
+
+def count_windows(path: Path, size: int, length: int, unit: str) -> int:
+    """Return how many windows, each with its last target, fit into `size` tokens. Raises RunError if none does."""
+    if size <= length:
+        raise RunError(
+            f"{path}: {size} {unit}, but one sample takes {length + 1} (data.length + 1); "
+            f"lower data.length or use a longer text"
+        )
+    return (size - 1) // length
+
+
+def lazy_windows(
+    read: Callable[[Indices], Indices], start: int, count: int, length: int, checksum: int | None = None
+) -> TensorSamples:
+    """Return `count` consecutive windows from `start` on. `read` returns those that begin at some positions."""
+
+    def rows_from(first: int) -> LazyRows:
+        return LazyRows(lambda index: torch.from_numpy(read(first + length * index)), count, checksum)
+
+    return TensorSamples(rows_from(start), rows_from(start + 1), is_fully_labelled=True)
