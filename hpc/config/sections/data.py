@@ -249,7 +249,10 @@ class CustomData(CustomSection, DataSection):
 
     - Every rank reads the whole stream and collates its slice of each global batch, so decode and tokenize in
       `collate`. No sample of a pass is skipped or repeated, and a batch may span two passes.
-    - A resume replays the current pass up to its position, also with another number of ranks. A stream that does not
+    - A stream with `state_dict` and `load_state_dict` resumes by them, with any number of ranks. Its state, of plain
+      values and tensors, is taken every 1,000 samples. A resume checks that it gives the same 1,000 samples again.
+      That of Hugging Face does not after `shuffle`, whose buffer it lacks, and the run then says so.
+    - Otherwise a resume replays the current pass up to its position, with any number of ranks. A stream that does not
       start the same way twice is replayed from pass 0. Only the first 256 and the held-out samples are checked for
       changes. Under asynchronous exchanges, a change of ranks may skip or repeat samples.
     - With `steps` it may be endless; defaults then assume 1,000,000 samples. With `epochs` its length is `__len__`, or

@@ -71,11 +71,11 @@ class BatchLoader(ABC):
         other.steps_per_epoch = steps_per_epoch(self._samples, self._batch_size, world_size, self._accumulation_steps)
         return other
 
-    def state_dict(self, step: int) -> dict[str, int]:
+    def state_dict(self, step: int) -> dict[str, Any]:
         """Return what is needed to continue after `step` steps, with any number of ranks."""
         return {}
 
-    def load_state_dict(self, state: Mapping[str, int], step: int) -> None:
+    def load_state_dict(self, state: Mapping[str, Any], step: int) -> None:
         """Let step `step` continue from the result of :meth:`state_dict`."""
 
     def training_batches(self, step: int) -> Iterator[Batch]:

@@ -12,7 +12,7 @@ from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import cached_property, partial
 from itertools import count
-from typing import Literal, Self, cast
+from typing import Any, Literal, Self, cast
 
 import numpy as np
 import torch
@@ -23,8 +23,10 @@ from structlearn.hpc.data.loading.batch_loader import BatchLoader
 from structlearn.hpc.data.reading.prefetch import DeviceCopier, read_ahead, start_reading
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.data.trees.stream import PassStart, StreamCursor, StreamSamples
+from structlearn.hpc.data.trees.stream import StreamSamples
+from structlearn.hpc.data.trees.stream_cursor import Bookmark, PassStart, StreamCursor
 from structlearn.hpc.data.trees.tree_samples import TreeSamples
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.tasks.batch_tree import Batch
 from structlearn.torch_utils.seeding import seed_for
 
@@ -115,8 +117,8 @@ class PrefetchingLoader(BatchLoader):
 class _Feed:
     """An open stream, and the batches that are being read ahead from it."""
 
-    def __init__(self, samples: StreamSamples) -> None:
-        self.cursor = StreamCursor(samples)
+    def __init__(self, samples: StreamSamples, rank: int | None) -> None:
+        self.cursor = StreamCursor(samples, print_notice if rank == 0 else lambda _: None)
         self.batches: Generator[_Read, None, None] | None = None
         self.next_number: int | None = None
         """Number of the batch that `batches` yields next; None: they cannot be continued."""
@@ -141,7 +143,7 @@ class StreamLoader(PrefetchingLoader):
     @cached_property
     def _feed(self) -> _Feed:
         """The stream that training reads. It stays open from one call of `training_batches` to the next."""
-        return _Feed(self._train)
+        return _Feed(self._train, self._rank)
 
     @property
     def _global_batch(self) -> int:
@@ -153,15 +155,17 @@ class StreamLoader(PrefetchingLoader):
         vars(other).pop("_feed", None)
         return other
 
-    def state_dict(self, step: int) -> dict[str, int]:
-        """Return the position after `step` steps, and the start of a pass before it."""
-        number, start = self._last_pass
-        return {"position": self._offset + step * self._global_batch, "pass": number, "pass_start": start}
+    def state_dict(self, step: int) -> dict[str, Any]:
+        """Return the position after `step` steps, and the start of a pass and a bookmark before it."""
+        number, start, bookmark = self._last_pass
+        state = {"position": self._offset + step * self._global_batch, "pass": number, "pass_start": start}
+        return state if bookmark is None else {**state, "bookmark": vars(bookmark)}
 
-    def load_state_dict(self, state: Mapping[str, int], step: int) -> None:
+    def load_state_dict(self, state: Mapping[str, Any], step: int) -> None:
         """Let step `step` continue at a saved position, whatever the size of the global batch was."""
         self._offset = state["position"] - step * self._global_batch
-        self._last_pass = PassStart(state["pass"], state["pass_start"])
+        bookmark = Bookmark(**state["bookmark"]) if "bookmark" in state else None
+        self._last_pass = PassStart(state["pass"], state["pass_start"], bookmark)
         self._feed.next_number = None
 
     def training_batches(self, step: int) -> Iterator[Batch]:

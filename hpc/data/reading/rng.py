@@ -67,6 +67,15 @@ class ThreadLocalRng(TorchFunctionMode):
             options["generator"] = self._generator(_result_device(args, options))
         return function(*args, **options)
 
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        """Return the state of each generator that has been used, by the type of its device."""
+        return {device.type: generator.get_state() for device, generator in self._generators.items()}
+
+    def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
+        """Continue from the result of :meth:`state_dict`."""
+        for device, values in state.items():
+            self._generator(_result_device((), {"device": device})).set_state(values)
+
     def _generator(self, device: torch.device) -> torch.Generator:
         if device not in self._generators:
             self._generators[device] = torch.Generator(device).manual_seed(self._seed)

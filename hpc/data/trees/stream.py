@@ -4,11 +4,13 @@ Training sees one endless sequence of samples: pass 0 of the stream, then pass 1
 samples. A *position* is an index into that sequence. Every rank reads all of it, and keeps its own slices.
 """
 
+import copy
 import random
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NoReturn
 
 import numpy as np
 import torch
@@ -19,18 +21,15 @@ from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.lazy_samples import Samples
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
+from structlearn.hpc.data.reading.rng import ThreadLocalRng
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.trees.batcher import Batcher
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.torch_utils.seeding import make_generator, seed_for
+from structlearn.torch_utils.seeding import seed_for
 
 CHUNK: Final = 64
 """Samples that are read at once where they are only counted, hashed or skipped."""
-MAX_SKIPPED_SAMPLES: Final = 100_000
-"""Held-out samples in a row after which a stream is taken to have no others."""
-SHUFFLED_SAMPLES: Final = 1000
-"""Samples that are shuffled at once in a stream with a fixed epoch; Hugging Face's buffer has as many."""
 RESTART_ADVICE: Final = "its __iter__ must start again from the beginning each time that it is called"
 
 
@@ -42,18 +41,41 @@ def is_stream(value: Any) -> bool:
     return hasattr(value, "__iter__") and not (by_index or isinstance(value, Iterator | DataLoader | Mapping | set))
 
 
+class StreamStart:
+    """The state of a stream before it was first read. A loaded state may apply to every later pass, and this undoes it.
+
+    Attributes:
+        state: that state; None if the stream has none.
+        is_needed: whether each pass must begin by loading it.
+    """
+
+    def __init__(self, dataset: Any = None) -> None:
+        self.state, self.is_needed = None, False
+        if hasattr(dataset, "load_state_dict"):
+            with suppress(Exception):  # it may have a state only while it is read
+                self.state = copy.deepcopy(dataset.state_dict())
+
+    def restore(self, dataset: Any) -> None:
+        """Load the state, if there is one."""
+        if self.state is not None:
+            with suppress(Exception):  # a stream that loads no state has none to undo
+                dataset.load_state_dict(copy.deepcopy(self.state))
+
+
 @dataclass(frozen=True, eq=False)
 class UserStream:
     """A user's stream, with the part of the data that it holds.
 
     Attributes:
         fixed_epoch: what ``set_epoch`` gets before every pass; None: the number of the pass.
+        start: the state with which a training stream came.
     """
 
     dataset: Any
     part: PartName
     batcher: Batcher
     fixed_epoch: int | None = None
+    start: StreamStart = field(default_factory=StreamStart)
 
     def declared_length(self) -> int | None:
         """Return the stream's ``__len__``, if it has one."""
@@ -106,6 +128,7 @@ class StreamPass:
         self._stream, self._number, self.count = stream, number, 0
         self._samples: Iterator[Any] | None = None
         self._ended = False
+        self._loaded: Any = None
         key = ("train", "valid", "test").index(stream.part)
         self._torch_rng = stream.batcher.reader.seeded(seed_for(stream.batcher.seed, "data", key, number))
         self._states = _rng_states()
@@ -123,9 +146,7 @@ class StreamPass:
         try:
             with self._torch_rng:
                 if self._samples is None:
-                    if hasattr(stream.dataset, "set_epoch"):
-                        stream.dataset.set_epoch(self._number if stream.fixed_epoch is None else stream.fixed_epoch)
-                    self._samples = iter(stream.dataset)
+                    self._samples = self._open()
                 for sample in islice(self._samples, count):
                     samples.append(sample)
                     reader.report_progress()
@@ -137,6 +158,36 @@ class StreamPass:
         self._states, self._ended = _rng_states(), len(samples) < count
         self.count += len(samples)
         return samples
+
+    def _open(self) -> Iterator[Any]:
+        stream = self._stream
+        if stream.start.is_needed:  # before the epoch is set, which may be a part of the state
+            stream.start.restore(stream.dataset)
+        if hasattr(stream.dataset, "set_epoch"):
+            stream.dataset.set_epoch(self._number if stream.fixed_epoch is None else stream.fixed_epoch)
+        if self._loaded is not None:
+            stream.dataset.load_state_dict(self._loaded)
+        samples: Iterator[Any] = iter(stream.dataset)
+        return samples
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of the user's stream and of its random generators."""
+        python_state, (name, key, *rest), torch_state = self._states
+        return {
+            "stream": self._stream.dataset.state_dict(),
+            "count": self.count,
+            "ended": self._ended,
+            "python": python_state,
+            "numpy": (name, key.tolist(), *rest),
+            "torch": self._torch_rng.state_dict() if isinstance(self._torch_rng, ThreadLocalRng) else torch_state,
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Let a pass that has not been read continue from the result of :meth:`state_dict`."""
+        self._loaded, self.count, self._ended = state["stream"], state["count"], state["ended"]
+        self._states = state["python"], state["numpy"], state["torch"]
+        if isinstance(self._torch_rng, ThreadLocalRng):
+            self._torch_rng.load_state_dict(state["torch"])
 
 
 def _rng_states() -> tuple[Any, Any, Tensor]:
@@ -199,81 +250,3 @@ class StreamSamples(Samples):
     def sample_keys(self) -> Keys:
         """Return a hash of the inputs of each of the first samples. The others are not known."""
         return np.array([hash_tree(split_sample(each)[0]) for each in self.head], np.uint64)
-
-    def is_held_out(self, sample: Any, index: int) -> bool:
-        """Return whether the sample with this index in its pass is kept from training."""
-        if index in self.held_indices:
-            return True
-        if not self.held_keys and not self.skipped_keys:
-            return False
-        key = hash_tree(sample)
-        return key in self.held_keys or key in self.skipped_keys
-
-
-class PassStart(NamedTuple):
-    """The number of a pass, and the position of its first sample."""
-
-    number: int = 0
-    position: int = 0
-
-
-class StreamCursor:
-    """Reads training samples by position, in a reader thread. Going back means replaying a pass."""
-
-    def __init__(self, samples: StreamSamples) -> None:
-        self._samples = samples
-        self._pass: StreamPass | None = None
-        self._start, self._position, self._skipped = PassStart(), 0, 0
-        self._waiting: list[Any] = []
-
-    def read(self, position: int, count: int, known: PassStart) -> tuple[list[Any], PassStart]:
-        """Return the samples from a position on, and the pass of the last one.
-
-        Args:
-            position: the position of the first sample.
-            count: number of samples.
-            known: a pass whose start is known; it saves replaying the earlier ones.
-        """
-        nearest = known if self._samples.repeatable and known.position <= position else PassStart()
-        if not nearest.position <= self._position <= position:
-            self._begin(nearest)
-        while self._position < position:
-            self._take(min(CHUNK, position - self._position))
-        samples: list[Any] = []
-        while len(samples) < count:
-            samples += self._take(count - len(samples))
-        return samples, self._start
-
-    def _begin(self, start: PassStart) -> None:
-        self._pass, self._start, self._position = None, start, start.position
-        self._waiting = []
-
-    def _take(self, count: int) -> list[Any]:
-        """Return at most `count` samples. The later passes of a stream with a fixed epoch are shuffled in blocks."""
-        stream, number = self._samples.stream, self._start.number
-        if not self._waiting and stream.fixed_epoch is not None and number > 0:
-            block = self._read_block(SHUFFLED_SAMPLES)
-            order = make_generator(stream.batcher.seed, "order", number, self._position).permutation(len(block))
-            self._waiting = [block[index] for index in order]
-        elif not self._waiting:
-            self._waiting = self._read_block(count)
-        samples, self._waiting = self._waiting[:count], self._waiting[count:]
-        self._position += len(samples)
-        return samples
-
-    def _read_block(self, count: int) -> list[Any]:
-        """Read at most `count` samples. At the end of a pass there are none, and the next pass begins."""
-        source = self._samples
-        self._pass = self._pass or StreamPass(source.stream, self._start.number)
-        first, done = self._pass.count, self._position - self._start.position
-        read = self._pass.take(count if source.limit is None else min(count, source.limit - done))
-        samples = [each for index, each in enumerate(read, first) if not source.is_held_out(each, index)]
-        self._skipped = 0 if samples else self._skipped + len(read)
-        if not (read or done) or self._skipped > MAX_SKIPPED_SAMPLES:
-            raise RunError(
-                f"{source.batcher.name}: pass {self._start.number} of the stream has no more samples to train on; "
-                f"{RESTART_ADVICE}"
-            )
-        if not read:
-            self._begin(PassStart(self._start.number + 1, self._position))
-        return samples

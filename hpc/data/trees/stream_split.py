@@ -12,7 +12,8 @@ from structlearn.hpc.data.dataset import PartName, RawDataset, Samples
 from structlearn.hpc.data.prior_training import legacy_reading_note
 from structlearn.hpc.data.stratified_sampling import Split
 from structlearn.hpc.data.train_test_split import Partition
-from structlearn.hpc.data.trees.stream import PassStart, StreamCursor, StreamSamples, UserStream
+from structlearn.hpc.data.trees.stream import StreamSamples, UserStream
+from structlearn.hpc.data.trees.stream_cursor import PassStart, StreamCursor
 from structlearn.hpc.data.trees.stream_overlap import (
     GuardedStream,
     guard_stream,

@@ -28,7 +28,7 @@ from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import Batcher, given_targets, sole_input
 from structlearn.hpc.data.trees.pair_samples import PairSamples
-from structlearn.hpc.data.trees.stream import StreamSamples, UserStream, is_stream
+from structlearn.hpc.data.trees.stream import StreamSamples, StreamStart, UserStream, is_stream
 from structlearn.hpc.data.trees.stream_split import ReadLimits, read_evaluation_stream
 from structlearn.hpc.data.trees.targets import (
     RENUMBERED_KEY,
@@ -188,6 +188,8 @@ def _open_parts(
         part: UserStream(each, part, batcher) if is_stream(each) else TreeSamples.of(each, part, batcher)
         for part, each in datasets.items()
     }
+    if isinstance(parts["train"], UserStream):
+        parts["train"] = replace(parts["train"], start=batcher.reader.call(partial(StreamStart, datasets["train"])))
     for each in parts.values():
         batcher.reader.detect_global_rng(partial(_try_first_sample, each))
     notes = tuple[str, ...]()

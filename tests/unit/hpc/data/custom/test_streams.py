@@ -17,6 +17,7 @@ from torch.utils.data import IterableDataset, default_collate
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data import DataSet, ReadLimits, build_loader, load_dataset
 from structlearn.hpc.data.trees import stream_split
+from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.hpc.runtime.errors import RunError
 
 Loaded = Callable[..., DataSet]
@@ -41,6 +42,7 @@ class Stream(IterableDataset[Any]):
 def _small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("SCANNED", 100), ("HEAD", 8), ("MAX_COUNTED", 500), ("MAX_EVALUATION", 50)):
         monkeypatch.setattr(stream_split, f"{name}_SAMPLES", value)
+    monkeypatch.setattr("structlearn.hpc.data.trees.stream_cursor.BOOKMARK_SAMPLES", 10)
 
 
 @pytest.fixture
@@ -160,6 +162,67 @@ def test_a_stream_that_hangs_ends_at_the_deadline(load_stream: Loaded) -> None:
     with pytest.raises(RunError, match=r"mine:load gave no sample for 0\.05 s.*compute\.deadline_s"):
         load_stream(Stream(lambda _: [released.wait(60)]), ReadLimits(deadline_s=0.05))
     released.set()
+
+
+class Resumable(IterableDataset[Any]):
+    """Augmented samples. As in Hugging Face's streams, a loaded state applies to every later pass."""
+
+    def __init__(self, fault: str) -> None:
+        self.fault, self.start, self.next, self.reads = fault, 0, 0, 0
+
+    def __iter__(self) -> Iterator[Any]:
+        for number in range(self.start, 200):
+            self.next, self.reads = number + 1, self.reads + 1
+            yield {"x": number + (torch.rand(1) + random.random() + np.random.rand()) / 4}  # noqa: NPY002
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"next": self.next, "other": object() if self.fault == "cannot be saved" else None}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if self.fault == "cannot be loaded":
+            raise NotImplementedError
+        self.start = state["next"] // 2 if self.fault else state["next"]
+
+
+def stored(state: Any) -> Any:
+    skeleton, tensors = flatten_state(state)
+    return unflatten_state(json.loads(json.dumps(skeleton)), tensors)
+
+
+@pytest.mark.parametrize("step", [22, 40])
+@pytest.mark.parametrize("fault", ["", "cannot be saved", "cannot be loaded", "does not give the same samples"])
+def test_a_stream_resumes_by_its_state_or_says_why_not(load_stream: Loaded, capfd: Any, fault: str, step: int) -> None:
+    data = load_stream(Resumable(fault))
+    expected = numbers(loader(data, 8).training_batches(step), 30)
+    first = loader(data, 4, rank=0, world_size=2)
+    numbers(first.training_batches(0), step)
+    data.train.reader.call(lambda: None)  # two threads must not draw at once
+    stream = Resumable(fault)
+    second = loader(load_stream(stream), 2)
+    second.load_state_dict(stored(first.state_dict(step)), step)
+    stream.reads = 0
+    assert numbers(second.training_batches(step), 1) == expected[:2]
+    assert fault or stream.reads < 50
+    assert numbers(second.training_batches(step + 1), 119) == expected[2:]
+    warnings = capfd.readouterr().err
+    assert fault in warnings if fault else not warnings
+
+
+@pytest.mark.parametrize("shuffles", [False, True])
+def test_a_hugging_face_stream_resumes_exactly(load_stream: Loaded, capfd: Any, shuffles: bool) -> None:
+    import datasets
+
+    def open_loader() -> Any:
+        stream = datasets.Dataset.from_dict({"x": list(range(120))}).to_iterable_dataset(4)
+        return loader(load_stream(stream.shuffle(seed=0, buffer_size=16) if shuffles else stream, **ALL), 4)
+
+    first, second = open_loader(), open_loader()
+    start = numbers(first.training_batches(0), 50)[:8]
+    assert "bookmark" in first.state_dict(50)
+    second.load_state_dict(stored(first.state_dict(50)), 50)
+    assert numbers(second.training_batches(50), 30) == numbers(first.training_batches(50), 30)
+    assert numbers(second.epoch_batches(0), 2) == start
+    assert ("reads the stream again" in capfd.readouterr().err) == shuffles
 
 
 def used_up() -> Stream:
