@@ -251,7 +251,7 @@ class CustomData(CustomSection, DataSection):
       `collate`. No sample of a pass is skipped or repeated, and a batch may span two passes.
     - A stream with `state_dict` and `load_state_dict` resumes by them, with any number of ranks. Its state, of plain
       values and tensors, is taken every 1,000 samples. A resume checks that it gives the same 1,000 samples again.
-      That of Hugging Face does not after `shuffle`, whose buffer it lacks, and the run then says so.
+      That of Hugging Face does not after `shuffle`, whose buffer it lacks, unless `buffer_size` is 1. The run says so.
     - Otherwise a resume replays the current pass up to its position, with any number of ranks. A stream that does not
       start the same way twice is replayed from pass 0. Only the first 256 and the held-out samples are checked for
       changes. Under asynchronous exchanges, a change of ranks may skip or repeat samples.

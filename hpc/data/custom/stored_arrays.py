@@ -68,13 +68,13 @@ def _read_hdf5(dataset: h5py.Dataset, index: Indices, what: str) -> Any:
 
 
 def slow_storage_notes(values: Any) -> tuple[str, ...]:
-    """Return a note if reading a row of these arrays, which may be in dicts and tuples, unpacks many other rows."""
+    """Return a note if reading a row of these arrays, which may be in dicts and tuples, reads many other rows."""
     if isinstance(values, dict | tuple):
         return sum(map(slow_storage_notes, values.values() if isinstance(values, dict) else values), ())
-    if not (isinstance(values, h5py.Dataset) and values.compression and values.chunks[0] > 16 and is_stored(values)):
+    if not (isinstance(values, h5py.Dataset) and values.chunks and values.chunks[0] > 16 and is_stored(values)):
         return ()
     note = (
-        f"data: {values.name} in {values.file.filename} is compressed in chunks of {values.chunks[0]:,} rows, so "
+        f"data: {values.name} in {values.file.filename} is stored in chunks of {values.chunks[0]:,} rows, so "
         f"reading samples in random order is slow; write a chunk for each row, or return dataset[:] to hold it"
     )
     return (note,)

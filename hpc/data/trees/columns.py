@@ -63,7 +63,7 @@ class Columns:
 def _to_column(what: str, values: Any) -> Rows | list[Any]:
     if isinstance(values, list):
         return values
-    if isinstance(values, Tensor):
+    if isinstance(values, Tensor) and not (values.dtype == torch.float64 and is_stored(values)):
         return values.detach().to("cpu", torch.float32 if values.dtype == torch.float64 else values.dtype)
     if is_stored(values):
         return convert_rows(values, lambda rows, _: array_to_tensor(rows), what)

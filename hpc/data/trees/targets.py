@@ -20,6 +20,7 @@ from torch import Tensor
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy, to_array, to_input_tensor
 from structlearn.hpc.data.custom.class_names import is_subset, stored_targets
+from structlearn.hpc.data.custom.stored_arrays import is_stored
 from structlearn.hpc.data.custom.target_encoding import TargetScan, check_two_classes, largest_token, without_ignored
 from structlearn.hpc.data.dataset import PartName
 from structlearn.hpc.data.integer_targets import are_mostly_distinct, quantity_notes
@@ -143,7 +144,7 @@ def pair_targets(part: PairSamples) -> Array:
 def _stored_pair_targets(part: PairSamples) -> Array | None:
     """Return the dataset's attribute ``targets`` if it has those of the first and the last sample."""
     stored = stored_targets(part.dataset)
-    if stored is None or len(stored) != len(part):
+    if stored is None or len(stored) != len(part) or is_stored(stored):
         return None
     targets = to_array(stored, f"{part.batcher.name}: the targets of {part.part!r}")
     for number in (0, len(part) - 1):

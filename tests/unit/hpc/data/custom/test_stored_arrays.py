@@ -73,6 +73,6 @@ def test_a_missing_value_is_found_before_training(load_custom: Any, store: Any) 
 
 
 @pytest.mark.parametrize("store", ["hdf5"], indirect=True)
-def test_large_compressed_chunks_get_a_note(load_custom: Any, store: Any) -> None:
+def test_large_chunks_get_a_note(load_custom: Any, store: Any) -> None:
     packed = store("x", ROWS).file.create_dataset("packed", data=ROWS, chunks=(45, 2), compression="gzip")
-    assert "compressed in chunks of 45 rows" in load_custom((packed, CLASSES)).notes[0]
+    assert "stored in chunks of 45 rows" in load_custom((packed, CLASSES)).notes[0]
