@@ -61,7 +61,8 @@ class SequenceFiles(DataSection):
 
     root: PathText
     length: Count = 50
-    """Characters or tokens in a sample."""
+    """Characters or tokens in a sample. With more than 2,000,000 training samples, a run does not record them, so one
+    that starts from its weights cannot keep them out of its scores."""
     carry: Flag = False
     """Carry the model's state from each sample to the next one in the text (truncated backpropagation through time). A
     batch then continues the previous one, at `batch_size` positions of the text. false: samples come in random order,
@@ -213,7 +214,7 @@ class CustomData(CustomSection, DataSection):
     demand from different data sets.
 
     **Arrays in files** above 16 MiB are read as needed: memory-mapped arrays and tensors, and datasets of an open h5py
-    file. They are read through at the start, to check them. Splitting takes about 100 bytes for each sample.
+    file. They are read through at the start, to check them. Each sample still takes some indices in memory.
 
     **Pairs** of a built-in task are converted. Inputs become float32, and uint8 is divided by 255; int32 and int64
     become int64 tokens. Classes may be integers or text. Regression targets are standardized; a single number has the

@@ -35,8 +35,8 @@ def read_cifar(name: str, files: Mapping[str, Path]) -> RawDataset:
     }
     test = parts.pop("test_batch" if name == "cifar10" else "test")
     train = TensorSamples(
-        torch.cat([part.inputs for part in parts.values()]),
-        torch.cat([part.targets for part in parts.values()]),
+        torch.cat([part.inputs[:] for part in parts.values()]),
+        torch.cat([part.targets[:] for part in parts.values()]),
     )
     return RawDataset(train, None, test, _read_class_names(files.get("labels"), classes))
 

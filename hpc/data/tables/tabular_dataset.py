@@ -256,8 +256,8 @@ def _summarize_table(layout: TableSchema, labels: Sequence[str], parts: Sequence
     names = [f"column {name}" if name.isdecimal() else _format_first([name]) for name in layout.targets]
     if parts[0].targets.dtype == torch.float32:  # those of a regression are float64
         learns = f"predicts {format_count(len(labels), 'label')} ({_format_first(names)})"
-    elif parts[0].targets.is_floating_point():
-        values = torch.cat([part.targets for part in parts]).T
+    elif parts[0].targets.dtype.is_floating_point:
+        values = torch.cat([part.targets[:] for part in parts]).T
         ranges = [f"{name} from {each.min():g} to {each.max():g}" for name, each in zip(names, values, strict=True)]
         learns = f"predicts {_format_first(ranges, 100)}"
     else:
