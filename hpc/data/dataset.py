@@ -131,7 +131,7 @@ class TensorSamples(Samples):
                 digest = zlib.crc32(str(values.checksum).encode(), digest)
                 continue
             for block in row_blocks(values):
-                digest = zlib.crc32(block.contiguous().view(-1).view(torch.uint8).numpy().data, digest)
+                digest = zlib.crc32(block.contiguous().numpy().data, digest)
         return digest
 
 

@@ -226,9 +226,8 @@ class InMemoryLoader(BatchLoader):
         if not self._resident or self._augment is not None:
             return None
         part = self._parts["train"]
-        if self._scaled and 4 * part.inputs.shape.numel() > _memory_budget(
-            self._device, self._world_size, self._sharing
-        ):
+        size = 4 * part.inputs.shape.numel()
+        if self._scaled and size > _memory_budget(self._device, self._world_size, self._sharing):
             return None
         inputs = self._preprocess(part.inputs[:], None)
         del self._parts["train"]  # the stored form is no longer needed: free it on the device

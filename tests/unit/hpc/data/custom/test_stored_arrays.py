@@ -27,7 +27,7 @@ CASES = {
 }
 
 
-@pytest.fixture(params=["npy", "hdf5", "tensor"])
+@pytest.fixture(params=["npy", "hdf5", pytest.param("tensor", marks=pytest.mark.cpu)])
 def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """Write an array to a file, and open it."""
     monkeypatch.setattr(lazy_rows, "MAX_HELD_BYTES", 0)
@@ -45,7 +45,6 @@ def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
         yield write
 
 
-@pytest.mark.cpu
 @pytest.mark.parametrize("case", CASES)
 def test_pairs_are_those_of_arrays_in_memory(load_custom: Any, store: Any, case: str) -> None:
     inputs, targets, keys = CASES[case]
