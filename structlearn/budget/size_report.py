@@ -54,7 +54,7 @@ def unpruned_lines(structure: Structure, terms: Sequence[Term], constant: float,
 
 def _unpruned_layers(structure: Structure) -> dict[str, list[str]]:
     """Return the layers whose outputs stay whole, by the reason."""
-    reasons = {}
+    reasons: dict[str, str] = {}
     for protection in structure.protections:
         for name in protection.names:
             if name in structure.protected and name in structure.sets:

@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
+import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from structlearn.training.bypass_guard import forget_steps
@@ -130,7 +131,7 @@ def has_methods(optimizer: Optimizer) -> bool:
 
 @cache
 def _watch_steps() -> None:
-    register_optimizer_step_pre_hook(_before_step)
+    register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))  # it cannot trace sets of tensors
 
 
 def _before_step(optimizer: Optimizer, *_: Any) -> None:

@@ -113,7 +113,7 @@ class UserLoop:
         if core.cuts.final_fraction is not None:
             self.sizes = SizeModels(core)
         if self.sizes is not None or core.awaits_example:
-            optimizer.register_step_post_hook(self._after_step)
+            optimizer.register_step_post_hook(torch.compiler.disable(self._after_step))  # a step may be compiled
         if core.methods:
             self._begun_weights = take_fingerprint(self.model)
             self.loads.attach()
@@ -251,7 +251,7 @@ class UserLoop:
             self._compare_batches(self._sketcher.finish())
         self._catch_up()
         if self.recorder is not None and self.core.awaits_example:
-            self.first_batch.before_step(self.recorder)
+            torch.compiler.disable(self.first_batch.before_step)(self.recorder)
         if self.recorder is not None:
             self.recorder.before_step()
         self.loads.before_step()

@@ -171,6 +171,16 @@ def test_long_stretches_between_cuts_run_compiled_in_one_graph_each(way, monkeyp
     assert len(set(graphs)) == 6
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # from an import within torch
+def test_a_compiled_optimizer_step_makes_its_cuts():
+    model, inputs, _ = problem()
+    optimizer = structlearn.optimizer(model, torch.optim.SGD(model.parameters()), m.budget(flops=0.2), steps=2)
+    compiled, step = torch.compile(model, backend="eager"), torch.compile(optimizer.step, backend="eager")
+    compiled(inputs).sum().backward()
+    step()
+    assert model[0].out_features < 96
+
+
 @pytest.mark.parametrize("form", ["plain", "channels_last", "compiled"])
 @pytest.mark.cpu("the crash is in oneDNN's kernels")
 def test_a_cut_warns_of_a_convolution_that_would_crash(form):
