@@ -102,7 +102,7 @@ def measure(name: str, checkout: Path, file: str, prune: bool) -> dict[str, Any]
     try:
         with redirect_stdout(io.StringIO()), redirect_stderr(said):
             row["outcome"] = train_and_check(getattr(tasks, name)(load_definitions(checkout, file)), prune, row)
-    except Exception as error:
+    except Exception as error:  # noqa: BLE001 - any failure is a result
         traceback.print_exc()
         said.write(str(error))
         row["outcome"] = type(error).__name__
