@@ -77,20 +77,23 @@ def skippable_blocks(
     trial = copy_model(model, "meta" if traced.on_meta else None)
     arguments = place_arguments(model, arguments, model_device(trial))
 
-    def skip(names: list[str]) -> list[str]:
+    # `trial` is an argument, because a recursive closure is a cycle that would keep the copy alive.
+    def skip(trial: nn.Module, names: list[str]) -> list[str]:
         modules = [trial.get_submodule(name) for name in names]
-        forwards = [each.forward for each in modules]
+        forwards = [vars(module).get("forward") for module in modules]
         for name, module in zip(names, modules, strict=True):
             module.forward = Skip(blocks[name].outputs)
         with suppress(Exception), _ShapeRecorder():  # a forward pass may raise any error
             if [each.shape for each in output_tensors(call_with_arguments(trial, arguments))] == traced.outputs:
                 return names
         for module, forward in zip(modules, forwards, strict=True):
-            module.forward = forward
-        return [*skip(names[:half]), *skip(names[half:])] if (half := len(names) // 2) else []
+            del module.forward
+            if forward is not None:
+                module.forward = forward
+        return [*skip(trial, names[:half]), *skip(trial, names[half:])] if (half := len(names) // 2) else []
 
     with trial_context(model, model_device(trial)):
-        return {name: blocks[name] for name in skip(list(blocks))}
+        return {name: blocks[name] for name in skip(trial, list(blocks))}
 
 
 class TrialCut:
@@ -122,7 +125,6 @@ class TrialCut:
             self._expected.setdefault(call.name, []).append({self._shape(axes): line for axes, line in call.splits})
         self._history, self._running, self._calls = list[str](), list[str](), dict[str, int]()
         self._shapes = _ShapeRecorder()
-        watch_modules(self.model, self._enter, self._leave)
 
     def _shape(self, axes: ShapeLabels) -> tuple[int, ...]:
         units_of = self.layout.units_of
@@ -132,6 +134,7 @@ class TrialCut:
         """Run the copy in the modes in which the model was traced; return None if all is as expected."""
         traced = self.layout.traced
         self._history, self._running, self._calls, self._shapes = [], [], {}, _ShapeRecorder()
+        hooks = watch_modules(self.model, self._enter, self._leave)
         try:
             with trial_context(self.model, self._device):
                 outputs = self._outputs(training=False)
@@ -145,6 +148,9 @@ class TrialCut:
             return Failure(self._history, self._running, error.args[0])
         except Exception as error:  # noqa: BLE001  a forward pass may raise any error
             return Failure(self._history, self._running, failure_reason(error))
+        finally:  # the hooks form a cycle, which would keep the copy's memory until the next garbage collection
+            for hook in hooks:
+                hook.remove()
         return None
 
     def _outputs(self, *, training: bool) -> list[Tensor]:
