@@ -1,6 +1,7 @@
 """For each model, one batch of synthetic data and the calls that its script makes. `code` is the model's file."""
 
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import dataclass
 from types import ModuleType, SimpleNamespace
 from typing import Any, Final

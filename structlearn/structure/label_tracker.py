@@ -35,9 +35,9 @@ Trait = Literal["attention", "normalized", "norm_groups", "grouped", "sliced", "
 "attention": they are attention heads. "normalized": a normalization takes statistics across them. "norm_groups": each
 is a whole group of a GroupNorm. "grouped": each is several channels that a reshape puts together. "sliced": their axis
 is taken apart by index, which only heads survive. "indirect": they pass an operator that convolutional and recurrent
-networks do without. "extended": they are a recurrent state that is an argument, or pass graph operators, sampling or
-equal slices of a weight. Earlier releases left these whole. They count as "width", so that the methods which add
-parameters for each set of channels still build the models of their checkpoints.
+networks do without. "extended": they are a recurrent state that is an argument, or pass graph operators, sampling,
+equal slices, a maximum, a dot product or an in-place sum. Earlier releases left these whole. They count as "width", so
+that the methods which add parameters for each set of channels still build the models of their checkpoints.
 """
 EXTENDED_REASON: Final = "they are cut only if units includes width"
 
@@ -123,6 +123,7 @@ class TensorAxes:
         summaries: The labels that it is a statistic of, or that it was selected from. They stay prunable if it is not
             used, or only to normalize them.
         met: For the axes of a constant, the labels that they have been matched with.
+        is_product: Whether it is the product of two different tensors that depend on the input.
     """
 
     labels: list[Labels | None]
@@ -130,6 +131,7 @@ class TensorAxes:
     positional: bool = False
     summaries: list[Note] = field(default_factory=list)
     met: dict[int, Labels] = field(default_factory=dict)
+    is_product: bool = False
 
     @property
     def weight(self) -> bool:
@@ -363,12 +365,7 @@ def _children(value: Any) -> list[Any]:
 
 def track_inplace_write(tracker: LabelTracker, name: str, changed: Tensor, others: list[Tensor]) -> None:
     """Handle an in-place operator: tensors that share memory with `changed` get the labels that are written."""
-    target_labels = tracker.get(changed).labels
-    new: dict[int, Labels] = {}  # by the axis, from the last one
-    for other in others:
-        for back, each in enumerate(reversed(tracker.get(other).labels), 1):
-            if each is not None and len(target_labels) >= back and target_labels[-back] is None:
-                new[-back] = each
+    new = _written_labels(tracker, changed, others)
     if not (bases := tracker.aliases(changed) if new else []):
         return
     if name == "aten.copy_" and all(_shares_axes(changed, new, tensor, axes) for tensor, axes in bases):
@@ -377,11 +374,26 @@ def track_inplace_write(tracker: LabelTracker, name: str, changed: Tensor, other
             for axis, labels in new.items():
                 axes.labels[axis] = labels
         return
+    if all(axes.data for _, axes in bases) and not any(map(tracker.free, new.values())):
+        # Only fixed axes are new, such as the positions in `x += residual`. To the aliases, these are fixed already.
+        for tensor in (*others, *(base for base, _ in bases)):
+            tracker.note_extended(tracker.get(tensor).labels)
+        return
     for _, axes in bases:
         tracker.tie(axes.labels, f"{name} writes into a part of them")
         axes.data = True
     for other in others:
         tracker.tie(tracker.get(other).labels, f"{name} writes them into a part of something")
+
+
+def _written_labels(tracker: LabelTracker, changed: Tensor, others: list[Tensor]) -> dict[int, Labels]:
+    """Return the labels that come to axes without any, by the axis, counted from the end."""
+    target_labels, new = tracker.get(changed).labels, {}
+    for other in others:
+        for back, labels in enumerate(reversed(tracker.get(other).labels), 1):
+            if labels is not None and len(target_labels) >= back and target_labels[-back] is None:
+                new[-back] = labels
+    return new
 
 
 def _shares_axes(view: Tensor, new: dict[int, Labels], whole: Tensor, axes: TensorAxes) -> bool:

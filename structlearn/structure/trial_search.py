@@ -141,6 +141,20 @@ class _Search:
             options = self._options(trial.layout, module)
             if self._is_any_read(trial, options, failure):
                 yield from ((module, each) for each in self._guesses(trial, options))
+        for module in self._directly_called(trial.layout, failure):
+            options = self._options(trial.layout, module)
+            if self._is_any_read(trial, options, failure):
+                # Its reshapes are checked only at its caller's end, so guesses that get that far go first.
+                callers = [name for name in failure.running if is_inside(module, name)]
+                for passed in (*callers[-1:], module):
+                    yield from ((passed, guess) for guess in self._guesses(trial, options))
+
+    def _directly_called(self, layout: Layout, failure: Failure) -> list[str]:
+        """Return the modules around the latest call that no hook has seen, as in `self.attention.forward(x)`."""
+        if not self._extended or not failure.history:
+            return []
+        seen = {call.name for call in layout.traced.calls}
+        return [name for name in reversed(self._modules) if name not in seen and is_inside(failure.history[-1], name)]
 
     def _is_any_read(self, trial: TrialCut, places: Collection[AttributePlace], failure: Failure) -> bool:
         """Return whether a trial reads any of these attributes before it fails. If not, they are not the cause."""

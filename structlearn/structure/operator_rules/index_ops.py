@@ -30,7 +30,7 @@ def _select_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     elif (whole := labels[dim]) is not None and _is_part_of_projection(tracker, call, dim):
         tracker.note([whole], "sliced", "some of them are chosen by their numbers")
         labels[dim] = whole[call.argument(2, "start", None) : call.argument(3, "end", None)]
-    elif whole is not None and _is_equal_part_of_weight(call, dim):
+    elif whole is not None and _is_equal_part(tracker, call, dim, whole):
         parts = whole.reshape(-1, call.results[0].shape[dim])
         tracker.same.unite(parts, parts[:1])
         tracker.note_extended([whole])
@@ -60,12 +60,18 @@ def _is_part_of_projection(tracker: LabelTracker, call: OperatorCall, dim: int) 
     return is_range and dim == given.dim() - 1 and axes.data and tracker.is_one_free_axis(axes.labels[dim])
 
 
-def _is_equal_part_of_weight(call: OperatorCall, dim: int) -> bool:
-    """Return whether a slice is a half or a third of a weight, as for the two ends of an edge in graph attention."""
-    if call.name != "aten.slice" or call.argument(4, "step", 1) != 1 or not isinstance(call.args[0], nn.Parameter):
+def _is_equal_part(tracker: LabelTracker, call: OperatorCall, dim: int, whole: Labels) -> bool:
+    """Return whether a slice is a half or a third of a weight, or of an axis whose parts have the same units.
+
+    Examples are the two ends of an edge in graph attention, and the two directions of a recurrent layer.
+    """
+    if call.name != "aten.slice" or call.argument(4, "step", 1) != 1:
         return False
     start, length = call.argument(2, "start", 0) or 0, call.results[0].shape[dim]
-    return length > 1 and call.args[0].shape[dim] in {2 * length, 3 * length} and start % length == 0
+    if length < 2 or len(whole) not in {2 * length, 3 * length} or start % length:
+        return False
+    parts = tracker.same.find(whole).reshape(-1, length)
+    return isinstance(call.args[0], nn.Parameter) or (tracker.free(whole) and bool((parts == parts[0]).all()))
 
 
 @register_rule("index", indirect=True)

@@ -7,7 +7,8 @@ from typing import Final
 import numpy as np
 from torch import Tensor
 
-from structlearn.structure.label_tracker import LabelTracker, Note, OperatorCall, TensorAxes, find_tensors
+from structlearn.structure.label_tracker import Labels, LabelTracker, Note, OperatorCall, TensorAxes, find_tensors
+from structlearn.structure.operator_rules.pointwise_ops import unknown_op_rule
 from structlearn.structure.operator_rules.rule_registry import register_rule
 
 _STATISTICS: Final = frozenset(
@@ -101,12 +102,31 @@ def _reduction_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxe
     ]
     if summaries:
         tracker.note(reduced, "indirect", why)
+    elif call.name == "aten.sum" and axes.is_product and len(reduced) == 1 and _is_normalized(tracker, reduced[0]):
+        # A dot product of embeddings. No weight silences a unit in it, but cuts of normalized units are inexact anyway.
+        tracker.note_extended(reduced)
     else:
         tracker.tie(reduced, why)
     kept = [each if axis not in at else None for axis, each in enumerate(axes.labels)]
     if call.results[0].dim() < call.args[0].dim():
         kept = [each for axis, each in enumerate(axes.labels) if axis not in at]
     return [TensorAxes(list(kept), axes.data, summaries=list(summaries)) for _ in call.results]
+
+
+def _is_normalized(tracker: LabelTracker, labels: Labels) -> bool:
+    units = tracker.same.find(labels)
+    normalized = (note.labels for note in tracker.notes if note.trait == "normalized")
+    return any(np.array_equal(tracker.same.find(other), units) for other in normalized)
+
+
+@register_rule("max", "min")
+def _extremum_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle pooling by `x.max(dim)`, for values and indices."""
+    if len(call.tensors) > 1:
+        return unknown_op_rule(tracker, call)
+    results = _reduction_rule(tracker, call)
+    tracker.note_extended(results[0].labels)
+    return results
 
 
 def follow_summaries(tracker: LabelTracker, summaries: list[Note], result: Tensor, *, is_pointwise: bool) -> None:

@@ -15,7 +15,7 @@ def unknown_op_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxe
     """Handle an operator that has no rule: its arguments are never cut."""
     given = [tracker.get(each) for each in call.tensors]
     for axes in given:
-        tracker.tie(axes.labels, f"{call.name} needs all of it")
+        tracker.tie(axes.labels, f"pruning has no rule for {call.name}")
     data = any(axes.data or axes.weight for axes in given)
     return [TensorAxes([None] * result.dim(), data) for result in call.results]
 
@@ -48,7 +48,8 @@ def pointwise_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes
             for axes in weights:
                 for each in axes.labels:
                     tracker.mark(each, "along")
-        results.append(TensorAxes(labels, data))
+        factors = {id(tensor) for tensor, axes in given if axes.data and tensor.shape[-1:] == result.shape[-1:]}
+        results.append(TensorAxes(labels, data, is_product=call.name == "aten.mul" and len(factors) == 2))
     return results
 
 

@@ -66,7 +66,7 @@ def _latents(model: nn.Module, layout: Layout, arguments: tuple[Any, ...]) -> li
                 entries[prefix + method] = [prefix + key for key, _ in module.named_children() if key in names]
     sizes = {tensor.numel() for tensor in find_tensors(*arguments)[:1]}
     if any(shape.numel() in sizes for shape in layout.traced.outputs):  # an autoencoder
-        entries["the decoder"] = [key for key, _ in model.named_children() if key.startswith("dec")]
+        entries["the decoder"] = [key for key, _ in model.named_children() if re.match("dec(?!onv)", key)]
     found = []
     for user, layers in entries.items():
         starts = tuple(f"{layer}." for layer in layers)

@@ -92,7 +92,7 @@ def test_what_is_tied_through_others_has_their_reason() -> None:
 
         def forward(self, x: Tensor) -> Tensor:
             y, _ = self.cells(x)
-            y = y[..., :8] + y[..., 8:]
+            y = y[..., ::2] + y[..., 1::2]
             return self.head(y.softmax(-1)) + self.head(self.other(x) + y)
 
     assert Structure(Both(), torch.randn(5, 3, 7)).fixed == {

@@ -285,3 +285,86 @@ def test_heads_that_divide_the_width_are_cut_with_it(tmp_path):
         return nn.Sequential(nn.Linear(5, 8), Attention(), Attention(), nn.Linear(8, 3))
 
     assert_pruned_equals_masked_and_reloaded(build, (STEPS,), {"0": 4}, tmp_path)
+
+
+def test_sizes_follow_in_modules_whose_forward_is_called_directly(tmp_path):
+    class Heads(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.size, self.heads, self.fused, self.merge = 8, 4, nn.Linear(5, 96), nn.Linear(32, 5)
+
+        def forward(self, x):
+            parts = [part.view(3, 2, self.heads, self.size).transpose(1, 2) for part in self.fused(x).chunk(3, 2)]
+            return self.merge(functional.scaled_dot_product_attention(*parts).transpose(1, 2).flatten(2))
+
+    class Block(nn.Sequential):
+        def forward(self, x):
+            return x + self[0].forward(x)
+
+    def build():
+        return nn.Sequential(Block(Heads()), Block(Heads()))
+
+    assert_pruned_equals_masked_and_reloaded(build, (STEPS,), {"0.0.fused": 4, "1.0.fused": 4}, tmp_path)
+
+
+def test_the_directions_of_a_recurrent_layer_may_be_sliced_apart(tmp_path):
+    class Directions(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.size, self.rnn, self.head = 8, nn.GRU(5, 8, bidirectional=True), nn.Linear(8, 3)
+
+        def forward(self, x):
+            both = self.rnn(x)[0]
+            return self.head(both[-1, :, : self.size] + both[0, :, self.size :])
+
+    assert_pruned_equals_masked_and_reloaded(Directions, (STEPS,), {"rnn": 8}, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "function",
+    [lambda _, x: x.max(1).values, lambda model, x: x.add_(x + model.positions[:2])],
+    ids=["maximum", "in-place sum"],
+)
+def test_units_pass_operators_that_fix_only_the_positions(function, tmp_path):
+    def build():
+        model = Between(function)
+        model.positions = nn.Parameter(torch.randn(7, 12))
+        return model
+
+    assert_pruned_equals_masked_and_reloaded(build, (STEPS,), {"first": 24, "second": 12}, tmp_path)
+    assert Structure(build(), STEPS, ["channels"]).widths == {"first": 24}
+
+
+@pytest.mark.parametrize(
+    ("reduce", "is_cut"),
+    [
+        (lambda x, normalized: (x * normalized).sum(1), True),
+        (lambda _, normalized: (normalized * normalized).sum(1) / 12, False),
+        (lambda _, normalized: normalized.max(1).values, False),
+    ],
+)
+def test_a_normalized_width_passes_only_a_dot_product(reduce, is_cut):
+    model = Between(lambda _, x: x * reduce(x, functional.layer_norm(x, x.shape[1:]))[:, None])
+    assert ("second" in begin(model, X)[0].structure.widths) == is_cut
+
+
+@pytest.mark.parametrize("name", ["decoder", "deconv"])
+def test_a_deconvolution_is_not_taken_for_a_decoder(name):
+    model = nn.Sequential(nn.Linear(5, 8))
+    model.add_module(name, nn.Linear(8, 5))
+    assert bool(Structure(model, X).protected) == (name == "decoder")
+
+
+@pytest.mark.parametrize("is_copy", [True, False])
+def test_a_target_network_is_named_in_the_first_step_and_can_follow_the_cuts(is_copy, caplog):
+    class Values(Between):
+        pass
+
+    model = Values(lambda _, x: x)
+    target = copy.deepcopy(model) if is_copy else Values(model.function)
+    optimizer = structlearn.optimizer(model, methods.budget(flops=0.5), steps=20)
+    for _ in range(10):
+        step(optimizer, model(X).square().mean())
+        assert caplog.text.count("another Values has the same weights") == is_copy
+        structlearn.load_pruned(model.state_dict(), target)
+    assert torch.equal(target(X), model.eval()(X))
