@@ -21,3 +21,9 @@ held out:
   tcn: [locuslab/TCN, "2f8c2b8170", TCN/adding_problem/model.py]
   diffusion: [TeaPearce/Conditional_Diffusion_MNIST, "657b49854b", script.py]
   sasrec: [pmixer/SASRec.pytorch, "fde8a9c08f", python/model.py]
+held out later:
+  td3: [sfujim/TD3, "34770ccdcb", TD3.py]
+  text_cnn: [Shawn1993/cnn-text-classification-pytorch, "93415f0816", model.py]
+  nerf: [yenchenlin/nerf-pytorch, "63a5a630c9", run_nerf_helpers.py]
+  bert: [codertimo/BERT-pytorch, "d10dc4f9d5", bert_pytorch/model/language_model.py]
+  srgan: [leftthomas/SRGAN, "7ddfdf2727", model.py]

@@ -18,7 +18,7 @@ NEXT: Final = TEXT[:, 1:].contiguous()
 
 @dataclass(frozen=True)
 class Task:
-    """How a script creates, trains and uses its model. A `large` one has millions of parameters and no option."""
+    """How a script creates, trains and uses its model. A `large` one has no option for its size, and gets SGD."""
 
     create: Callable[[], nn.Module]
     loss: Callable[[Any], Tensor]
@@ -218,3 +218,40 @@ def sasrec(code: ModuleType) -> Task:
         return (softplus(-liked) + softplus(other)).mean()
 
     return Task(lambda: code.SASRec(8, VOCABULARY, options), loss, lambda model: model.predict(users, seen, seen[0]))
+
+
+def td3(code: ModuleType) -> Task:
+    states, actions, targets = torch.randn(16, 4), torch.randn(16, 1), {}
+
+    def loss(model: Any) -> Tensor:
+        if model not in targets:
+            targets[model] = deepcopy(model).requires_grad_(False)
+        for average, parameter in zip(targets[model].parameters(), model.parameters(), strict=True):
+            average.lerp_(parameter.detach(), 0.005)
+        returns = actions + 0.9 * torch.min(*targets[model](states.roll(1, 0), actions))
+        return sum(mse_loss(values, returns) for values in model(states, actions))
+
+    return Task(lambda: code.Critic(4, 1), loss, lambda model: model.Q1(states, actions))
+
+
+def text_cnn(code: ModuleType) -> Task:
+    sizes = {"embed_num": VOCABULARY, "embed_dim": 32, "class_num": 8, "kernel_num": 25, "kernel_sizes": [3, 4, 5]}
+    return supervised(lambda: code.CNN_Text(SimpleNamespace(dropout=0.5, static=False, **sizes)), TEXT, torch.arange(8))
+
+
+def nerf(code: ModuleType) -> Task:
+    points = torch.randn(32, 63 + 27)
+    return supervised(lambda: code.NeRF(8, 64, 63, 27, use_viewdirs=True), points, points[:, :4])
+
+
+def bert(code: ModuleType) -> Task:
+    def loss(model: Any) -> Tensor:
+        is_next, words = model.forward(TOKENS, TOKENS.sign())
+        return nll_loss(is_next, TOKENS[:, 0] % 2) + nll_loss(words.mT, NEXT)
+
+    return Task(lambda: code.BERTLM(code.BERT(24, 64, 2, 8), 24), loss, lambda model: model.forward(TEXT, TEXT.sign()))
+
+
+def srgan(code: ModuleType) -> Task:
+    images = torch.rand(2, 3, 16, 16)
+    return supervised(lambda: code.Generator(4), nn.functional.avg_pool2d(images, 4), images, large=True)
