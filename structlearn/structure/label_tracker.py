@@ -36,8 +36,9 @@ Trait = Literal["attention", "normalized", "norm_groups", "grouped", "sliced", "
 is a whole group of a GroupNorm. "grouped": each is several channels that a reshape puts together. "sliced": their axis
 is taken apart by index, which only heads survive. "indirect": they pass an operator that convolutional and recurrent
 networks do without. "extended": they are a recurrent state that is an argument, or pass graph operators, sampling,
-equal slices, a maximum, a dot product or an in-place sum. Earlier releases left these whole. They count as "width", so
-that the methods which add parameters for each set of channels still build the models of their checkpoints.
+equal slices, a maximum, a dot product, a pixel shuffle or an in-place sum. Earlier releases left these whole. They
+count as "width", so that the methods which add parameters for each set of channels still build the models of their
+checkpoints.
 """
 EXTENDED_REASON: Final = "they are cut only if units includes width"
 

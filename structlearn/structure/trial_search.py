@@ -145,7 +145,7 @@ class _Search:
             options = self._options(trial.layout, module)
             if self._is_any_read(trial, options, failure):
                 # Its reshapes are checked only at its caller's end, so guesses that get that far go first.
-                callers = [name for name in failure.running if is_inside(module, name)]
+                callers = [name for name in failure.running if not is_inside(name, module)]
                 for passed in (*callers[-1:], module):
                     yield from ((passed, guess) for guess in self._guesses(trial, options))
 
@@ -168,8 +168,8 @@ class _Search:
 
     def _extend_to_class(self, trial: TrialCut, module: str, guess: Guess, failure: Failure | None) -> Failure | None:
         """Apply a module's guess to the others of its class, which saves a search in every layer."""
-        if failure is None:
-            return None
+        if failure is None or any(place.module != module for place in guess):
+            return failure
         layout, more = trial.layout, Guess()
         near, done = self._sets_near(layout, module), {module, *failure.history} - set(failure.running)
         for name in dict.fromkeys(call.name for call in layout.traced.calls):

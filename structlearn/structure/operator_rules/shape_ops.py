@@ -225,6 +225,20 @@ def _channel_shuffle_rule(tracker: LabelTracker, call: OperatorCall) -> list[Ten
     return [TensorAxes(labels, axes.data)]
 
 
+@register_rule("pixel_shuffle")
+def _pixel_shuffle_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle sub-pixel upsampling: the channels that become one channel's pixels are one unit."""
+    axes = tracker.get(call.args[0])
+    *batch, channels, rows, columns = axes.labels
+    tracker.tie([rows, columns], f"{call.name} operates along them")
+    tracker.note_extended([*batch, channels])
+    if channels is not None:
+        grid = channels.reshape(-1, call.args[1] ** 2)
+        tracker.same.unite(grid, grid[:, :1])
+        channels = grid[:, 0]
+    return [TensorAxes([*batch, channels, None, None], axes.data)]
+
+
 @register_rule("glu")
 def _glu_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     axes = tracker.get(call.args[0])

@@ -287,7 +287,15 @@ def test_heads_that_divide_the_width_are_cut_with_it(tmp_path):
     assert_pruned_equals_masked_and_reloaded(build, (STEPS,), {"0": 4}, tmp_path)
 
 
-def test_sizes_follow_in_modules_whose_forward_is_called_directly(tmp_path):
+def test_a_pixel_shuffle_loses_whole_channels(tmp_path):
+    def build():
+        return nn.Sequential(nn.Conv2d(3, 16, 1), nn.PixelShuffle(2), nn.Conv2d(4, 3, 1))
+
+    assert_pruned_equals_masked_and_reloaded(build, (STEPS[None],), {"0": 4}, tmp_path)
+
+
+@pytest.mark.parametrize("by_sibling", [False, True])
+def test_sizes_follow_in_modules_whose_forward_is_called_directly(by_sibling, tmp_path):
     class Heads(nn.Module):
         def __init__(self):
             super().__init__()
@@ -297,12 +305,16 @@ def test_sizes_follow_in_modules_whose_forward_is_called_directly(tmp_path):
             parts = [part.view(3, 2, self.heads, self.size).transpose(1, 2) for part in self.fused(x).chunk(3, 2)]
             return self.merge(functional.scaled_dot_product_attention(*parts).transpose(1, 2).flatten(2))
 
+    class Residual(nn.Module):
+        def forward(self, x, branch):
+            return x + branch(x)
+
     class Block(nn.Sequential):
         def forward(self, x):
-            return x + self[0].forward(x)
+            return self[1](x, self[0].forward) if by_sibling else x + self[0].forward(x)
 
     def build():
-        return nn.Sequential(Block(Heads()), Block(Heads()))
+        return nn.Sequential(Block(Heads(), Residual()), Block(Heads(), Residual()))
 
     assert_pruned_equals_masked_and_reloaded(build, (STEPS,), {"0.0.fused": 4, "1.0.fused": 4}, tmp_path)
 
