@@ -27,3 +27,6 @@ held out later:
   nerf: [yenchenlin/nerf-pytorch, "63a5a630c9", run_nerf_helpers.py]
   bert: [codertimo/BERT-pytorch, "d10dc4f9d5", bert_pytorch/model/language_model.py]
   srgan: [leftthomas/SRGAN, "7ddfdf2727", model.py]
+held out last:
+  informer: [zhouhaoyi/Informer2020, "29f2a73922", models/model.py]
+  vq_vae: [ritheshkumar95/pytorch-vqvae, "8d123c0d04", modules.py]

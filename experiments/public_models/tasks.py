@@ -255,3 +255,23 @@ def bert(code: ModuleType) -> Task:
 def srgan(code: ModuleType) -> Task:
     images = torch.rand(2, 3, 16, 16)
     return supervised(lambda: code.Generator(4), nn.functional.avg_pool2d(images, 4), images, large=True)
+
+
+def informer(code: ModuleType) -> Task:
+    series, times = torch.randn(4, 24, 3), torch.rand(4, 24, 4)
+    inputs = (series, times, series[:, -12:], times[:, -12:])
+    return Task(
+        lambda: code.Informer(3, 3, 3, 24, 8, 4, d_model=32, e_layers=2, d_layers=1, d_ff=128, embed="timeF"),
+        lambda model: mse_loss(model(*inputs), series[:, :4]),
+        lambda model: model(*inputs),
+    )
+
+
+def vq_vae(code: ModuleType) -> Task:
+    images = torch.rand(4, 3, 16, 16)
+
+    def loss(model: Any) -> Tensor:
+        decoded, encoded, codes = model(images)
+        return mse_loss(decoded, images) + mse_loss(codes, encoded.detach()) + mse_loss(encoded, codes.detach())
+
+    return Task(lambda: code.VectorQuantizedVAE(3, 32, 64), loss, lambda model: model.decode(model.encode(images)))
