@@ -3,7 +3,8 @@
 | module | question |
 |---|---|
 | ``cut_schedule.py`` | after which steps are units removed? |
-| ``importance.py`` | how much does the loss depend on each unit? |
+| ``importance.py``, ``outgoing_weights.py`` | how much does the loss depend on each unit? |
+| ``unit_scales.py`` | which units fade before they are cut? |
 | ``cost_model.py`` | about how large is the model with given widths? |
 | ``measures.py``, ``latency.py`` | how large is it really? |
 | ``allocation.py`` | which widths keep the most importance at a given size? |

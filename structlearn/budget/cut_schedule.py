@@ -36,6 +36,7 @@ class CutSchedule:
     until_step: int
     """The step of a stage after which its last cut is made."""
     stages: int = 1
+    max_cuts: int = MAX_CUTS
 
     @classmethod
     def of(cls, steps: int | None, until_step: int | None, stages: int = 1) -> CutSchedule:
@@ -60,7 +61,7 @@ class CutSchedule:
     def cuts(self) -> list[int]:
         """The steps of a stage after which the model is cut."""
         span = self.until_step - max(1, round(WARMUP_SHARE * self.until_step))
-        gaps = min(MAX_CUTS - 1, span // MIN_INTERVAL)
+        gaps = min(self.max_cuts - 1, span // MIN_INTERVAL)
         return [self.until_step - round(span * number / max(1, gaps)) for number in range(gaps, -1, -1)]
 
     def cuts_after(self, stage: int, step: int) -> list[int]:

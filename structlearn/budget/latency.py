@@ -80,6 +80,12 @@ class Latency(Measure):
         uncut = pruned_copy(Plan())
         (self.full,) = self._seconds([uncut], PRECISE)
         self._uncut = uncut.cpu() if relative else None
+        self._flops = CostModel(structure, *flop_terms(structure.model, example))
+
+    @property
+    def counted(self) -> CostModel:
+        """The FLOPs."""
+        return self._flops
 
     def size(self, model: nn.Module, effort: Effort = PRECISE) -> float:
         """Time a model, which must be a copy in evaluation mode."""

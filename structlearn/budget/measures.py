@@ -48,6 +48,11 @@ class Measure(ABC):
     def estimate(self) -> CostModel:
         """The size for any widths, approximately and up to a factor."""
 
+    @property
+    def counted(self) -> CostModel:
+        """An estimate that needs no measurement, and so is the same on all ranks."""
+        return self.estimate
+
     @abstractmethod
     def size(self, model: nn.Module) -> float:
         """Return the size of an exported model."""

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 REMOVAL_LOSS: Final = 2.0
 """A set in a removed block loses this times its total importance: as much as by keeping 14 % of it. Unlike a set in a
 chain of layers, it does not take the whole signal with it."""
+REMOVAL_LOSS_FROM_SCRATCH: Final = 1.0
+"""Early in training, the other blocks soon take over."""
 
 
 class Shapes:
@@ -39,6 +41,8 @@ class Shapes:
         steps: For each set, the units that it loses when its group takes one step.
         grouped: For each set, whether a unit is several channels.
     """
+
+    removal_loss: float = REMOVAL_LOSS
 
     def __init__(self, structure: Structure, *, uniform: bool = False) -> None:
         self._structure, self._index = structure, {name: number for number, name in enumerate(structure.widths)}
@@ -153,7 +157,7 @@ class ShapeSearch:
         self._multiples = multiple, narrow_multiple
         self._widths = np.array([len(each) for each in importances])
         self._values = [
-            np.array([-REMOVAL_LOSS * each.sum(), *(values_of_widths(each) if len(each) else ())])
+            np.array([-shapes.removal_loss * each.sum(), *(values_of_widths(each) if len(each) else ())])
             for each in importances
         ]
         """For each set, the value of the widths 0, 1, ..."""

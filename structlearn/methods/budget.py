@@ -33,6 +33,9 @@ class budget(UnitRemoval, SizeTarget):
     your own loop, these messages go to the logger `structlearn` if it shows INFO, and otherwise to stderr, unless you
     have raised that logger's level.
 
+    If a model with BatchNorm is trained from scratch by `auto` or an optimizer like Adam, each unit also has a learned
+    scale with an L1 penalty until the last cut, so that weak units fade. The scales are multiplied into the weights.
+
     In a pretrained model, the next layers replace removed units by their least-squares prediction from the remaining
     ones, fitted on 128 training samples. Frozen, shared and grouped weights are left as they are, and so are layers
     with over 8,192 inputs.
@@ -121,4 +124,6 @@ class budget(UnitRemoval, SizeTarget):
         from structlearn.budget import BudgetPruner
 
         limit, schedule = self.limit_and_schedule(structure, setting, uniform=self.uniform)
-        return BudgetPruner(limit, schedule, merges=setting.keeps(structure.model))
+        pruner = BudgetPruner(limit, schedule)
+        pruner.adapt(pretrained=setting.keeps(structure.model))
+        return pruner
