@@ -77,6 +77,21 @@ def merged_units(comm, folder):
         torch.testing.assert_close(train("one", None).answer.state_dict(), two.answer.state_dict(), rtol=0, atol=1e-4)
 
 
+def learned_scales(comm, folder):
+    """Synchronous ranks scale their weights alike, and all resume with their own scales."""
+    from budget_runs import BudgetRun
+
+    common = {"model": {"name": "mlp", "widths": [32, 32], "norm": "batch"}, "optimizer": {"name": "auto"}, "epochs": 1}
+    for name, different in (("sync", 1), ("persyn", 2)):
+        sections = common | {"exchange": SYNCHRONOUS[name], "data": DATA}
+        stopped = BudgetRun(folder / f"scales, {name}", comm, **sections).train(stop_after=8)
+        scales = stopped.pruner.state_dict()["local"]["scales"].tolist()
+        weights = [weight.tolist() for weight in stopped.parts.model.parameters()]
+        assert len(set(comm.all_gather(repr([scales, weights]), "compare"))) == different, name
+        resumed = BudgetRun(folder / f"scales, {name}", comm, **sections).train()
+        resumed.assert_same_bits(BudgetRun(folder / f"scales, {name}, whole", comm, **sections).train())
+
+
 def removed_blocks(comm, folder):
     """Each kind of strategy follows cuts of heads and of the width, and a block whose tensors become empty."""
     from budget_runs import DEEP, BudgetRun
@@ -126,7 +141,15 @@ if __name__ == "__main__":
 
     world = connect_ranks(60.0)
     try:
-        for check in (every_strategy, other_ranks, merged_units, removed_blocks, steered_penalty, refusal_of_one_rank):
+        for check in (
+            every_strategy,
+            other_ranks,
+            merged_units,
+            learned_scales,
+            removed_blocks,
+            steered_penalty,
+            refusal_of_one_rank,
+        ):
             check(world, Path(sys.argv[1]))
     except BaseException:  # noqa: BLE001 - the other rank must not wait
         traceback.print_exc()

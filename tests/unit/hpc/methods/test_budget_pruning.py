@@ -161,7 +161,8 @@ def test_a_model_without_some_blocks_heads_and_channels_starts_another_run(runs,
     model = runs.DEEP["model"] | {"weights": first["run_dir"]}
     second = runs.BudgetRun(tmp_path / "second", **runs.DEEP | {"model": model}, pruning={"parameters": 0.7}, epochs=1)
     inputs, pruned = torch.randn(4, 1, 8, 8), load_finished_run(tmp_path / "first").model
-    torch.testing.assert_close(second.parts.model(inputs.to(DEVICE)), pruned(inputs))
+    torch.testing.assert_close(second.parts.model.eval()(inputs.to(DEVICE)), pruned(inputs))
+    second.parts.model.train()
     assert runs.count_parameters(second.train().answer) <= 0.7 * runs.count_parameters(pruned)
 
 
