@@ -38,7 +38,7 @@ from structlearn.structure.module_calls import DataFlow, ModuleCall, first_tenso
 from structlearn.structure.operator_rules.norm_ops import follow_summaries
 from structlearn.structure.operator_rules.pointwise_ops import pointwise_rule, same_axes_rule
 from structlearn.structure.operator_rules.rule_lookup import rule_of
-from structlearn.structure.operator_rules.rule_registry import INDIRECT_OPERATORS
+from structlearn.structure.operator_rules.rule_registry import EXTENDED_OPERATORS, INDIRECT_OPERATORS
 from structlearn.structure.operator_rules.shape_ops import resolve_products
 from structlearn.structure.reasons import Reason, running_line
 from structlearn.structure.recurrent_state.state_tracing import StateLabels, TracedState
@@ -142,6 +142,8 @@ class LabelingMode(TorchDispatchMode):
         given = [tracker.get(each) for each in tensors]
         if name in INDIRECT_OPERATORS:
             tracker.note([each for axes in given for each in axes.labels], "indirect", f"{name} needs all of it")
+        if name in EXTENDED_OPERATORS:
+            tracker.note_extended([labels for axes in given for labels in axes.labels])
         positional = any(axes.positional for axes in given) and not any(axes.weight for axes in given)
         summaries = [each for axes in given for each in axes.summaries]
         is_pointwise = rule in (pointwise_rule, same_axes_rule) or name in _SINGLETON_OPERATORS

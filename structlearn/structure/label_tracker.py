@@ -36,10 +36,11 @@ Trait = Literal["attention", "normalized", "norm_groups", "grouped", "sliced", "
 is a whole group of a GroupNorm. "grouped": each is several channels that a reshape puts together. "sliced": their axis
 is taken apart by index, which only heads survive. "indirect": they pass an operator that convolutional and recurrent
 networks do without. "extended": they are a recurrent state that is an argument, or pass graph operators, sampling,
-equal slices, a maximum, a dot product, a pixel shuffle or an in-place sum. Earlier releases left these whole. They
+equal slices, a maximum, a dot product, an in-place sum or a rule marked so. Earlier releases left these whole. They
 count as "width", so that the methods which add parameters for each set of channels still build the models of their
 checkpoints.
 """
+RIGID_REASON: Final = "it meets an axis of the input, or another of fixed length"
 EXTENDED_REASON: Final = "they are cut only if units includes width"
 
 
@@ -201,7 +202,7 @@ class LabelTracker:
         """Return fresh labels for an axis that repeats one value, and so can have any length."""
         labels = self.derived(size)
         self._repeated[id(labels)] = labels
-        self.note([labels] * data, "indirect", "it meets an axis of the input")
+        self.note([labels] * data, "indirect", RIGID_REASON)
         return labels
 
     def is_repetition(self, labels: Labels | None) -> bool:
@@ -367,13 +368,13 @@ def _children(value: Any) -> list[Any]:
 def track_inplace_write(tracker: LabelTracker, name: str, changed: Tensor, others: list[Tensor]) -> None:
     """Handle an in-place operator: tensors that share memory with `changed` get the labels that are written."""
     new = _written_labels(tracker, changed, others)
+    if name == "aten.copy_" and not new and tracker.get(others[0]).data and not tracker.get(changed).data:
+        for _, axes in tracker.aliases(changed):  # as in circular padding of the input
+            axes.data |= not axes.weight
     if not (bases := tracker.aliases(changed) if new else []):
         return
     if name == "aten.copy_" and all(_shares_axes(changed, new, tensor, axes) for tensor, axes in bases):
-        for _, axes in bases:
-            axes.data = True
-            for axis, labels in new.items():
-                axes.labels[axis] = labels
+        _label_filled(tracker, changed, new)
         return
     if all(axes.data for _, axes in bases) and not any(map(tracker.free, new.values())):
         # Only fixed axes are new, such as the positions in `x += residual`. To the aliases, these are fixed already.
@@ -385,6 +386,15 @@ def track_inplace_write(tracker: LabelTracker, name: str, changed: Tensor, other
         axes.data = True
     for other in others:
         tracker.tie(tracker.get(other).labels, f"{name} writes them into a part of something")
+
+
+def _label_filled(tracker: LabelTracker, view: Tensor, new: dict[int, Labels]) -> None:
+    for base, axes in tracker.aliases(view):
+        axes.data = True
+        for axis, labels in new.items():
+            axes.labels[axis] = labels
+        if base.dim() != view.dim():
+            tracker.note_extended(axes.labels)
 
 
 def _written_labels(tracker: LabelTracker, changed: Tensor, others: list[Tensor]) -> dict[int, Labels]:
@@ -400,10 +410,10 @@ def _written_labels(tracker: LabelTracker, changed: Tensor, others: list[Tensor]
 def _shares_axes(view: Tensor, new: dict[int, Labels], whole: Tensor, axes: TensorAxes) -> bool:
     """Return whether a tensor that was constant until now has the same axes as its view.
 
-    Padded sequences are filled through such views.
+    Padded sequences are filled through such views, and the outputs of a loop by ``outputs[:, step] = state``.
     """
     return (
-        whole.dim() == view.dim()
+        whole.dim() >= view.dim()
         and not axes.data
         and all(
             axes.labels[axis] is None

@@ -46,7 +46,7 @@ def _cut_states(model: nn.Module, cut: Cut) -> None:
             cut_state_argument(model.get_submodule(state.module), state.argument, kept.tolist())
 
 
-def set_sizes(module: nn.Module, *, depthwise: bool) -> None:  # noqa: C901  a case for each kind of layer
+def set_sizes(module: nn.Module, *, depthwise: bool) -> None:  # noqa: C901, PLR0912  a case for each kind of layer
     """Set a layer's attributes to the sizes of its weights: `out_features`, `num_features`, `groups`, ...
 
     Args:
@@ -57,6 +57,8 @@ def set_sizes(module: nn.Module, *, depthwise: bool) -> None:  # noqa: C901  a c
     match module:
         case nn.Linear():
             module.out_features, module.in_features = module.weight.shape
+        case nn.Bilinear():
+            module.out_features, module.in1_features, module.in2_features = module.weight.shape
         case TransposedLinear():
             module.nx, module.nf = module.weight.shape
         case _ConvNd():

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
-from structlearn.structure.label_tracker import LabelTracker, Note, OperatorCall, TensorAxes
+from structlearn.structure.label_tracker import RIGID_REASON, LabelTracker, Note, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.pointwise_ops import unknown_op_rule
 from structlearn.structure.operator_rules.rule_registry import register_rule
 
@@ -43,11 +43,12 @@ def _select_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
 
 
 @register_rule("topk")
+@register_rule("sort", extended=True)
 def _topk_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
-    """Handle `topk`, for values and indices: its axis is fixed, and the others keep their labels."""
+    """Handle `topk` and `sort`, for values and indices: their axis is fixed, and the others keep their labels."""
     axes = tracker.get(call.args[0])
-    dim = call.argument(2, "dim", -1) % call.args[0].dim()
-    tracker.tie([axes.labels[dim]], f"{call.name} operates along them")
+    dim = call.argument(2 if "topk" in call.name else 1, "dim", -1) % max(1, call.args[0].dim())
+    tracker.tie(axes.labels[dim : dim + 1], f"{call.name} operates along them")
     kept = [each if axis != dim else None for axis, each in enumerate(axes.labels)]
     return [TensorAxes(list(kept), axes.data) for _ in call.results]
 
@@ -108,7 +109,7 @@ def _index_put_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxe
         if axis < end - given.dim():
             tracker.tie([written.labels[axis]], why)
         elif values.shape[axis] > 1:
-            labels[axis] = tracker.meet([(axes, axis), (written, axis)], "it meets an axis of the input")
+            labels[axis] = tracker.meet([(axes, axis), (written, axis)], RIGID_REASON)
             tracker.mark(written.labels[axis] if written.weight else None, "along")
     return [TensorAxes(labels, data=True)]
 
@@ -145,6 +146,6 @@ def _scatter_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]
             tracker.tie([axes.labels[axis] for axes in given], why)
             labels.append(None)
         else:
-            labels.append(tracker.meet([(axes, axis) for axes in given], "it meets an axis of the input"))
+            labels.append(tracker.meet([(axes, axis) for axes in given], RIGID_REASON))
     tracker.note_extended(labels)
     return [TensorAxes(labels, data=True)]

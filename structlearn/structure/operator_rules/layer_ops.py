@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import numpy as np
+from torch import nn
 
-from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.label_tracker import RIGID_REASON, LabelTracker, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.pointwise_ops import pointwise_rule, unknown_op_rule
 from structlearn.structure.operator_rules.rule_registry import register_rule
 
@@ -48,7 +49,7 @@ def _addmm_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
         tracker.put(call.results[0], product)
         return pointwise_rule(tracker, call.of(call.results[0], call.args[0]))
     if bias.labels and call.args[0].shape[-1] == call.results[0].shape[-1]:
-        product.labels[-1] = tracker.meet([(product, -1), (bias, -1)], "it meets an axis of the input")
+        product.labels[-1] = tracker.meet([(product, -1), (bias, -1)], RIGID_REASON)
     return [product]
 
 
@@ -64,8 +65,18 @@ def _sparse_product_rule(tracker: LabelTracker, call: OperatorCall) -> list[Tens
 @register_rule("mv")
 def _matvec_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     left, right = tracker.get(call.args[0]), tracker.get(call.args[1])
+    if left.weight and right.weight and not isinstance(call.args[1], nn.Parameter):
+        tracker.tie(left.labels, "their weights are multiplied with a stored vector, as in spectral normalization")
     contract_axes(tracker, (left, -1), (right, -1), call.name)
     return [TensorAxes([left.labels[0]], left.data or right.data)]
+
+
+@register_rule("_trilinear", extended=True)
+def _bilinear_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    left, weight, right = map(tracker.get, call.args[:3])
+    contract_axes(tracker, (left, 1), (weight, 1), call.name)
+    contract_axes(tracker, (right, 1), (weight, 2), call.name)
+    return [TensorAxes([tracker.meet([(left, 0), (right, 0)], "it meets the batch"), weight.labels[0]], data=True)]
 
 
 @register_rule("convolution", "_convolution")
@@ -73,6 +84,8 @@ def _convolution_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorA
     given, weight, bias = tracker.get(call.args[0]), tracker.get(call.args[1]), tracker.get(call.args[2])
     transposed, groups = call.args[6], call.args[8]
     if weight.data:
+        why = "a kernel is computed from the input, or in a way that has no rule, such as spectral normalization"
+        tracker.tie([*given.labels, *weight.labels, *bias.labels], why)
         return unknown_op_rule(tracker, call)
     tracker.tie(weight.labels[2:], "kernels keep their size")
     tracker.tie([given.labels[0], *given.labels[2:]], "a convolution goes along them")
@@ -131,11 +144,15 @@ def _grouped_labels(
 
 
 @register_rule("embedding")
+@register_rule("_embedding_bag", "_embedding_bag_forward_only", extended=True)
 def _embedding_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     weight = tracker.get(call.args[0])
     tracker.tie([weight.labels[0]], "the input chooses among them")
     tracker.mark(weight.labels[1], "out")
-    return [TensorAxes([*[None] * (call.results[0].dim() - 1), weight.labels[1]], data=True)]
+    for tensor in call.tensors[2:]:  # a bag's offsets and weights
+        tracker.tie(tracker.get(tensor).labels, f"{call.name} operates along them")
+    output = TensorAxes([*[None] * (call.results[0].dim() - 1), weight.labels[1]], data=True)
+    return [output, *[TensorAxes([None] * result.dim(), data=True) for result in call.results[1:]]]
 
 
 @register_rule(

@@ -90,6 +90,7 @@ def _weight_norm_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorA
     "mean", "sum", "amax", "amin", "var", "std", "logsumexp", "prod", "any", "all", "var_mean", "argmax", "argmin"
 )
 @register_rule("std_mean", "linalg_vector_norm", indirect=True)
+@register_rule("median", "nansum", extended=True)
 def _reduction_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     """Handle reductions. What becomes of a statistic of units decides whether they stay prunable."""
     axes, why = tracker.get(call.args[0]), f"{call.name} operates along them"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from structlearn.structure.label_tracker import LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.label_tracker import RIGID_REASON, LabelTracker, OperatorCall, TensorAxes
 from structlearn.structure.operator_rules.rule_registry import register_rule
 
 if TYPE_CHECKING:
@@ -24,6 +24,7 @@ def unknown_op_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxe
     "hardswish", "hardswish_", "_prelu_kernel", "log_sigmoid_forward", "rrelu_with_noise"
 )  # torch tags the others
 @register_rule("masked_fill_", indirect=True)
+@register_rule("normal", "_is_all_true", "mish_", "threshold_", "rrelu_with_noise_", extended=True)
 def pointwise_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     """Handle pointwise operators with broadcasting, which couple the same channel of all arguments.
 
@@ -39,7 +40,7 @@ def pointwise_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes
         for axis, size in enumerate(result.shape):
             back = axis - result.dim()
             matching = [(axes, back) for each, axes in given if each.dim() >= -back and each.shape[back] == size]
-            labels.append(tracker.meet(matching, "it meets an axis of the input") if size > 1 else None)
+            labels.append(tracker.meet(matching, RIGID_REASON) if size > 1 else None)
             if size > 1 and labels[-1] is None and is_rigid and not any(axes.is_rigid for axes, _ in matching):
                 labels[-1] = tracker.repetition(size, data=data)  # only constants have it, such as zeros for each head
                 tracker.meet([(TensorAxes(labels, data), -1), *matching], "")
@@ -51,14 +52,6 @@ def pointwise_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes
         factors = {id(tensor) for tensor, axes in given if axes.data and tensor.shape[-1:] == result.shape[-1:]}
         results.append(TensorAxes(labels, data, is_product=call.name == "aten.mul" and len(factors) == 2))
     return results
-
-
-@register_rule("normal", "_is_all_true")
-def _distribution_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
-    """Handle a sample of a normal distribution, and the check of arguments in `torch.distributions`."""
-    for tensor in call.tensors:
-        tracker.note_extended(tracker.get(tensor).labels)
-    return pointwise_rule(tracker, call)
 
 
 def same_axes_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
@@ -113,10 +106,25 @@ register_rule(
     "replication_pad3d", "upsample_bicubic2d", "upsample_bilinear2d", "upsample_linear1d", "upsample_nearest1d",
     "upsample_nearest2d",
 )(spatial_rule)  # fmt: skip
+register_rule(
+    "upsample_nearest3d", "upsample_trilinear3d", "_upsample_nearest_exact1d", "_upsample_nearest_exact3d",
+    "_upsample_bilinear2d_aa", "_upsample_bicubic2d_aa", extended=True,
+)(spatial_rule)  # fmt: skip
+
+
+@register_rule("max_unpool2d", "max_unpool3d", "grid_sampler_2d", "grid_sampler_3d", extended=True)
+def _resampling_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle positions that a second tensor gives: indices for each channel, or one grid for all."""
+    if "unpool" in call.name:
+        pointwise_rule(tracker, OperatorCall(call.name, call.args[:2], {}, [call.args[0]]))
+    else:
+        tracker.tie(tracker.get(call.args[1]).labels, "they are the coordinates of a grid")
+    return [TensorAxes(spatial_rule(tracker, call)[0].labels, data=True)]
 
 
 @register_rule("_softmax", "_log_softmax", "softmax", "log_softmax", "logcumsumexp", "cumsum", "cumprod")
 @register_rule("_safe_softmax", indirect=True)
+@register_rule("cummax", "cummin", extended=True)
 def _softmax_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     axes = tracker.get(call.args[0])
     tracker.tie([axes.labels[call.args[1]]], f"{call.name} operates along them")

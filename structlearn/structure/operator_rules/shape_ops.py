@@ -13,7 +13,14 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from structlearn.structure.label_tracker import FIRST_FREE_LABEL, AxisProduct, LabelTracker, OperatorCall, TensorAxes
+from structlearn.structure.label_tracker import (
+    FIRST_FREE_LABEL,
+    RIGID_REASON,
+    AxisProduct,
+    LabelTracker,
+    OperatorCall,
+    TensorAxes,
+)
 from structlearn.structure.operator_rules.rule_registry import register_rule
 from structlearn.structure.reasons import Reason
 
@@ -150,13 +157,13 @@ def _cat_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     dim = call.argument(1, "dim", 0) % call.results[0].dim()
     given = [tracker.get(each) for each in parts]
     labels: list[Labels | None] = [
-        tracker.meet([(axes, axis) for axes in given], "it meets an axis of the input") if axis != dim else None
+        tracker.meet([(axes, axis) for axes in given], RIGID_REASON) if axis != dim else None
         for axis in range(call.results[0].dim())
     ]
     if any(axes.labels[dim] is not None for axes in given):
         sizes = [each.shape[dim] for each in parts]
         joined = [
-            each if (each := axes.labels[dim]) is not None else tracker.tied(size, "it meets an axis of the input")
+            each if (each := axes.labels[dim]) is not None else tracker.tied(size, RIGID_REASON)
             for axes, size in zip(given, sizes, strict=True)
         ]
         labels[dim] = np.concatenate(joined)
@@ -167,10 +174,7 @@ def _cat_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
 def _stack_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     given = [tracker.get(each) for each in call.args[0]]
     dim = call.argument(1, "dim", 0) % call.results[0].dim()
-    labels = [
-        tracker.meet([(axes, axis) for axes in given], "it meets an axis of the input")
-        for axis in range(call.args[0][0].dim())
-    ]
+    labels = [tracker.meet([(axes, axis) for axes in given], RIGID_REASON) for axis in range(call.args[0][0].dim())]
     data = any(axes.data for axes in given)
     weights = not data and any(axes.weight for axes in given)
     labels.insert(dim, tracker.tied(len(given), "they are numbered") if weights else None)
@@ -225,13 +229,32 @@ def _channel_shuffle_rule(tracker: LabelTracker, call: OperatorCall) -> list[Ten
     return [TensorAxes(labels, axes.data)]
 
 
-@register_rule("pixel_shuffle")
+@register_rule("pixel_unshuffle", "im2col", extended=True)
+def _patches_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    """Handle operators that turn the pixels of a patch into channels, which are one unit."""
+    axes, shape = tracker.get(call.args[0]), call.results[0].shape
+    *batch, channels, rows, columns = axes.labels
+    tracker.tie([rows, columns], f"{call.name} operates along them")
+    if channels is not None:
+        channels = np.repeat(channels, shape[len(batch)] // len(channels))
+    return [TensorAxes([*batch, channels, None, None][: len(shape)], axes.data)]
+
+
+@register_rule("unfold", extended=True)
+def _windows_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
+    axes, dim = tracker.get(call.args[0]), call.args[1]
+    labels = list(axes.labels)
+    tracker.tie([labels[dim]], f"{call.name} operates along them")
+    labels[dim] = None
+    return [TensorAxes([*labels, None], axes.data or axes.weight)]
+
+
+@register_rule("pixel_shuffle", extended=True)
 def _pixel_shuffle_rule(tracker: LabelTracker, call: OperatorCall) -> list[TensorAxes]:
     """Handle sub-pixel upsampling: the channels that become one channel's pixels are one unit."""
     axes = tracker.get(call.args[0])
     *batch, channels, rows, columns = axes.labels
     tracker.tie([rows, columns], f"{call.name} operates along them")
-    tracker.note_extended([*batch, channels])
     if channels is not None:
         grid = channels.reshape(-1, call.args[1] ** 2)
         tracker.same.unite(grid, grid[:, :1])

@@ -97,11 +97,14 @@ def test_what_is_tied_through_others_has_their_reason() -> None:
 
     assert Structure(Both(), torch.randn(5, 3, 7)).fixed == {
         "cells": "some of them are chosen by their numbers",
-        "other": "it meets an axis of the input",
+        "other": "it meets an axis of the input, or another of fixed length",
         "head": "they are the model's output",
     }
     layer = nn.TransformerEncoderLayer(8, 2, 16, batch_first=True, norm_first=True)
-    assert Structure(layer, torch.randn(2, 5, 8)).fixed["linear2"] == "it meets an axis of the input"
+    assert (
+        Structure(layer, torch.randn(2, 5, 8)).fixed["linear2"]
+        == "it meets an axis of the input, or another of fixed length"
+    )
     deep = nn.Sequential(nn.Linear(3, 8), nn.LayerNorm(8), nn.Linear(8, 8), nn.ReLU(), Sum(nn.Linear(8, 8)), Sum())
     assert Structure(deep, torch.randn(2, 3)).fixed["4.inner"] == "they are the model's output"
     deep.append(nn.Linear(8, 2))
