@@ -128,7 +128,7 @@ class TrainingCore:
         self.cuts = Cuts()
         self.version, self.last_decision = 0, Decision()
         self.holds_result = False
-        self.wrappers, self._copies = ModelWrappers(self.model), ModelCopies(self.model)
+        self.wrappers, self.copies = ModelWrappers(self.model), ModelCopies(self.model)
         self._exporter = ModelExporter(self.model, self.regularizers, self._copyable)
         self._report: Callable[[int, str], object] = log_message
         self._optimizer: Optimizer | None = None
@@ -483,13 +483,13 @@ class TrainingCore:
                 cut: Cut = model_traits(self.model).keep_head(decision.head, self._optimizer)
                 if self.structure is not None:
                     self.structure.version += 1  # so that a pruner's penalty is rebuilt
-                self._copies.keep(decision.head)
+                self.copies.keep(decision.head)
             else:
                 assert self.structure is not None
                 shifts = decision.shift(self.structure)
                 apply = self.structure.apply if self.pruner is None else self.pruner.cut
                 cut = apply(decision.plan, self._optimizer)
-                self._copies.follow(cut, shifts)
+                self.copies.follow(cut, shifts)
             self.followed(cut, shifts)
         self.last_decision = decision
         return cut

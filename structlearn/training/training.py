@@ -221,7 +221,7 @@ class Training(TrainingCore):
         Raises:
             ValueError: it is not a copy of the model in its current shape.
         """
-        self._copies.add(other)
+        self.copies.add(other)
 
     def followed(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:
         """Notify all methods except the pruner that the model was pruned, and of the bias shifts made before."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import asdict
 from itertools import islice
@@ -16,7 +15,6 @@ from structlearn.rebuild.pruned_state import resize_model
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.example_inputs import KeywordArguments
 from structlearn.training.user_loop.recent_inputs import InputRecorder, RecordedCall
-from structlearn.training.user_loop.twin_models import twin_warning
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -58,9 +56,6 @@ class FirstBatch:
 
     def before_step(self, recorder: InputRecorder) -> None:
         """Begin with the calls of this step. Only those of a first step may have gone unseen."""
-        # Before pruning makes copies of its own. `prepare` has copied the script's model, so that always has a twin.
-        if not self._missed_steps and not self._core.setting.has_run and (warning := twin_warning(self._model)):
-            logging.getLogger("structlearn").warning("%s", warning)
         calls = recorder.latest_calls()
         if not self._missed_steps and (not calls or not {call.part for call in calls}.issuperset(recorder.direct)):
             self._missed_steps = 1

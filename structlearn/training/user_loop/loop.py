@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,6 +29,7 @@ from structlearn.training.user_loop.plain_copies import PlainCopies
 from structlearn.training.user_loop.pruned_weights import PrunedWeights
 from structlearn.training.user_loop.recent_inputs import InputRecorder
 from structlearn.training.user_loop.size_models import SizeModels
+from structlearn.training.user_loop.twin_models import TwinModels
 from structlearn.training.user_loop.weight_loads import Fingerprint, WeightLoads, are_different, take_fingerprint
 
 if TYPE_CHECKING:
@@ -84,6 +85,7 @@ class UserLoop:
         self.first_batch = FirstBatch(core, self.pruned, self.copyable, self._after_pruner)
         self._compiled_calls = CompiledCalls(core, self._recorders)
         self._plain_copies = PlainCopies(self.model)
+        self._twins: TwinModels | None = None
         self._prepared_weights: Fingerprint = {}
         """The fingerprint of the weights for which masks and teacher were chosen."""
         self._begun_weights: Fingerprint = {}
@@ -250,6 +252,9 @@ class UserLoop:
         if self._sketcher.is_active:
             self._compare_batches(self._sketcher.finish())
         self._catch_up()
+        # Before pruning makes copies of its own. `prepare` has copied the script's model, and has `add_copy`.
+        if self._twins is None and not self.core.setting.has_run and (self.core.awaits_example or self.core.next_pause):
+            torch.compiler.disable(self._find_twins)()
         if self.recorder is not None and self.core.awaits_example:
             torch.compiler.disable(self.first_batch.before_step)(self.recorder)
         if self.recorder is not None:
@@ -259,6 +264,9 @@ class UserLoop:
             self.late.average_gradients()
         if self.schedule is not None:
             self.schedule.before_step()
+
+    def _find_twins(self) -> None:
+        self._twins = TwinModels(self.core, is_resumed=self.loads.has_stepped)
 
     @property
     def _compares_batches(self) -> bool:
@@ -334,7 +342,7 @@ class UserLoop:
         if self.sizes is not None:
             self.sizes.keep_if_due(step)
         if self.core.next_pause is not None and step >= self.core.next_pause:
-            with self.training_weights():
+            with self.training_weights(), nullcontext() if self._twins is None else self._twins.cutting():
                 self.core.prune_after_step(step)
             self.record_inputs()
             # Even without a cut, the model has new hooks. And a compiled function of the script's is no known wrapper.

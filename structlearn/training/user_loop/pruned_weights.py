@@ -59,11 +59,11 @@ class PrunedWeights(ModelHooks):
 
     def _register(self) -> list[Handle]:
         self._guard_calls()
-        handles: list[Handle] = [self._model.register_state_dict_post_hook(_weak_hook(self._after_saving))]
+        handles: list[Handle] = [self._model.register_state_dict_post_hook(weak_hook(self._after_saving))]
         # A script may save only the network inside its LightningModule, and saves the members of a group one by one.
         parts = set(self._model.children()).intersection(hookable_modules(self._model))
-        handles += [part.register_state_dict_post_hook(_weak_hook(self._after_saving_part)) for part in parts]
-        before_loading = _weak_hook(self._before_loading)
+        handles += [part.register_state_dict_post_hook(weak_hook(self._after_saving_part)) for part in parts]
+        before_loading = weak_hook(self._before_loading)
         handles += [module.register_load_state_dict_pre_hook(before_loading) for module in self._loaded_modules()]
         return handles
 
@@ -184,7 +184,7 @@ class PrunedWeights(ModelHooks):
             self._model.load_state_dict(self.take_if_fitting(), strict=False)
 
 
-def _weak_hook(method: Callable[..., None]) -> EagerHook:
+def weak_hook(method: Callable[..., None]) -> EagerHook:
     """Return a hook that does not keep the training alive: the guard against other optimizers asks whether it is."""
     reference = weakref.WeakMethod(method)
 
