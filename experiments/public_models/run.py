@@ -16,6 +16,7 @@ from pathlib import Path
 from statistics import mean
 from types import ModuleType
 from typing import Any, Final
+from unittest.mock import Mock
 
 import torch
 import yaml
@@ -35,6 +36,7 @@ COLUMNS: Final = ["model", "group", "structlearn", "outcome", "steps", "flops", 
 def load_definitions(checkout: Path, file: str) -> ModuleType:
     """Run only a file's imports, classes and functions, since some scripts train as they are imported."""
     sys.path.insert(0, str(checkout))
+    sys.modules["reformer_pytorch"] = Mock()  # itransformer imports it for another model
     module = ModuleType("public_model")
     module.__file__, module.__package__ = str(checkout / file), ".".join(Path(file).parent.parts)
     sys.modules[module.__name__] = module

@@ -10,7 +10,6 @@ development:
   translation: [jadore801120/attention-is-all-you-need-pytorch, "132907dd27", transformer/Models.py]
   crnn: [meijieru/crnn.pytorch, "3cc7904c5b", models/crnn.py]
   makemore_gru: [karpathy/makemore, "988aa59e4d", makemore.py]
-held out:
   unet: [milesial/Pytorch-UNet, "21d7850f2a", unet/unet_model.py]
   vit: [lucidrains/vit-pytorch, "69d24fe9e3", vit_pytorch/vit.py]
   llama2: [karpathy/llama2.c, "350e04fe35", model.py]
@@ -21,12 +20,21 @@ held out:
   tcn: [locuslab/TCN, "2f8c2b8170", TCN/adding_problem/model.py]
   diffusion: [TeaPearce/Conditional_Diffusion_MNIST, "657b49854b", script.py]
   sasrec: [pmixer/SASRec.pytorch, "fde8a9c08f", python/model.py]
-held out later:
   td3: [sfujim/TD3, "34770ccdcb", TD3.py]
   text_cnn: [Shawn1993/cnn-text-classification-pytorch, "93415f0816", model.py]
   nerf: [yenchenlin/nerf-pytorch, "63a5a630c9", run_nerf_helpers.py]
   bert: [codertimo/BERT-pytorch, "d10dc4f9d5", bert_pytorch/model/language_model.py]
   srgan: [leftthomas/SRGAN, "7ddfdf2727", model.py]
-held out last:
   informer: [zhouhaoyi/Informer2020, "29f2a73922", models/model.py]
   vq_vae: [ritheshkumar95/pytorch-vqvae, "8d123c0d04", modules.py]
+unseen:
+  cyclegan: [eriklindernoren/PyTorch-GAN, "36d3c77e5f", implementations/cyclegan/models.py]
+  dqn: [vwxyzjn/cleanrl, "fe8d8a03c4", cleanrl/dqn_atari.py]
+  gcn: [tkipf/pygcn, "1600b5b748", pygcn/models.py]
+  improved_diffusion: [openai/improved-diffusion, "1bc7bbbdc4", improved_diffusion/unet.py]
+  dlrm: [facebookresearch/dlrm, "090956ee23", dlrm_s_pytorch.py]
+  hifi_gan: [jik876/hifi-gan, "4769534d45", models.py]
+  resnet20: [akamaster/pytorch_resnet_cifar10, "d5489e8995", resnet.py]
+  alpha_zero: [suragnair/alpha-zero-general, "f1a78e0505", othello/pytorch/OthelloNNet.py]
+  attention_lstm: ["649453932/Chinese-Text-Classification-Pytorch", "6cb26819af", models/TextRNN_Att.py]
+  itransformer: [thuml/iTransformer, "c2426e68ca", model/iTransformer.py]

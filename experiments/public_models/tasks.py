@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass
+from importlib import import_module
 from types import ModuleType, SimpleNamespace
 from typing import Any, Final
 
@@ -275,3 +276,104 @@ def vq_vae(code: ModuleType) -> Task:
         return mse_loss(decoded, images) + mse_loss(codes, encoded.detach()) + mse_loss(encoded, codes.detach())
 
     return Task(lambda: code.VectorQuantizedVAE(3, 32, 64), loss, lambda model: model.decode(model.encode(images)))
+
+
+def cyclegan(code: ModuleType) -> Task:
+    images = torch.rand(1, 3, 16, 16)
+    return supervised(lambda: code.GeneratorResNet((3, 16, 16), 2), images, 1 - images, large=True)
+
+
+def dqn(code: ModuleType) -> Task:
+    game = SimpleNamespace(single_action_space=SimpleNamespace(n=4))
+    frames, target = torch.randint(256, (4, 4, 84, 84), dtype=torch.uint8), code.QNetwork(game)
+
+    def loss(model: Any) -> Tensor:
+        with torch.no_grad():
+            for old, new in zip(target.parameters(), model.parameters(), strict=True):
+                old.data.copy_(new.data)
+            returns = torch.tensor([1, -1, 1, -1]) + 0.5 * target(frames.roll(1, 0)).max(1)[0]
+        return mse_loss(model(frames).diagonal(), returns)
+
+    return Task(lambda: code.QNetwork(game), loss, lambda model: model(frames[:1].float()), large=True)
+
+
+def gcn(code: ModuleType) -> Task:
+    features, classes = torch.randn(30, 100), torch.arange(30) % 3
+    edges = ((classes[:, None] == classes) / 10).to_sparse()
+    return Task(
+        lambda: code.GCN(100, 16, 3, 0.5),
+        lambda model: nll_loss(model(features, edges), classes),
+        lambda model: model(features, edges),
+    )
+
+
+def improved_diffusion(code: ModuleType) -> Task:
+    noise, times, averages = torch.randn(2, 3, 8, 8), torch.tensor([10.0, 500.0]), {}
+
+    def loss(model: Any) -> Tensor:
+        if model not in averages:  # the script's average is a list, and no model
+            averages[model] = deepcopy(list(model.parameters()))
+        for average, parameter in zip(averages[model], model.parameters(), strict=True):
+            average.detach().lerp_(parameter.detach(), 0.0001)
+        return mse_loss(model(noise, times), noise)
+
+    return Task(
+        lambda: code.UNetModel(3, 64, 3, 1, (2,), channel_mult=(1, 1), num_heads=4, use_scale_shift_norm=True),
+        loss,
+        lambda model: model(noise[:1], times[:1]),
+    )
+
+
+def dlrm(code: ModuleType) -> Task:
+    code.np.random.seed(0)
+    inputs = (torch.rand(8, 13), torch.arange(8).repeat(3, 1), list(TOKENS.T[:3].contiguous()))
+    sizes = [code.np.array(widths) for widths in ([VOCABULARY] * 3, [13, 64, 32, 16], [22, 64, 32, 1])]
+    return Task(
+        lambda: code.DLRM_Net(16, *sizes, "dot", sigmoid_top=2),
+        lambda model: model.loss_fn(model(*inputs), TOKENS[:, :1] % 2.0),
+        lambda model: model(*inputs),
+    )
+
+
+def hifi_gan(code: ModuleType) -> Task:
+    code.LRELU_SLOPE = 0.1  # a constant of the file
+    options = import_module("env").AttrDict(upsample_initial_channel=64, upsample_rates=[2, 2], resblock="1")
+    options.update(upsample_kernel_sizes=[4, 4], resblock_kernel_sizes=[3, 7], resblock_dilation_sizes=[[1, 3, 5]] * 2)
+    return supervised(lambda: code.Generator(options), torch.randn(2, 80, 8), torch.rand(2, 1, 32) - 0.5)
+
+
+def resnet20(code: ModuleType) -> Task:
+    return supervised(code.resnet20, torch.randn(4, 3, 16, 16), torch.arange(4))
+
+
+def alpha_zero(code: ModuleType) -> Task:
+    game = SimpleNamespace(getBoardSize=lambda: (6, 6), getActionSize=lambda: 37)
+    boards = torch.randn(8, 6, 6).sign()
+
+    def loss(model: Any) -> Tensor:
+        moves, values = model(boards)
+        return nll_loss(moves, torch.arange(8)) + mse_loss(values, boards[:, 0, :1])
+
+    options = code.dotdict(num_channels=64, dropout=0.3)
+    return Task(lambda: code.OthelloNNet(game, options), loss, lambda model: model(boards[:1]))
+
+
+def attention_lstm(code: ModuleType) -> Task:
+    sizes = {"n_vocab": VOCABULARY + 1, "embed": 48, "hidden_size": 32, "hidden_size2": 16, "num_layers": 2}
+    batch = (TOKENS, torch.full((8,), 8))
+    return Task(
+        lambda: code.Model(SimpleNamespace(embedding_pretrained=None, dropout=0.5, num_classes=8, **sizes)),
+        lambda model: cross_entropy(model(batch), torch.arange(8)),
+        lambda model: model(batch),
+    )
+
+
+def itransformer(code: ModuleType) -> Task:
+    sizes = {"seq_len": 24, "pred_len": 12, "d_model": 64, "d_ff": 64, "n_heads": 8, "e_layers": 2, "factor": 1}
+    kinds = {"embed": "timeF", "freq": "h", "activation": "gelu", "class_strategy": "projection"}
+    series, times = torch.randn(4, 24, 7), torch.rand(4, 24, 4)
+    return Task(
+        lambda: code.Model(SimpleNamespace(output_attention=False, use_norm=True, dropout=0.1, **sizes, **kinds)),
+        lambda model: mse_loss(model(series, times, series, times), series[:, :12]),
+        lambda model: model(series, times, series, times),
+    )
