@@ -328,6 +328,13 @@ class TrainingCore:
                     self.distillation.decide(pretrained=self.pruner.merges, example=self.setting.inputs)
                     self._begin_distillation(self.unit_removal)
 
+    def agree_on_pruning_rules(self) -> None:
+        """Prune as rank 0 does: each rank has judged its own weights, before a wrapper broadcast them. Collective."""
+        if isinstance(self.pruner, BudgetPruner):
+            pretrained = self.replicas.in_step.agree(self.pruner.merges)
+            if pretrained != self.pruner.merges:
+                self.pruner.adapt(pretrained=pretrained)
+
     def _choose_masks_again(self, earlier: Sparsifier) -> None:
         # Units that are gone cannot come back, and ranks with weights of their own cannot choose within a step.
         if self.plan or self.replicas.has_other_weights:

@@ -319,7 +319,8 @@ class UserLoop:
         since_prepare, since_begin = changes
         if since_prepare:
             core.adopt_initial_weights()
-            self.record_inputs()
+        core.agree_on_pruning_rules()
+        self.record_inputs()
         if since_begin or (since_prepare and core.sparsifier is not None):
             self._inspect_weights(core.active_optimizer)
 

@@ -92,6 +92,38 @@ distributed.destroy_process_group()
 """
 
 
+BUDGET = """
+import sys
+import torch
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+import structlearn
+from structlearn import methods as m
+
+rank = int(sys.argv[2])
+distributed.init_process_group("gloo", init_method=f"file://{sys.argv[1]}/store", rank=rank, world_size=2)
+torch.manual_seed(rank)
+net = nn.Sequential(nn.Linear(4, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, 3))
+if rank == 0:
+    net[1].num_batches_tracked += 1000  # as in a checkpoint
+run = structlearn.prepare(net, m.budget(flops=0.5), example=torch.randn(2, 4), steps=20)
+optimizer = run.optimizer(torch.optim.Adam)
+model = DistributedDataParallel(run.model)
+for step in range(10):
+    inputs = torch.randn(16, 4)
+    run.loss(model(inputs), inputs[:, :3].argmax(1)).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+rules = {"max_cuts": torch.tensor(run.pruner.schedule.max_cuts)}
+torch.save([dict(run.model.named_parameters()), rules], f"{sys.argv[1]}/{rank}.pt")
+distributed.destroy_process_group()
+"""
+
+
+def test_all_processes_prune_alike_when_only_the_first_has_pretrained_weights(tmp_path, environment):
+    assert_both_ranks_save_the_same(BUDGET, tmp_path, environment)
+
+
 def test_processes_stay_identical_when_one_loads_weights_and_all_unfreeze_a_layer(tmp_path, environment):
     assert_both_ranks_save_the_same(LATE_CHANGES, tmp_path, environment)
 
