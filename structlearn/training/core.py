@@ -322,7 +322,10 @@ class TrainingCore:
                 self._choose_masks_again(self.sparsifier)
             # With an exchange, a rank cannot tell here what the others have loaded, and all must cut alike.
             if isinstance(self.pruner, BudgetPruner) and self.unit_removal is not None and self.replicas.replicated:
-                self.pruner.adapt(pretrained=self.setting.keeps(self.model))
+                pretrained = self.setting.trained
+                if pretrained is None:  # BatchNorm has already counted the batches of this step
+                    pretrained = looks_pretrained(self.model, MAX_FIRST_BATCHES)
+                self.pruner.adapt(pretrained=pretrained)
                 if self.distillation is not None:
                     self.distillation.remove()
                     self.distillation.decide(pretrained=self.pruner.merges, example=self.setting.inputs)

@@ -90,6 +90,14 @@ def test_scales_are_learned_only_where_they_help(options, optimizer, expected):
     assert changed_by_scales(run, run.optimizer(optimizer, lr=1e-30)) == expected
 
 
+def test_a_model_that_is_initialized_after_prepare_is_not_taken_for_pretrained():
+    run = prepared(trained=None)
+    optimizer = run.optimizer(torch.optim.Adam, lr=1e-30)
+    nn.init.kaiming_normal_(run.model[2].weight)
+    assert changed_by_scales(run, optimizer) == {"2.weight", "4.weight"}
+    assert not run.pruner.merges
+
+
 @pytest.mark.parametrize("how", ["requires_grad", "lr"])
 def test_frozen_weights_are_not_scaled(how):
     run = prepared()
