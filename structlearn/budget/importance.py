@@ -175,7 +175,10 @@ class BudgetPruner(StepPruner):
 
     def accept(self, proposal: dict[str, Any]) -> Decision:
         """Advance the schedule, and discount what was gathered; a new size starts afresh."""
-        self._taylor.gathered *= MEMORY if proposal["reached"] == self.progress.reached else 0.0
+        is_reached = proposal["reached"] != self.progress.reached
+        self._taylor.gathered *= 0.0 if is_reached else MEMORY
+        if is_reached and self._scales is not None:
+            self._scales = self._new_scales()
         return super().accept(proposal)
 
     def follow_move(self) -> None:

@@ -108,6 +108,20 @@ def test_frozen_weights_are_not_scaled(how):
     assert changed_by_scales(run, optimizer) == {"2.weight"}
 
 
+def test_scales_follow_a_cut_and_start_again_for_the_next_size():
+    run = prepared()
+    changed_by_scales(run, run.optimizer(torch.optim.Adam, lr=1e-30))
+    pruner = run.pruner
+    before = pruner.state_dict()["local"]["scales"]
+    plan = pruner.accept(pruner.propose(pruner.schedule.cuts[-2], pruner.statistics())).plan
+    pruner.cut(plan)
+    kept = [*plan.keep.get("0", range(32)), *(32 + unit for unit in plan.keep.get("2", range(32)))]
+    assert len(kept) < 64
+    assert torch.equal(pruner.state_dict()["local"]["scales"], before[:, kept])
+    pruner.cut(pruner.accept(pruner.propose(pruner.schedule.cuts[-1], pruner.statistics())).plan)
+    assert set(pruner.state_dict()["local"]["scales"][0].tolist()) == {1.0}
+
+
 def test_a_released_state_continues_without_scales_and_with_its_cuts():
     run = prepared()
     optimizer = run.optimizer(torch.optim.Adam, lr=1e-30)
