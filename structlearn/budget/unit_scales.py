@@ -74,7 +74,7 @@ class UnitScales:
                 nothing changes unless they are finite.
             updates: The number of updates until the last cut, from the first on.
         """
-        scales, squares = self.state
+        scales, squares = self.state.unbind()
         gradients = (slopes / slopes.norm()).nan_to_num_(0.0, 0.0, 0.0) / scales
         gradients += self._penalties * gradients.abs().mean()
         squares = torch.where(squares > 0, squares.lerp(gradients.square(), SMOOTHING), gradients.square())
