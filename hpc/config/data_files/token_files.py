@@ -1,14 +1,17 @@
 """Open a file of token ids: bare numbers as nanoGPT writes them, the same after llm.c's header, or an .npy file."""
 
+from __future__ import annotations
+
 import re
 import struct
-from pathlib import Path
-from typing import Any, Final
-
-import numpy as np
-import numpy.typing as npt
+from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.hpc.runtime.errors import ConfigError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    import numpy.typing as npt
 
 _HEADER_BYTES: Final = 1024
 _HEADER_DTYPES: Final = {(20240520, 1): "uint16", (20240801, 7): "uint32"}
@@ -17,6 +20,8 @@ _HEADER_DTYPES: Final = {(20240520, 1): "uint16", (20240801, 7): "uint32"}
 
 def open_tokens(path: Path, dtype: str | None) -> npt.NDArray[Any]:
     """Map a file into memory, as one axis. Raises ConfigError if it holds no ids, or none of ``data.dtype``."""
+    import numpy as np  # a configuration loads without it
+
     try:
         with path.open("rb") as file:
             head = file.read(1 << 14)
@@ -33,6 +38,8 @@ def open_tokens(path: Path, dtype: str | None) -> npt.NDArray[Any]:
 
 
 def _open_bin(path: Path, head: bytes, dtype: str | None) -> npt.NDArray[Any]:
+    import numpy as np
+
     magic, version, count = struct.unpack_from("<3i", head.ljust(12))
     declared = _HEADER_DTYPES.get((magic, version))
     kind = np.dtype(dtype or declared or "uint16").newbyteorder("<")

@@ -125,7 +125,8 @@ def test_rho_is_the_fraction_of_the_model_that_is_sent_in_a_step(rho, payload):
 
 def test_a_checkpoint_with_whole_messages_keeps_them_and_can_be_merged(monkeypatch):
     def body(comm):
-        run = Run(comm, 10, slices=2)
+        # If both ranks sent, their weights could end equal, depending on the order of the threads.
+        run = Run(comm, 10, slices=2, rho=1e-9 if comm.rank else 1.0)
         run.until_pause()
         run.exchange.close()
         return run, run.exchange.state_dict(), run.mean()

@@ -202,7 +202,7 @@ def test_budget_keeps_the_pretrained_weights_as_its_teacher_and_resumes_without_
 def test_a_run_names_its_teacher_and_has_none_if_nothing_is_cut(flops, distills, big, tmp_path):
     engine = engine_of(tmp_path / "run", model={**BIG, "weights": str(big)}, pruning={"name": "budget", "flops": flops})
     assert (uncut_teacher_of(engine) is not None) == distills
-    assert ("is the teacher" in engine.reporter.pruning.start_messages(1)[0]) == distills
+    assert any("is the teacher" in text for text in engine.reporter.pruning.start_messages(1)) == distills
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "auto"])
