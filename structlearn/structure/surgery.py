@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.uncut_sizes import record_uncut_sizes
-from structlearn.torch_utils.model_copy import DetachedCopies
+from structlearn.torch_utils.model_copy import DetachedCopies, copied_option_dicts
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -96,10 +96,10 @@ def replace_data(parameter: nn.Parameter, value: Tensor) -> None:
     parameter.data = value
 
 
-def deep_copy(holder: T, model: nn.Module) -> T:  # noqa: ARG001  the signature is released
+def deep_copy(holder: T, model: nn.Module) -> T:
     """Return a deep copy of a model, or of an object that holds it. Non-leaf tensors are detached."""
     with DetachedCopies():
-        return deepcopy(holder)
+        return deepcopy(holder, copied_option_dicts(model))
 
 
 @torch.no_grad()

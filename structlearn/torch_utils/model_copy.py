@@ -26,7 +26,7 @@ def copy_model(model: nn.Module, device: str | None = None, *, training: bool = 
     Raises:
         ValueError: the model cannot be copied.
     """
-    memo: dict[int, Any] = {}
+    memo = copied_option_dicts(model)
     modules = list(model.modules())
     for module in modules:
         _seed_memo(module, device, memo)
@@ -49,6 +49,20 @@ def copy_model(model: nn.Module, device: str | None = None, *, training: bool = 
         _drop_training_hooks(module._forward_pre_hooks)  # noqa: SLF001  torch has no other list of them
         _drop_training_hooks(module._forward_hooks)  # noqa: SLF001
     return other
+
+
+def copied_option_dicts(model: nn.Module) -> dict[int, Any]:
+    """Return a memo for `deepcopy` with shallow copies of the dicts whose missing attributes raise a KeyError."""
+    memo: dict[int, Any] = {}
+    for module in model.modules():
+        for value in vars(module).values():
+            if not isinstance(value, dict):
+                continue
+            try:
+                hasattr(value, "__deepcopy__")
+            except KeyError:
+                memo[id(value)] = type(value)(value)
+    return memo
 
 
 class DetachedCopies(TorchFunctionMode):

@@ -380,3 +380,16 @@ def test_a_target_network_is_named_in_the_first_step_and_can_follow_the_cuts(is_
         assert caplog.text.count("another Values has the same weights") == is_copy
         structlearn.load_pruned(model.state_dict(), target)
     assert torch.equal(target(X), model.eval()(X))
+
+
+def test_a_model_may_hold_a_dict_whose_keys_are_its_attributes():
+    class Options(dict):
+        __getattr__ = dict.__getitem__
+
+    model = nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 2))
+    model.options = Options(dropout=0.3)
+    run = structlearn.prepare(model, structlearn.methods.budget(flops=0.5), example=torch.randn(2, 4), steps=10)
+    run.optimizer()
+    assert run.structure.widths == {"0": 16}
+    assert run.model.options.dropout == 0.3
+    assert run.model.options is not model.options
