@@ -1,4 +1,4 @@
-"""The tables and figures of this experiment, from what ``run.py`` and ``latency.py`` wrote.
+"""The tables and the figure of this experiment, from what ``run.py`` wrote.
 
 python experiments/budget_pruning/figure.py [--results DIR] [--out DIR]
 """
@@ -6,135 +6,108 @@ python experiments/budget_pruning/figure.py [--results DIR] [--out DIR]
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pandas as pd
 from matplotlib.figure import Figure
-from matplotlib.ticker import NullLocator
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
 
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-
-SEEDS: Final = 3
 TASKS: Final = {
-    "mlp": "MLP, Fashion-MNIST",
-    "vgg": "VGG, CIFAR-10",
-    "resnet": "ResNet-8, CIFAR-10",
-    "resnet18": "Pretrained ResNet-18, Imagenette",
+    "mlp": "MLP",
+    "vgg": "VGG",
+    "resnet": "ResNet-8",
+    "gpt": "GPT",
+    "mobilenet": "MobileNet (unseen)",
+    "vit": "ViT (unseen)",
 }
 BASELINES: Final = {
-    "narrow": "narrow, equal steps",
-    "narrow_equal_flops": "narrow, equal training FLOPs",
     "torch_pruning": "Torch-Pruning",
+    "narrow": "narrow, equal steps",
+    "narrow_equal_time": "narrow, equal time",
 }
-SOURCES: Final = {name: name for name in ("norm", "bn_lasso", "shrinknets", "scalp")}
-SIDES: Final = {"budget": "budget", **BASELINES, **SOURCES}
-COLUMNS: Final = SIDES | {"budget_without_teacher": "budget, no teacher"}
-MARKERS: Final = dict(zip(SIDES, "osD^vPX*", strict=True))
-AXES: Final = {
-    "flops": "FLOPs, as a fraction of the uncut model's",
-    "latency": "Measured latency, as a fraction of the uncut model's",
-}
+SIDES: Final = {"budget": "budget", **BASELINES}
 
 
-def read(results: Path) -> pd.DataFrame:
-    """Return the runs with their latencies. Of the settings that were tried, the best on validation samples is kept."""
-    runs = pd.read_csv(results / "runs.csv").fillna({"recipe": ""})
-    tuned = runs[runs.side.isin(["narrow", "budget", "torch_pruning"])].dropna(subset="valid_accuracy")
-    chosen = tuned.loc[tuned.groupby(["task", "side"]).valid_accuracy.idxmax(), ["task", "side", "recipe", "lr"]]
-    runs = pd.concat([runs.merge(chosen), runs[~runs.side.isin(chosen.side)]])
-    return runs.merge(pd.read_csv(results / "latency.csv"), how="left")
+def read(results: Path) -> dict[str, pd.DataFrame]:
+    """Return the runs of each task and budget. Of Torch-Pruning's recipes, only the chosen one has further seeds."""
+    settings = {}
+    for name, title in TASKS.items():
+        runs = pd.read_csv(results / f"{name}.csv").fillna({"recipe": ""})
+        runs = runs[runs.recipe.isin(runs.recipe[runs.seed > 0])]
+        if runs.accuracy.isna().any():
+            raise ValueError(f"a run on {name} has not reached its budget, so means would have other seeds")
+        for budget in sorted(runs.budget.unique(), reverse=True):
+            settings[f"{title}, {budget:g}"] = runs[runs.budget == budget]
+    return settings
 
 
-def format_seeds(values: pd.Series[float]) -> str:
-    """Format the mean and the standard deviation, and the number of seeds if some are missing."""
-    if values.empty:
-        return ""
-    spread = f" ± {values.std():.1f}" if len(values) > 1 else ""
-    return f"{values.mean():.1f}{spread}" + ("" if len(values) == SEEDS else f" (n = {len(values)})")
+def leads(runs: pd.DataFrame, side: str) -> pd.Series[float]:
+    """Return how far `budget` is ahead of a side, for each seed."""
+    accuracies = runs.pivot_table("accuracy", "seed", "side")
+    return accuracies["budget"] - accuracies[side]
 
 
-def settings(runs: pd.DataFrame) -> list[tuple[dict[str, str], pd.DataFrame]]:
-    """Return the labels and the runs of each task and budget."""
-    budgets = sorted(runs.budget[runs.side != "uncut"].unique(), reverse=True)
-    return [
-        ({"task": title, "FLOPs": f"{budget:g}"}, runs[(runs.task == task) & (runs.budget == budget)])
-        for task, title in TASKS.items()
-        for budget in budgets
-    ]
+def accuracy_table(settings: dict[str, pd.DataFrame]) -> pd.DataFrame:
+    """Return the test accuracy of each side, and in the last rows how far `budget` is ahead on average."""
+    rows = []
+    for label, runs in settings.items():
+        row = {"task, FLOPs": label}
+        for side, title in SIDES.items():
+            accuracies = runs.accuracy[runs.side == side]
+            row[title] = f"{accuracies.mean():.1f} ± {accuracies.std():.1f}"
+        rows.append(row)
+    unseen = [runs for label, runs in settings.items() if "unseen" in label]
+    for label, chosen in (("mean lead of budget", list(settings.values())), ("on the unseen tasks", unseen)):
+        row = {"task, FLOPs": label, "budget": ""}
+        for side, title in BASELINES.items():
+            row[title] = f"{pd.concat([leads(runs, side) for runs in chosen]).mean():+.2f}"
+        rows.append(row)
+    return pd.DataFrame(rows)
 
 
-def accuracy_table(runs: pd.DataFrame) -> pd.DataFrame:
-    """Return the test accuracy of each side, and in the last row how far `budget` is ahead on average."""
-    rows = [
-        labels | {title: format_seeds(found.accuracy[found.side == side]) for side, title in COLUMNS.items()}
-        for labels, found in settings(runs)
-    ]
-    means = runs.pivot_table("accuracy", ["task", "budget"], "side")
-    leads = {COLUMNS[side]: f"{(means.budget - means[side]).mean():+.1f}" for side in COLUMNS if side in means}
-    return pd.DataFrame([*rows, leads | {"task": "mean lead of budget", "budget": ""}]).fillna("")
+def cost_table(settings: dict[str, pd.DataFrame]) -> pd.DataFrame:
+    """Return the FLOPs that each side ends with, the narrow model's steps in equal time, and Torch-Pruning's recipe."""
+    rows = []
+    for label, runs in settings.items():
+        means = runs.groupby("side")[["flops", "steps"]].mean()
+        rows.append(
+            {
+                "task, FLOPs": label,
+                "FLOPs: budget": f"{means.flops['budget']:.3f}",
+                "FLOPs: Torch-Pruning": f"{means.flops['torch_pruning']:.3f}",
+                "FLOPs: narrow": f"{means.flops['narrow']:.3f}",
+                "narrow's steps, relative": f"{means.steps['narrow_equal_time'] / means.steps['budget']:.2f}",
+                "Torch-Pruning's recipe": runs.recipe.max(),
+            }
+        )
+    return pd.DataFrame(rows)
 
 
-def cost_table(runs: pd.DataFrame) -> pd.DataFrame:
-    """Return the latency and the training FLOPs of the main sides, as fractions of the uncut model's."""
-    shown = ("budget", "narrow", "torch_pruning")
-    return pd.DataFrame(
-        labels
-        | {
-            f"{title}: {SIDES[side].partition(',')[0]}": f"{found[column][found.side == side].mean():.2f}"
-            for column, title in (("latency", "latency"), ("training_flops", "training FLOPs"))
-            for side in shown
-        }
-        for labels, found in settings(runs)
-        if len(found)
-    )
-
-
-def draw(axes: Axes, runs: pd.DataFrame, column: str, sides: list[str]) -> None:
-    """Draw the mean accuracy of each side and budget against a measure of size, with the range of the seeds."""
-    for side in sides:
-        by_budget = runs[runs.side == side].groupby("budget")
-        mean, ours = by_budget.accuracy.mean(), side == "budget"
-        axes.errorbar(
-            by_budget[column].mean(), mean, [mean - by_budget.accuracy.min(), by_budget.accuracy.max() - mean],
-            label=SIDES[side], color=PALETTE[list(SIDES).index(side)], marker=MARKERS[side], markersize=3.5,
-            linewidth=1.8 if ours else 1, elinewidth=0.6, zorder=3 if ours else 2,
-            linestyle="--" if side == "narrow_equal_flops" else "-",
-        )  # fmt: skip
-    for accuracy in runs.accuracy[runs.side == "uncut"]:
-        axes.axhline(accuracy, color=GREY, linewidth=0.8, linestyle=":", label="uncut")
-    if column == "flops":
-        axes.set_xscale("log")
-        axes.set_xticks([0.05, 0.1, 0.25], ["0.05", "0.1", "0.25"])
-        axes.xaxis.set_minor_locator(NullLocator())
-
-
-def figure(runs: pd.DataFrame, sides: list[str]) -> Figure:
-    """Return accuracy against FLOPs and against latency, with a column for each task."""
+def figure(settings: dict[str, pd.DataFrame]) -> Figure:
+    """Return the lead of `budget` over each baseline: a bar for the mean, and a dot for each seed."""
     with figure_style():
-        made = Figure(figsize=(PAGE_WIDTH, 4.4), layout="constrained")
-        for row, (column, label) in zip(made.subfigures(2, 1), AXES.items(), strict=True):
-            panels = row.subplots(1, len(TASKS))
-            for axes, (task, title) in zip(panels, TASKS.items(), strict=True):
-                draw(axes, runs[runs.task == task], column, sides)
-                axes.set_title(title.replace(", ", "\n") if column == "flops" else "", fontsize=8.5)
-            panels[0].set_ylabel("Test accuracy, %")
-            row.supxlabel(label, fontsize=8.5)
-        made.legend(*panels[1].get_legend_handles_labels(), loc="outside lower center", ncols=len(sides) + 1)
+        made = Figure(figsize=(PAGE_WIDTH, 3.6), layout="constrained")
+        panels = made.subplots(1, len(BASELINES), sharex=True, sharey=True)
+        for axes, (side, title) in zip(panels, BASELINES.items(), strict=True):
+            for label, runs in settings.items():
+                by_seed = leads(runs, side)
+                axes.barh(label, by_seed.mean(), color=PALETTE[0], alpha=0.6)
+                axes.plot(by_seed, [label] * len(by_seed), ".", color="black", markersize=3)
+            axes.axvline(0, color=GREY, linewidth=0.8)
+            axes.set_title(f"over {title}", fontsize=8.5)
+        panels[0].invert_yaxis()
+        made.supxlabel("Lead of budget, in points of test accuracy", fontsize=8.5)
     return made
 
 
 def main() -> None:
-    """Write the tables and figures."""
+    """Write the tables and the figure."""
     results, out = parse_figure_folders(__doc__, Path(__file__).parent)
-    runs = read(results)
-    figures = {"figure": figure(runs, ["budget", *BASELINES])}
-    if runs.side.isin(SOURCES).any():
-        figures["figure-penalties"] = figure(runs, ["budget", "narrow", *SOURCES])
-    publish_results({"table": accuracy_table(runs), "table-costs": cost_table(runs)}, figures, out)
+    settings = read(results)
+    tables = {"table": accuracy_table(settings), "table-costs": cost_table(settings)}
+    publish_results(tables, {"figure": figure(settings)}, out)
 
 
 if __name__ == "__main__":

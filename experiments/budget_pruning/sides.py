@@ -1,164 +1,172 @@
-"""The ways to get a small model that are compared. Each trains with the same batches, optimizer and schedule."""
+"""The ways to get a small model. All train with `auto`, on the same batches."""
 
 from __future__ import annotations
 
-import copy
+import time
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-import torch
-from tasks import Samples, Task, batches, example, set_rate
-from torch import Tensor, nn
+from budget_pruning.from_scratch import new_model
+from budget_pruning.peer import TIMINGS, torch_pruner
+from budget_pruning.tasks import Samples, Task, accuracy, batches, example
 from torch.nn.functional import cross_entropy
 
 import structlearn
-from structlearn.structure import Plan, Structure
+from structlearn import methods
 from structlearn.torch_utils.flop_count import count_flops
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from torch import nn
+
     from structlearn.methods.method import Method
 
-RANKINGS: Final = ("uniform", "global", "lamp", "taylor", "sparsity")
-"""Torch-Pruning's recipes: group magnitude with one ratio for all layers, or ranked globally; LAMP; Taylor importance;
-and the recipe of its paper, group magnitude after training with its group sparsity penalty."""
-TIMINGS: Final = {"once": (0.4,), "early": (0.2,), "gradual": (0.08, 0.16, 0.24, 0.32, 0.4)}
-"""The fractions of the steps after which Torch-Pruning cuts. A pretrained model's cuts are earlier by the first one."""
+EVALUATIONS: Final = 10
+TURN_STEPS: Final = 25
+"""`budget` and the narrow model take turns this often, so that other load on the machine slows both alike."""
 
 
-class Training(NamedTuple):
+class Setting(NamedTuple):
     """What a side is given."""
 
     task: Task
-    samples: Samples
-    uncut: nn.Module
-    """The full model with its initial or pretrained weights."""
+    train: Samples
+    valid: Samples
+    test: Samples
     budget: float
-    steps: int
-    lr: float
     seed: int
 
     def flops(self, model: nn.Module) -> int:
         """Return a model's FLOPs for one sample."""
-        return count_flops(model, example(self.task, self.samples))
+        return count_flops(model, example(self.task, self.train))
 
 
-class Trained(NamedTuple):
-    """What a side returns."""
+class Trainer:
+    """Trains with a clock, and keeps the model that validates best among those within the budget."""
 
-    model: nn.Module
-    training_flops: float
-    """The FLOPs of all steps for one sample each; a backward pass counts as two forward passes."""
+    def __init__(self, setting: Setting) -> None:
+        self._setting = setting
+        self._batches = batches(setting.task, setting.train, 10 * setting.task.steps, setting.seed)
+        self.full_flops = setting.flops(new_model(setting.task, setting.seed))
+        self.steps, self.seconds = 0, 0.0
+        self._best: nn.Module | None = None
+        self._best_accuracy = 0.0
+
+    @contextmanager
+    def timed(self) -> Iterator[None]:
+        """Count the block as training time."""
+        start = time.process_time()
+        yield
+        self.seconds += time.process_time() - start
+
+    def begin(self, model: nn.Module, *pruning: Method) -> None:
+        """Give a model a new optimizer."""
+        task = self._setting.task
+        with self.timed():
+            self.run = structlearn.prepare(
+                model.train(),
+                methods.auto(),
+                *pruning,
+                example=example(task, self._setting.train),
+                task="sequence" if task.dataset == "shakespeare" else "classification",
+                steps=task.steps,
+                trained=False,
+                seed=self._setting.seed,
+            )
+            self._optimizer = self.run.optimizer()
+
+    def step(self, penalize: Callable[[nn.Module], object] | None = None) -> None:
+        """Take a step, and validate if that is due."""
+        inputs, targets = next(self._batches)
+        with self.timed():
+            self.run.loss(self.run.model(inputs), targets).backward()
+            if penalize is not None:
+                penalize(self.run.model)
+            self._optimizer.step()
+            self._optimizer.zero_grad()
+        self.steps += 1
+        if self.steps % (self._setting.task.steps // EVALUATIONS) == 0:
+            self.validate()
+
+    def validate(self) -> None:
+        """Keep the present model if it is within the budget, and the best so far."""
+        setting = self._setting
+        if setting.flops(self.run.model) <= setting.budget * self.full_flops:
+            model = self.run.export_model()
+            score = accuracy(setting.task, model, setting.valid)
+            if score > self._best_accuracy:
+                self._best, self._best_accuracy = model, score
+
+    def result(self) -> dict[str, Any]:
+        """Return the measurements of the best model so far."""
+        setting, model = self._setting, self._best
+        assert model is not None
+        layers = [
+            layer for layer in model.modules() if hasattr(layer, "out_features") or hasattr(layer, "out_channels")
+        ]
+        return {
+            "valid_accuracy": round(self._best_accuracy, 2),
+            "accuracy": round(accuracy(setting.task, model, setting.test), 2),
+            "flops": round(setting.flops(model) / self.full_flops, 4),
+            "steps": self.steps,
+            "seconds": round(self.seconds, 1),
+            "widths": " ".join(str(len(layer.get_parameter("weight"))) for layer in layers),
+        }
 
 
-def _adamw(task: Task, model: nn.Module) -> torch.optim.Optimizer:
-    return torch.optim.AdamW(model.parameters(), weight_decay=task.weight_decay, fused=True)
-
-
-def train_static(training: Training, model: nn.Module) -> Trained:
-    """Train a model without pruning it."""
-    optimizer = _adamw(training.task, model.train())
-    for step, (images, classes) in enumerate(batches(training.task, training.samples, training.steps, training.seed)):
-        set_rate(optimizer, training.lr, step, training.steps)
-        cross_entropy(model(images), classes).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    return Trained(model, 3 * training.steps * training.flops(model))
-
-
-def narrow_model(training: Training) -> nn.Module:
-    """Return the widest uniformly narrower model within the budget. A pretrained one keeps its largest channels."""
-    task, uncut = training.task, training.uncut
-    structure = Structure(uncut, example(task, training.samples))
-    incoming, outgoing = structure.norms("out"), structure.norms("in")
-
-    def at_width(width: float) -> nn.Module:
-        if not task.pretrained:
-            torch.manual_seed(training.seed)
-            return task.model(width)
-        narrower = structure.of(copy.deepcopy(uncut))
-        counts = {name: round(width * size) for name, size in structure.widths.items()}
-        largest = {name: (incoming[name] * outgoing[name]).topk(count).indices for name, count in counts.items()}
-        narrower.apply(Plan({name: tuple(sorted(each.tolist())) for name, each in largest.items()}))
-        return narrower.model
-
-    low, high, limit = 0.02, 1.0, training.budget * training.flops(uncut)
+def _narrow_model(setting: Setting, limit: float) -> nn.Module:
+    """Return the widest uniformly narrower model within the limit."""
+    low, high = 0.02, 1.0
     for _ in range(9):
         middle = (low + high) / 2
-        low, high = (middle, high) if training.flops(at_width(middle)) <= limit else (low, middle)
-    return at_width(low)
+        if setting.flops(new_model(setting.task, setting.seed, middle)) <= limit:
+            low = middle
+        else:
+            high = middle
+    return new_model(setting.task, setting.seed, low)
 
 
-def train_with_method(training: Training, method: Method) -> Trained:
-    """Train with one of our methods. A teacher's forward passes count as training FLOPs. ShrinkNets takes no decay."""
-    task, samples, steps = training.task, training.samples, training.steps
-    run = structlearn.prepare(
-        training.uncut, method, example=example(task, samples), task="classification", samples=len(samples.classes),
-        steps=steps, trained=task.pretrained, seed=training.seed,
-    )  # fmt: skip
-    optimizer = run.optimizer(torch.optim.AdamW, weight_decay=0 if method.undecayed else task.weight_decay, fused=True)
-    assert run.structure is not None
-    full, flops_of_version, total = training.flops(training.uncut), dict[int, int](), 0
-    teachers = sum(getattr(each, "teacher", None) is not None for each in run.regularizers.each)
-    run.model.train()
-    for step, (images, classes) in enumerate(batches(task, samples, steps, training.seed)):
-        if run.structure.version not in flops_of_version:
-            flops_of_version[run.structure.version] = training.flops(run.model)
-        total += 3 * flops_of_version[run.structure.version] + full * teachers
-        set_rate(optimizer, training.lr, step, steps)
-        run.loss(run.model(images), classes).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-    return Trained(run.export_model(), total)
+def train_budget_and_narrow(setting: Setting) -> dict[str, dict[str, Any]]:
+    """Return the results of three sides. `auto` has no schedule, so one narrow model gives two of them."""
+    ours, narrow, steps = Trainer(setting), Trainer(setting), setting.task.steps
+    narrow.begin(_narrow_model(setting, setting.budget * narrow.full_flops))
+    ours.begin(new_model(setting.task, setting.seed), methods.budget(flops=setting.budget))
+    results = {}
+    while ours.steps < steps:
+        for _ in range(TURN_STEPS):
+            ours.step()
+        # If `budget` is the faster one, the narrow model still gets as many steps.
+        while narrow.seconds < ours.seconds or narrow.steps < ours.steps:
+            narrow.step()
+            if narrow.steps == steps:
+                results["narrow"] = narrow.result()
+    narrow.validate()
+    return results | {"narrow_equal_time": narrow.result(), "budget": ours.result()}
 
 
-def train_with_target(training: Training, name: str) -> Trained:
-    """Train with one of the methods that have a penalty."""
-    options = {"init_std": 0.1} if name == "scalp" and not training.task.pretrained else {}
-    method = getattr(structlearn.methods, name)(target={"flops": training.budget}, **options)
-    return train_with_method(training, method)
-
-
-def _torch_pruner(model: nn.Module, inputs: Tensor, ranking: str) -> Any:
-    import torch_pruning as tp
-
-    importance = {"lamp": tp.importance.LAMPImportance, "taylor": tp.importance.GroupTaylorImportance}
-    return (tp.pruner.GroupNormPruner if ranking == "sparsity" else tp.pruner.BasePruner)(
-        model, inputs, importance=importance.get(ranking, tp.importance.GroupMagnitudeImportance)(),
-        global_pruning=ranking != "uniform", pruning_ratio=1.0, max_pruning_ratio=0.97, iterative_steps=200,
-        ignored_layers=[[each for each in model.modules() if isinstance(each, nn.Linear)][-1]],
-    )  # fmt: skip
-
-
-def train_with_torch_pruning(training: Training, ranking: str, timing: str) -> Trained:
-    """Train, and prune as Torch-Pruning's own scripts do: in small steps until the FLOPs are met.
-
-    The optimizer is created again after each cut, since Torch-Pruning replaces the parameters.
-    """
-    task, samples, steps, model = training.task, training.samples, training.steps, training.uncut
-    shares = [each - task.pretrained * (ranking != "sparsity") * TIMINGS[timing][0] for each in TIMINGS[timing]]
-    full = flops = training.flops(model)
-    limits = {round(share * steps): full * training.budget ** ((n + 1) / len(shares)) for n, share in enumerate(shares)}
-    pruner, optimizer, total = _torch_pruner(model, example(task, samples), ranking), _adamw(task, model), 0
-    model.train()
-    for step, (images, classes) in enumerate(batches(task, samples, steps, training.seed)):
-        if step in limits:
-            for inputs, targets in batches(task, samples, 8 * (ranking == "taylor"), training.seed + step):
-                cross_entropy(model(inputs), targets).backward()
-            while (flops := training.flops(model)) > limits[step]:
-                pruner.step()
-            model.zero_grad()
-            optimizer = _adamw(task, model)
-            if ranking == "sparsity":
-                pruner.update_regularizer()
-        set_rate(optimizer, training.lr, step, steps)
-        cross_entropy(model(images), classes).backward()
-        if ranking == "sparsity" and step < max(limits):
-            pruner.regularize(model)
-        optimizer.step()
-        optimizer.zero_grad()
-        total += 3 * flops
-    return Trained(model, total)
-
-
-def applies(side: str, task: str) -> bool:
-    """Return whether a side can train a task: `bn_lasso` needs BatchNorm."""
-    return (side, task) != ("bn_lasso", "mlp")
+def train_with_torch_pruning(setting: Setting, ranking: str, timing: str) -> dict[str, Any]:
+    """Prune the averaged weights in small steps until the FLOPs are met, and continue with a new optimizer."""
+    task, trainer, inputs = setting.task, Trainer(setting), example(setting.task, setting.train)
+    model = new_model(task, setting.seed)
+    for number, share in enumerate(TIMINGS[timing], start=1):
+        trainer.begin(model)
+        penalize = torch_pruner(trainer.run.model, inputs, ranking).regularize if ranking == "sparsity" else None
+        trainer.run.model.train()  # tracing leaves it in evaluation mode
+        while trainer.steps < round(share * task.steps):
+            trainer.step(penalize)
+        model = trainer.run.export_model()
+        if ranking == "taylor":
+            for batch, targets in batches(task, setting.train, 8, setting.seed + trainer.steps):
+                cross_entropy(model.train()(batch).flatten(0, -2), targets.flatten()).backward()
+        pruner = torch_pruner(model, inputs, ranking)
+        limit = trainer.full_flops * setting.budget ** (number / len(TIMINGS[timing]))
+        while setting.flops(model) > limit:
+            if pruner.current_step == pruner.iterative_steps:
+                return {"valid_accuracy": 0.0}
+            pruner.step()
+        model.zero_grad()
+    trainer.begin(model)
+    while trainer.steps < task.steps:
+        trainer.step()
+    return trainer.result()

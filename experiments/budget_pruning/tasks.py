@@ -1,4 +1,4 @@
-"""The four tasks: their data as tensors in memory, their models, and the parts of the loop that all sides share."""
+"""Image tasks: their data as tensors in memory, their models, and the parts of the loop that all sides share."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ IMAGENETTE_CLASSES: Final = [0, 217, 482, 491, 497, 566, 569, 571, 574, 701]
 
 
 class Samples(NamedTuple):
-    """Standardized images and their classes."""
+    """Standardized images, or windows of text, and their classes."""
 
     images: Tensor
     classes: Tensor
@@ -40,8 +40,8 @@ class Task(NamedTuple):
     train_samples: int
     batch_size: int
     steps: int
-    middle_lr: float
-    """Where the grid of learning rates is centered."""
+    middle_lr: float = 1e-2
+    """Where the grid of AdamW's learning rates is centered."""
     weight_decay: float = 0.3
     pretrained: bool = False
 
@@ -131,6 +131,18 @@ def resnet(width: float = 1.0) -> nn.Module:
     return _with_head([*_convolution(3, first), nn.ReLU(), *blocks], third)
 
 
+def mobilenet(width: float = 1.0) -> nn.Module:
+    """Return a MobileNet: a convolution of 32 channels, then four depthwise separable ones of 64 to 256."""
+    before = round(32 * width)
+    layers = [*_convolution(3, before), nn.ReLU()]
+    for full, stride in ((64, 2), (128, 2), (128, 1), (256, 1)):
+        channels = round(full * width)
+        depthwise = nn.Conv2d(before, before, 3, stride, 1, groups=before, bias=False)
+        layers += [depthwise, nn.BatchNorm2d(before), nn.ReLU(), *_convolution(before, channels, 1), nn.ReLU()]
+        before = channels
+    return _with_head(layers, before)
+
+
 def pretrained_resnet18() -> nn.Module:
     """Return timm's ResNet-18, trained on ImageNet, with the outputs of Imagenette's ten classes."""
     from huggingface_hub import hf_hub_download
@@ -167,7 +179,7 @@ def batches(task: Task, samples: Samples, steps: int, seed: int) -> Iterator[tup
     order = torch.cat([torch.randperm(count, generator=generator) for _ in range(needed // count + 1)])
     for step, indices in enumerate(order.split(task.batch_size)[:steps]):
         images = samples.images[indices]
-        mirrored = step % 2 and task.dataset != "fashion-mnist"
+        mirrored = step % 2 and task.dataset in {"cifar10", "imagenette"}
         yield _in_layout(task, images.flip(3) if mirrored else images), samples.classes[indices]
 
 
@@ -194,5 +206,5 @@ def set_rate(optimizer: torch.optim.Optimizer, lr: float, step: int, steps: int)
 def accuracy(task: Task, model: nn.Module, samples: Samples) -> float:
     """Return the accuracy in percent."""
     model.eval()
-    predicted = torch.cat([model(_in_layout(task, each)).argmax(1) for each in samples.images.split(100)])
+    predicted = torch.cat([model(_in_layout(task, each)).argmax(-1) for each in samples.images.split(100)])
     return 100 * float((predicted == samples.classes).float().mean())

@@ -19,6 +19,7 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "alrao_screening",
         "auto_strength",
         "budget_pruning",
+        "pruning_adamw",
         "transformer_pruning",
         "compressed_exchange",
         "slow_link",

@@ -5,13 +5,16 @@ from __future__ import annotations
 import argparse
 import copy
 import statistics
+import sys
 import time
 from pathlib import Path
 from typing import Final
 
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+
 import pandas as pd
 import torch
-from tasks import TASKS, example, load
+from budget_pruning.tasks import TASKS, example, load
 from torch import Tensor, nn
 
 from structlearn.analysis.experiment import save_measurements
