@@ -79,6 +79,6 @@ class UnitScales:
         gradients += self._penalties * gradients.abs().mean()
         squares = torch.where(squares > 0, squares.lerp(gradients.square(), SMOOTHING), gradients.square())
         directions = (gradients / squares.sqrt()).nan_to_num_(0.0, 0.0, 0.0)
-        moved = (scales - min(MAX_RATE, TOTAL_RATE / updates) * directions).clamp_(min=MIN_SCALE)
+        moved: Tensor = (scales - min(MAX_RATE, TOTAL_RATE / updates) * directions).clamp_(min=MIN_SCALE)
         self.state = torch.stack([moved, squares])
         return moved / scales
