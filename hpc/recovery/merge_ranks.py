@@ -73,7 +73,7 @@ class _SavedRank(NamedTuple):
     shares: list[float]
     weights: Mapping[str, Any]
     optimizer: Mapping[str, Any]
-    """Its `state` is empty for a dedicated server, and before a rank's first step."""
+    """The optimizer's state dict. Its `state` is empty for a dedicated server, and before a rank's first step."""
     average: Mapping[str, Any]
 
 

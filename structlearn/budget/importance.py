@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 CUTS_FROM_SCRATCH: Final = 10
-"""More gain nothing there. Each takes time, and makes `auto` find new bases for its matrix steps."""
+"""The most cuts from scratch. Each one takes time, and makes `auto` find new bases for its matrix steps."""
 MAX_WIDTH_RATIO: Final = 0.5
 """The highest importance of a transformer's width from scratch, relative to that of all other sets together."""
 GATHER_EVERY: Final = 4

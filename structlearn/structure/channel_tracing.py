@@ -121,7 +121,7 @@ class LabelingMode(TorchDispatchMode):
         self.made: list[Tensor] = []
         """The results of the operators, for a recorder to take."""
         self.lines: dict[int, tuple[str, int]] = {}
-        """By a tensor's id, the line of the model's code that has made it, or else first used it."""
+        """The line of the model's code that created or else first used each tensor, by the tensor's id."""
         self._results = OperatorRunner()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

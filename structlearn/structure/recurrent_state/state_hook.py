@@ -26,10 +26,10 @@ class StateArgument:
     """A tensor among a module's arguments whose last axis has units."""
 
     position: int | None
-    """Of the argument; None if it is given only by name."""
+    """The position of the argument; None if it is given only by name."""
     keyword: str
     index: int
-    """Of the tensor within the argument, as in an LSTM's pair."""
+    """The index of the tensor within the argument, as in an LSTM's pair."""
     units: list[list[int]]
     """The units at first and after each cut, by their first numbers."""
 
