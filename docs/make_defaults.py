@@ -12,7 +12,7 @@ INTRODUCTION = f"""\
 
 Defaults come in numbered sets, and a new run takes the latest, {latest_defaults_version()}. A run or sweep that has
 begun keeps its set after an upgrade. To repeat an earlier experiment, set `defaults_version`: the released commit
-9edf4fe has set 1, and 02c42bf has set 3. To undo a single change, give its key.
+9edf4fe has set 1, 02c42bf set 3, and c17e1dc set 6. To undo a single change, give its key.
 
 The [configuration reference](configuration.md) has the current defaults. `structlearn train FILE --print-config`
 prints the values that a run gets.

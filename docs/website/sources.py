@@ -15,13 +15,13 @@ NAVIGATION = {
         f"guides/{name}"
         for name in (
             *("your-data", "fine-tune", "smaller-model", "regularize", "use-a-model", "own-loop", "slow-network"),
-            *("sweeps", "script", "slurm", "gpu", "diagnostics", "troubleshooting"),
+            *("published-methods", "sweeps", "analysis", "script", "slurm", "gpu", "diagnostics", "troubleshooting"),
         )
     ),
     "Concepts": ("concepts/run", "concepts/learning-rate", "concepts/pruning", "concepts/exchange"),
     "Results": ("results", "Experiments <experiments/README>", "Benchmarks <benchmarks/README>", "references"),
     "Reference": tuple(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),
-    "Project": ("CHANGELOG", "ARCHITECTURE", "CONTRIBUTING", "assumptions"),
+    "Project": ("CHANGELOG", "upgrading", "ARCHITECTURE", "CONTRIBUTING", "assumptions"),
 }
 """The sidebar. A page of ``docs/`` that is not in it fails the build."""
 LANGUAGES = {".py": "python", ".yaml": "yaml", ".sh": "bash", ".toml": "toml", ".cff": "yaml", "": "text"}
