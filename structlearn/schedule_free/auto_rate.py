@@ -225,7 +225,7 @@ class AutoRate(LastGoodState, RateControl):
         if not self.steps:  # a wrapper may have broadcast the weights; the buffers have seen a batch, which may be bad
             for name, each in self.model.named_parameters():
                 if name in self.values:
-                    self.values[name].copy_(each.detach())
+                    self.values[name].copy_(each.detach(), non_blocking=True)
         control = self._control
         if control is not None:
             control.before_step(self.replicas)

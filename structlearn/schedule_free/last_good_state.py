@@ -20,12 +20,24 @@ if TYPE_CHECKING:
 
 MAX_GROWTH: Final = 1000.0
 """Weights that have grown by this factor since the last good state have exploded."""
+MIN_OFFLOADED: Final = 1 << 18
+"""A tensor on a GPU with this many entries has its copy in pinned host memory. Steps move it without waiting."""
+
+
+def _kept_copy(value: Tensor, device: torch.device) -> Tensor:
+    value, dtype = value.detach(), accumulation_dtype(value)
+    if device.type == "cuda" and type(value) is Tensor and value.numel() >= MIN_OFFLOADED:
+        return torch.empty_like(value, dtype=dtype, device="cpu", pin_memory=True).copy_(value, non_blocking=True)
+    return value.to(device, dtype, copy=True)
 
 
 def _mean_magnitude(tensors: Iterable[Tensor], device: torch.device) -> Tensor:
-    views = [real_view(tensor.detach()) for tensor in tensors]
-    sums = [view.abs().sum(dtype=accumulation_dtype(view)).to(device) for view in views]
-    return sum(sums, torch.zeros((), device=device)) / max(1, sum(map(torch.numel, views)))
+    total, count = torch.zeros((), device=device), 0
+    for tensor in tensors:
+        view = real_view(tensor.detach())
+        total = total + view.abs().sum(dtype=accumulation_dtype(view)).to(device)
+        count += view.numel()
+    return total / max(1, count)
 
 
 class LastGoodState(ScheduleFreeAverage):
@@ -49,7 +61,12 @@ class LastGoodState(ScheduleFreeAverage):
 
     def _copy_model(self) -> None:
         tensors = self._changing_tensors().items()
-        self.values = {name: each.detach().to(accumulation_dtype(each), copy=True) for name, each in tensors}
+        self.values = {name: _kept_copy(tensor, tensor.device) for name, tensor in tensors}
+
+    def _wait_for_copies(self) -> None:
+        """Call this before the host touches `values`."""
+        for device in {tensor.device for tensor in averaged_tensors(self.model).values() if tensor.is_cuda}:
+            torch.cuda.synchronize(device)
 
     def _take_snapshot(self, healthy: Tensor) -> None:
         """Overwrite the last good state with the averaged weights if `healthy`, which stays on the device."""
@@ -57,7 +74,8 @@ class LastGoodState(ScheduleFreeAverage):
         for name, tensor in self._changing_tensors().items():
             average = (tensor - leads[name] if name in leads else tensor).to(accumulation_dtype(tensor))
             if (good := self.values.get(name)) is not None and good.shape == average.shape:
-                torch.where(healthy.to(good.device), average, good, out=good)
+                kept = good.to(average.device, non_blocking=True)
+                good.copy_(torch.where(healthy.to(kept.device), average, kept, out=kept), non_blocking=True)
             else:  # a cache that has grown, say
                 self.values[name] = average.clone()
 
@@ -67,13 +85,14 @@ class LastGoodState(ScheduleFreeAverage):
 
     def _are_weights_sound(self) -> Tensor:
         trained = {name: weight for name, weight in self.model.named_parameters() if name in self.values}
-        good = _mean_magnitude((self.values[name] for name in trained), self._device)
+        kept = (self.values[name].to(weight.device, non_blocking=True) for name, weight in trained.items())
+        good = _mean_magnitude(kept, self._device)
         return _mean_magnitude(trained.values(), self._device) < MAX_GROWTH * (good + MAX_RATE)
 
     def _restore_snapshot(self) -> None:
         for name, tensor in self._changing_tensors().items():
             if name in self.values and self.values[name].shape == tensor.shape:
-                tensor.copy_(self.values[name])
+                tensor.copy_(self.values[name], non_blocking=True)
 
     @torch.no_grad()
     def replace_if_diverged(self, model: nn.Module) -> None:
@@ -88,12 +107,16 @@ class LastGoodState(ScheduleFreeAverage):
 
     def absorb(self, shifts: Mapping[str, Tensor]) -> None:
         """Add to the last good state the shifts that were added to the model's biases."""
+        self._wait_for_copies()
         for name in shifts.keys() & self.values.keys():
-            self.values[name] += shifts[name]
+            self.values[name] += shifts[name].to(self.values[name].device)
 
     def follow(self, cut: Cut) -> None:
         """Prune the last good state like the model."""
-        self.values = {name: cut.carry(name, value) for name, value in self.values.items()}
+        self._wait_for_copies()
+        tensors = averaged_tensors(self.model)
+        for name, value in self.values.items():
+            self.values[name] = _kept_copy(cut.carry(name, value), tensors.get(name, value).device)
 
     def after_load(self, names: Collection[str], *, is_whole: bool) -> None:
         """Begin a new average at the loaded weights. If they are the whole model, they are the last good state."""
@@ -105,11 +128,17 @@ class LastGoodState(ScheduleFreeAverage):
         """Add these parameters to the last good state."""
         for name, tensor in self._changing_tensors().items():
             if name not in self.values:
-                self.values[name] = tensor.detach().to(accumulation_dtype(tensor), copy=True)
+                self.values[name] = _kept_copy(tensor, tensor.device)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, with the last good weights."""
+        self._wait_for_copies()
+        return super().state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
         tensors = averaged_tensors(self.model)
         for name in (state["values"].keys() - self.values.keys()) & tensors.keys():  # unfrozen since the start
-            self.values[name] = tensors[name].detach().to(accumulation_dtype(tensors[name]), copy=True)
+            self.values[name] = _kept_copy(tensors[name], tensors[name].device)
+        self._wait_for_copies()
         super().load_state_dict(state)
