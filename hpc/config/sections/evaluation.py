@@ -32,7 +32,8 @@ class Evaluation:
     batch_size: Count | None = None
     """Samples in a batch of one rank; null: `data.batch_size`. Small samples in memory are then taken up to
     256 at a time, within about 260,000 inputs or logits. It affects scores only by rounding. With `data.carry` it is
-    the maximum number of segments that a text is read in (null: 256).
+    the maximum number of segments that a text is read in (null: 256, or down to `data.batch_size` if these would have
+    over 4 million logits).
     """
 
 

@@ -38,6 +38,8 @@ from structlearn.hpc.data.reading.reader_threads import ReaderThreads
 from structlearn.torch_utils.seeding import make_generator
 
 _MAX_EVALUATION_VALUES: Final = 1 << 18
+_MAX_WIDE_VALUES: Final = 1 << 22
+"""The limit where the batch size affects results: for the stretches of a text, and for typical inputs."""
 _TYPICAL_EMBEDDING: Final = 64
 
 
@@ -106,6 +108,8 @@ class InMemoryLoader(BatchLoader):
             self._resident = size <= _memory_budget(device, world_size, sharing)
         self._storage_device = device if self._resident else torch.device("cpu")
         self._cheap_batch_size = _cheap_batch_size(dataset)
+        widest = max(2, self._batch_size, _cheap_batch_size(dataset, _MAX_WIDE_VALUES))
+        self._wide_batch_size = min(widest, EVALUATION_BATCH)
         if self._resident or not is_lazy:
             self._parts = {name: part.to(self._storage_device) for name, part in self._parts.items()}
         if is_lazy and self._samples < 2**31:  # the order of an epoch is then most of what a rank holds
@@ -136,7 +140,7 @@ class InMemoryLoader(BatchLoader):
         """Return this rank's shard of a part in order, or all of it. A text with carried state comes in stretches."""
         if self._carry:
             rank, ranks = (0, 1) if whole or self._rank is None else (self._rank, self._world_size)
-            batches = evaluation_stretches(len(self._parts[part]), batch_size or EVALUATION_BATCH, rank, ranks)
+            batches = evaluation_stretches(len(self._parts[part]), batch_size or self._wide_batch_size, rank, ranks)
             return self._gather_batches(
                 part, [torch.from_numpy(each).to(self._storage_device) for each in batches], repeat(None)
             )
@@ -170,9 +174,10 @@ class InMemoryLoader(BatchLoader):
     def example_inputs(self) -> Any:
         """Return the inputs of one validation batch, the same on every rank."""
         if not self._carry:
-            size = max(self._batch_size, EVALUATION_BATCH)
-            return next(self.evaluation_batches("valid", whole=True, batch_size=size))[0]
-        first = torch.arange(min(len(self._parts["valid"]), EVALUATION_BATCH), device=self._storage_device)
+            return next(
+                self.evaluation_batches("valid", whole=True, batch_size=max(self._batch_size, self._wide_batch_size))
+            )[0]
+        first = torch.arange(min(len(self._parts["valid"]), self._wide_batch_size), device=self._storage_device)
         return next(self._gather_batches("valid", [first], repeat(None)))[0]
 
     def _sample_order(self, epoch: int, start: int) -> npt.NDArray[np.int64]:
@@ -234,12 +239,12 @@ class InMemoryLoader(BatchLoader):
         return inputs.permute(0, 2, 3, 1) if self._channels_last else inputs, part.targets[:]
 
 
-def _cheap_batch_size(dataset: DataSet) -> int:
+def _cheap_batch_size(dataset: DataSet, max_values: int = _MAX_EVALUATION_VALUES) -> int:
     """Return how many samples are evaluated at once, even if training takes fewer. It speeds up small samples."""
     values = math.prod(dataset.input_shape)
     if dataset.input_type == "int64" or dataset.task == "sequence":  # each token becomes a vector, and may get logits
         values *= max(dataset.outputs, _TYPICAL_EMBEDDING)
-    return min(EVALUATION_BATCH, _MAX_EVALUATION_VALUES // max(values, dataset.outputs))
+    return min(EVALUATION_BATCH, max_values // max(values, dataset.outputs))
 
 
 def _memory_budget(device: torch.device, world_size: int, sharing: int = 1) -> int:

@@ -175,13 +175,17 @@ def test_a_network_may_write_into_batches_that_are_not_kept() -> None:
 
 
 @pytest.mark.parametrize(
-    ("shape", "task", "outputs", "size"),
-    [((3, 32, 32), "classification", 10, 85), ((3, 224, 224), "classification", 10, 8), ((16,), "sequence", 50257, 8)],
+    ("shape", "task", "outputs", "size", "examples"),
+    [
+        ((3, 32, 32), "classification", 10, 85, 256),
+        ((3, 224, 224), "classification", 10, 8, 27),
+        ((16,), "sequence", 50257, 8, 8),
+    ],
 )
-def test_large_samples_and_logits_are_evaluated_in_smaller_batches(shape, task, outputs, size) -> None:
+def test_large_samples_and_logits_are_evaluated_in_smaller_batches(shape, task, outputs, size, examples) -> None:
     loader = feed(dataset=replace(IMAGES, input_shape=shape, task=task, outputs=outputs))
     assert len(next(loader.evaluation_batches("valid"))[0]) == size
-    assert len(loader.example_inputs()) == 256
+    assert len(loader.example_inputs()) == examples
 
 
 def test_the_data_set_itself_is_left_alone() -> None:
