@@ -65,6 +65,7 @@ from structlearn.hpc.runtime.console import message_stream, print_line
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.state.components import Components, StopFlag
+from structlearn.hpc.state.training_state import LAZY_PARTS
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 
 EXIT_DONE: Final = 0
@@ -130,7 +131,8 @@ def _start_engine(
 
     components = build_components(config, comm, stop, notify)
     engine = Engine(components)
-    loaded, changed = components.checkpoints.load(partial(reason_not_resumable, config)), list[ConfigChange]()
+    loaded = components.checkpoints.load(partial(reason_not_resumable, config), LAZY_PARTS)
+    changed: list[ConfigChange] = []
     if loaded is not None:
         changed = restore_checkpoint(engine, loaded)
         for text in loaded.skipped:

@@ -143,7 +143,7 @@ def _read_choice(config: Config) -> Choice:
             return {key: stored["choice"][key] for key in ("exchange", "label", "reason", "measured")}
     with suppress(RunError):  # the resume reports damaged checkpoints
         checkpoints = CheckpointManager(run_dir / CHECKPOINTS_DIR, SingleProcess(), run_id, 1)
-        if found := checkpoints.read_shared(without=("network", "average", "regularizers", "answer", "sizes")):
+        if found := checkpoints.read_shared(lazy=("network", "average", "regularizers", "answer", "sizes")):
             return dict(found[0]["record"].get("exchange_choice", {}))
     return {}
 

@@ -1,6 +1,7 @@
 """Conversion of a ``state_dict`` to and from what safetensors can store: named dense tensors and text metadata."""
 
 import json
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -19,8 +20,29 @@ def to_flat_state(state: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str
     nested = {name: value for name, value in state.items() if not _is_supported(value)}
     skeleton, parts = flatten_state(nested)
     tensors = {name: value for name, value in state.items() if name not in nested} | parts
-    copies = {name: each.detach().clone(memory_format=torch.contiguous_format) for name, each in tensors.items()}
-    return copies, {NESTED_METADATA_KEY: json.dumps({"skeleton": skeleton, "parts": list(parts)})} if nested else {}
+    storages = set()
+    for name, tensor in tensors.items():
+        storage = tensor.untyped_storage()
+        if storage.data_ptr() in storages or not tensor.is_contiguous() or tensor.is_conj():  # safetensors needs a copy
+            tensors[name] = tensor.detach().clone(memory_format=torch.contiguous_format)
+        storages.add(storage.data_ptr())
+    return tensors, {NESTED_METADATA_KEY: json.dumps({"skeleton": skeleton, "parts": list(parts)})} if nested else {}
+
+
+def save_safetensors(path: Path, tensors: dict[str, Tensor], metadata: dict[str, str]) -> None:
+    """Write a file without building it in memory, and fsync it. Raises OSError."""
+    from safetensors import SafetensorError
+    from safetensors.torch import save_file
+
+    path.touch()
+    mode = path.stat().st_mode
+    try:
+        save_file(tensors, path, metadata)
+    except SafetensorError as error:
+        raise OSError(str(error)) from error
+    path.chmod(mode)  # safetensors may ignore the umask
+    with path.open("rb") as file:
+        os.fsync(file.fileno())
 
 
 def read_safetensors(path: Path | str) -> tuple[dict[str, Any], dict[str, str]]:

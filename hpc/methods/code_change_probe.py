@@ -24,6 +24,8 @@ _MAX_OUTPUTS: Final = 64
 _TOLERANCE: Final = 1e-4
 """Difference, relative to the largest output, that rounding on another machine may make. Between two implementations of
 convolutions it was 1.2e-6 at most, over nine networks of up to 121 layers."""
+_MAX_DISTINCT_WEIGHTS: Final = 50_000_000
+"""In a larger model, matrices of one shape share their fixed weights, so that it is not held twice."""
 
 
 def probe_model(config: ModelConfig, model: nn.Module, example: Batch) -> Tensor | None:
@@ -44,36 +46,49 @@ def probe_model(config: ModelConfig, model: nn.Module, example: Batch) -> Tensor
         return None
     try:
         with torch.no_grad(), seeded_global_rngs(0):
-            copied = copy.deepcopy(model)  # a call may change more than tensors, and only rank 0 makes it
+            memo = _shared_matrices(model)
+            shape = (1, -1) if memo else (-1,)  # tells the two kinds of probe apart
+            copied = copy.deepcopy(model, memo)  # a call may change more than tensors, and only rank 0 makes it
             copied.eval()
-            for number, each in enumerate(copied.parameters(), 1):
-                each.copy_(_fixed_weights(number, each))
+            for number, parameter in enumerate(copied.parameters(), 1):
+                _fix_weights(number, parameter)
             is_numbers = isinstance(example, Tensor) and example.is_floating_point()
-            batch = _fixed_uniform(0, example) if is_numbers else map_tensors(torch.clone, example)
+            batch = (
+                _uniform(make_generator(0, "probe", 0), example) if is_numbers else map_tensors(torch.clone, example)
+            )
             tensors = list(iter_tensors(ModelCall.from_signature(copied, batch)(copied, batch)))
             outputs = torch.cat([each.detach().double().flatten() for each in tensors])
     except Exception:  # noqa: BLE001 - it is the user's code: perhaps it runs on another device only
         return None
-    return outputs[:: math.ceil(len(outputs) / _MAX_OUTPUTS)].clone()
+    return outputs[:: math.ceil(len(outputs) / _MAX_OUTPUTS)].clone().view(shape)
 
 
-def _fixed_weights(number: int, like: Tensor) -> Tensor:
-    """Return fixed values for parameter ``number``: matrices at the usual scale, and positive vectors.
+def _shared_matrices(model: nn.Module) -> dict[int, nn.Parameter]:
+    """Return a memo for `deepcopy` in which the matrices of a large model take memory once for each shape."""
+    if sum(map(torch.numel, model.parameters())) <= _MAX_DISTINCT_WEIGHTS:
+        return {}
+    matrices = [parameter for parameter in model.parameters() if parameter.dim() > 1]
+    memory = {(matrix.shape, matrix.dtype): torch.empty_like(matrix) for matrix in matrices}
+    return {id(matrix): nn.Parameter(memory[matrix.shape, matrix.dtype], matrix.requires_grad) for matrix in matrices}
 
-    Vectors are positive because they may be scales.
-    """
-    drawn = _fixed_uniform(number, like)
-    return drawn * math.sqrt(6 / like[0].numel()) if like.dim() > 1 else 1 + drawn / 10
+
+def _fix_weights(number: int, parameter: Tensor) -> None:
+    """Give parameter ``number`` fixed values: a matrix at the usual scale, a vector positive, as it may be a scale."""
+    generator = make_generator(0, "probe", number)
+    if parameter.dim() < 2:
+        parameter.copy_(1 + _uniform(generator, parameter) / 10)
+        return
+    for rows in parameter.split(1024):
+        rows.copy_(_uniform(generator, rows) * math.sqrt(6 / parameter[0].numel()))
 
 
-def _fixed_uniform(number: int, like: Tensor) -> Tensor:
-    """Return numbers between -1 and 1 that depend only on ``number`` and their index."""
-    return torch.from_numpy(np.asarray(make_generator(0, "probe", number).uniform(-1, 1, tuple(like.shape)))).to(like)
+def _uniform(generator: np.random.Generator, like: Tensor) -> Tensor:
+    return torch.from_numpy(np.asarray(generator.uniform(-1, 1, tuple(like.shape)))).to(like)
 
 
 def probes_differ(before: Tensor | None, now: Tensor | None) -> bool:
-    """Return whether two probes show that a model computes a different function; False if either is missing."""
-    if before is None or now is None:
+    """Return whether two probes show that a model computes a different function; False if they do not compare."""
+    if before is None or now is None or before.dim() != now.dim():
         return False
     size = before.nan_to_num(0, 0, 0).abs().max()
     return before.shape != now.shape or not torch.allclose(before, now, 0, float(_TOLERANCE * size), equal_nan=True)

@@ -22,6 +22,7 @@ from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, na
 from structlearn.hpc.methods.build_training import build_training, configured_methods
 from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
 from structlearn.hpc.methods.model_object import check_model_object, model_builder, needs_model_error
+from structlearn.hpc.methods.torch_state import load_model_state
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, remember_objects, remembered_objects, using_objects
@@ -110,7 +111,7 @@ def load_finished_run(
     checkpoints = CheckpointManager(
         run_dir / CHECKPOINTS_DIR, SingleProcess(), compute_run_id(config), config.checkpoint.keep
     )
-    found = checkpoints.read_shared(without=("network", "average", "regularizers"))
+    found = checkpoints.read_shared(lazy=("network", "average", "regularizers", "answer"))
     if found is None:
         if read_status(run_dir).get("state") == "done":
             raise RunError(
@@ -232,7 +233,7 @@ def _restore_training(
         apply_saved_plan(Structure(model, inputs[0], units), plan)
     model_traits(model).resize_for(shared["answer"])
     with evaluating(model):  # the mode in which the state was saved: `eval()` may merge adapters into weights
-        model.load_state_dict(shared["answer"])
+        load_model_state(model, shared["answer"])
     training.regularizers.remove()
     return training, calls[0]
 

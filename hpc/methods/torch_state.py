@@ -1,7 +1,7 @@
 """Helpers for the state of models, optimizers and random generators."""
 
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import torch
@@ -9,7 +9,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.files.checkpoints.snapshot import view_state
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state, view_key
+from structlearn.hpc.files.checkpoints.state_tree import flatten_state, materialize, unflatten_state, view_key
 
 
 def split_state_dict(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
@@ -18,6 +18,22 @@ def split_state_dict(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[st
     state = model.state_dict()
     parameters = {name: value for name, value in state.items() if name in names}
     return parameters, {name: value for name, value in state.items() if name not in names}
+
+
+def is_dense(value: Any) -> bool:
+    """Return whether a value of a state dict is an ordinary tensor of real numbers."""
+    return type(value) is torch.Tensor and value.layout == torch.strided and value.is_floating_point()
+
+
+def load_model_state(model: nn.Module, saved: Mapping[str, Any]) -> None:
+    """Like `load_state_dict`, but hold only one parameter of a lazy state at a time."""
+    parameters, state = split_state_dict(model)[0], {}
+    for name in saved:
+        value, own = materialize(saved[name]), parameters.get(name)
+        if own is not None and is_dense(own) and is_dense(value) and own.shape == value.shape:
+            value = own.copy_(value)
+        state[name] = value
+    model.load_state_dict(state)  # for all other entries, the hooks and the errors
 
 
 def copy_to_host(state: dict[str, Any]) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from structlearn.hpc.exchange import Exchange, running_averages, weights_and_buf
 from structlearn.hpc.exchange.messages.flat_layout import tensors_by_key
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.files.checkpoints.state_tree import materialize, view_key
-from structlearn.hpc.methods.torch_state import load_optimizer_state
+from structlearn.hpc.methods.torch_state import load_model_state, load_optimizer_state
 from structlearn.hpc.state.training_state import saved_average, saved_network
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.averaging_rules import real_view
@@ -112,7 +112,7 @@ def load_consensus(
 
     # Each part is loaded from the last rank. Then means replace the tensors of which each rank had its own.
     common = loaded.shared.get("network", {}).get("parameters", {})
-    model.load_state_dict(materialize(ranks[max(shares)].weights))
+    load_model_state(model, ranks[max(shares)].weights)
     _merge_weights(model, ranks, WeightedMean(model, shares, exchange), common)
     if of_optimizer:
         own_state = optimizer_traits(optimizer).rank_state()

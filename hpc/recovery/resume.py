@@ -71,6 +71,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
         state.done_at_other_world_size = True
     else:
         _load_merged_state(state, components, loaded, saved_exchange, epoch_steps)
+    state.read_selected_weights(components)  # once the model has its weights
     if not state.progress.ended_by:
         state.record.exchange_choice = components.exchange_choice or {}
         _restore_schedule_and_callbacks(state, components, loaded, before)

@@ -45,11 +45,13 @@ In each rank's file:
 
 import math
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import torch
 
 from structlearn.hpc.config.run_length import RunLength
+from structlearn.hpc.files.checkpoints.state_tree import materialize
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.build_training import RunSwaAverage
 from structlearn.hpc.methods.final_model import selected_plan_of
@@ -58,6 +60,7 @@ from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.size_counter import SizeCounter
 from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states
 from structlearn.hpc.state.components import Components
+from structlearn.hpc.state.frozen_backup import FrozenBackup
 from structlearn.hpc.state.training_state import split_training_state
 from structlearn.hpc.task.loss_buffer import LossBuffer
 from structlearn.hpc.task.recurrent_state import RecurrentState
@@ -118,6 +121,8 @@ class RunState:
 
     None: the current model is selected; it is copied once the run is done.
     """
+    frozen_backup: FrozenBackup | None = None
+    """The values of those selected weights that share the memory of the model."""
     selected_plan: Plan = field(default_factory=Plan)
     """Channels of the selected model; more may have been pruned since."""
     earlier_sizes: tuple[dict[str, Any], ...] = ()
@@ -247,18 +252,35 @@ class RunState:
         ends = bool(self.progress.ended_by) or ends_size
         if self.keeps_selected and (best or (ends and not self.record.selected_epoch)):
             self.selected_weights = None  # first, so that there are never two copies
-            self.selected_weights, self.selected_plan = (
-                copy_to_host(components.model.state_dict()),
-                components.training.plan,
-            )
+            weights, frozen = components.model.state_dict(), self._shareable_weights(components)
+            copies = copy_to_host({name: value for name, value in weights.items() if name not in frozen})
+            self.selected_weights, self.selected_plan = {**weights, **copies}, components.training.plan
         if has_size := len(sizes) > 0 and components.training.cuts.phase == "fine_tuning":
             sizes.columns["answer_epoch"][-1] = self.record.selected_epoch or self.progress.epoch * ends
         if ends_size and not self.is_last_level and self.keeps_selected:  # also if the run ends: it may be resumed
             model = {"answer": self.selected_weights, "answer_plan": self.selected_plan.as_dict()}
             self.earlier_sizes += (model if has_size else {},)
 
+    def _shareable_weights(self, components: Components) -> dict[str, torch.Tensor]:
+        if components.training.pruner is not None or components.config.sparsity is not None:  # they change all weights
+            return {}
+        self.frozen_backup = self.frozen_backup or FrozenBackup(components.model, Path(components.config.run_dir))
+        return self.frozen_backup.shareable(components.model.state_dict())
+
+    def read_selected_weights(self, components: Components) -> None:
+        """Read the selected weights that :meth:`load_shared_state` has left in a checkpoint's files."""
+        if self.selected_weights is None:
+            return
+        saved, self.selected_weights = self.selected_weights, {}
+        frozen = self._shareable_weights(components)
+        for name, value in saved.items():
+            is_same = name in frozen and frozen[name].equal(value)
+            self.selected_weights[name] = frozen[name] if is_same else materialize(value)
+
     def checkpoint_state(self, components: Components) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (the state shared by all ranks, the state of this rank), including that of the components."""
+        if self.frozen_backup is not None and self.selected_weights is not None:
+            self.frozen_backup.restore_changed(self.selected_weights)
         shared, per_rank = split_training_state(components.training, replicated=components.exchange.replicated)
         shared |= {
             "place": dict(vars(self.progress)),

@@ -7,12 +7,14 @@ from typing import Any, Final
 from torch import Tensor
 
 from structlearn.hpc.files.checkpoints.state_tree import materialize
-from structlearn.hpc.methods.torch_state import load_optimizer_state, split_state_dict
+from structlearn.hpc.methods.torch_state import load_model_state, load_optimizer_state, split_state_dict
 from structlearn.training.core import TrainingCore
 
 SHARED_PARTS: Final = ("regularizers", "auto_strength")
 PRUNING_PARTS: Final = ("head", "plan", "pruner", "steps_per_epoch", "levels", "sparsity")
 """These are shared too, under the key ``pruning``."""
+LAZY_PARTS: Final = ("network/parameters", "answer")
+"""A resume reads these one tensor at a time."""
 
 
 def split_training_state(training: TrainingCore, *, replicated: bool) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -65,7 +67,7 @@ def load_training_state(training: TrainingCore, shared: Mapping[str, Any], per_r
     """Give a training with the saved structure the weights, the optimizer's state and the step hooks of one rank."""
     assert training.active_optimizer is not None
     weights, optimizer_state = saved_network(shared, per_rank)
-    training.model.load_state_dict(dict(weights))
+    load_model_state(training.model, weights)
     load_optimizer_state(training.active_optimizer, optimizer_state)
     # The key is absent if no hook has state, and a resumed run may have gained or lost clipping.
     for hook, state in zip(training.acting, per_rank.get("acting", []), strict=False):

@@ -56,7 +56,7 @@ from torch import Tensor, nn
 
 from structlearn.folding.batch_norm_merging import MergedBatchNorm
 from structlearn.folding.output_equivalence import ReferenceOutputs
-from structlearn.hpc.files.safetensors_state import read_safetensors, to_flat_state
+from structlearn.hpc.files.safetensors_state import read_safetensors, save_safetensors, to_flat_state
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.methods.pretrained.load_weights import (
     BATCH_NORMS_KEY,
@@ -247,8 +247,6 @@ def write_safetensors(network: ExportableModel, path: Path) -> str:
 
     The metadata also lets a run that starts from the file recover the merged BatchNorms.
     """
-    from safetensors.torch import save
-
     if not network.is_plain:
         raise RunError(
             "the layers that the run's methods have added cannot be folded into this network without changing its "
@@ -264,7 +262,7 @@ def write_safetensors(network: ExportableModel, path: Path) -> str:
         metadata["format"] = "pt"
     if network.merged:
         metadata[BATCH_NORMS_KEY] = encode_merged_norms(network.merged)
-    write_atomically(path, save(tensors, metadata))
+    save_safetensors(path, tensors, metadata)
     return ""
 
 

@@ -39,7 +39,6 @@ from torch import Tensor
 from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
 from structlearn.hpc.files.checkpoints.repeats import FROZEN_FILE, Repeats, find_repeats
 from structlearn.hpc.files.checkpoints.snapshot import Snapshot, copy_arrays, dtype_names, flatten_storable
-from structlearn.hpc.files.checkpoints.state_tree import materialize
 from structlearn.hpc.files.checkpoints.tensor_feed import TensorFeed
 from structlearn.hpc.files.checkpoints.tensorfile import FORMAT, READABLE_VERSIONS, VERSION, DamagedFileError
 from structlearn.hpc.files.writer_thread import WriterThread
@@ -225,11 +224,14 @@ class CheckpointManager:
             job.stop_waiting.set()
         self._writer.close()
 
-    def load(self, why_unusable: Callable[[LoadedCheckpoint], str] = lambda _: "") -> LoadedCheckpoint | None:
+    def load(
+        self, why_unusable: Callable[[LoadedCheckpoint], str] = lambda _: "", lazy: Collection[str] = ()
+    ) -> LoadedCheckpoint | None:
         """Load the newest checkpoint that is intact on every rank; None if none was ever committed.
 
         Args:
             why_unusable: returns why the run cannot resume from an intact checkpoint, or "" if it can.
+            lazy: paths of dicts in the states that are verified, but left on disk as a `LazyState`.
 
         Raises:
             RunError: there are checkpoints, but none is intact, or they belong to another run.
@@ -238,7 +240,7 @@ class CheckpointManager:
         names = self._comm.all_gather(sorted(path.parent.name for path in self._manifests()), "list checkpoints")[0]
         skipped: list[str] = []
         for name in reversed(names):
-            loaded, problem = self._try_load(self._folder / name)
+            loaded, problem = self._try_load(self._folder / name, lazy)
             problem = problem or (why_unusable(loaded) if loaded is not None else None)
             problems = [text for text in self._comm.all_gather(problem, "check a checkpoint") if text]
             if loaded is not None and not problems:
@@ -250,13 +252,13 @@ class CheckpointManager:
         self._quarantine_damaged("", names)
         return None
 
-    def read_shared(self, without: Collection[str] = ()) -> tuple[Any, tuple[str, ...]] | None:
+    def read_shared(self, lazy: Collection[str] = ()) -> tuple[Any, tuple[str, ...]] | None:
         """Read the shared state from the newest checkpoint in which it is intact; None if there is no checkpoint.
 
         For read-only tools: it needs no other rank, and changes nothing in the folder.
 
         Args:
-            without: keys of the state that are verified, but not loaded.
+            lazy: as in :meth:`load`.
 
         Returns:
             The state, and one message for each newer checkpoint that is damaged.
@@ -270,9 +272,7 @@ class CheckpointManager:
             try:
                 manifest = _read_manifest(folder / MANIFEST_FILE)
                 self._check_run_id(manifest, folder)
-                tensorfile.verify_file(folder / SHARED_FILE, manifest["files"][SHARED_FILE])
-                shared = tensorfile.open_state(folder / SHARED_FILE, manifest["files"][SHARED_FILE])
-                return {key: materialize(shared[key]) for key in shared if key not in without}, tuple(skipped)
+                return tensorfile.read_state(folder / SHARED_FILE, manifest["files"][SHARED_FILE], lazy), tuple(skipped)
             except DamagedFileError as error:
                 skipped.append(f"checkpoint {name} is passed over: {error}")
         if names:
@@ -381,7 +381,7 @@ class CheckpointManager:
         except OSError as error:  # an OSError would count as a failed write, and discard the new checkpoint
             raise RunError(f"{self._folder}: an old checkpoint cannot be removed ({error}); remove it") from error
 
-    def _try_load(self, folder: Path) -> tuple[LoadedCheckpoint | None, str | None]:
+    def _try_load(self, folder: Path, lazy: Collection[str]) -> tuple[LoadedCheckpoint | None, str | None]:
         """Return (checkpoint, None), or (None, the damage to this rank's part). Raises RunError for another run's."""
         try:
             manifest = _read_manifest(folder / MANIFEST_FILE)
@@ -391,9 +391,10 @@ class CheckpointManager:
             def read(rank: int) -> Mapping[str, Any]:
                 return tensorfile.open_state(folder / _rank_file(rank), files[_rank_file(rank)])
 
-            shared, own = tensorfile.read_state(folder / SHARED_FILE, files[SHARED_FILE]), None
+            shared, own = tensorfile.read_state(folder / SHARED_FILE, files[SHARED_FILE], lazy), None
             if before == self._comm.size:
-                own = tensorfile.read_state(folder / _rank_file(self._comm.rank), files[_rank_file(self._comm.rank)])
+                name = _rank_file(self._comm.rank)
+                own = tensorfile.read_state(folder / name, files[name], lazy)
             else:
                 for name in sorted(files.keys() - {SHARED_FILE})[self._comm.rank :: self._comm.size]:
                     tensorfile.verify_file(folder / name, files[name])

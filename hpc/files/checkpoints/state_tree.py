@@ -20,7 +20,7 @@ In paths, an integer key is `#0`. The characters `%`, `/`, `#` and NUL are `%25`
 stored bit for bit as int16, and bool and float8 as uint8. The manifest has the real `dtype`.
 """
 
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any, Final
 
@@ -136,9 +136,11 @@ class LazyState(Mapping[Any, Any]):
         return len(self._nodes)
 
 
-def materialize(state: Any) -> Any:
-    """Return a state in which each :class:`LazyState` has been read into a dict."""
-    return {key: materialize(value) for key, value in state.items()} if isinstance(state, Mapping) else state
+def materialize(state: Any, lazy: Collection[str] = (), path: str = "") -> Any:
+    """Return a state in which each :class:`LazyState` has been read into a dict, except at the paths `lazy`."""
+    if not isinstance(state, Mapping) or path.removesuffix("/") in lazy:
+        return state
+    return {key: materialize(value, lazy, f"{path}{key}/") for key, value in state.items()}
 
 
 def _build_sparse_tensor(layout: str, shape: list[int], coalesced: bool, parts: list[Any]) -> torch.Tensor:

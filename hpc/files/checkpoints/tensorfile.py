@@ -11,7 +11,7 @@ import json
 import math
 import os
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
@@ -23,7 +23,7 @@ import torch
 
 from structlearn.hpc.files.checkpoints.hdf5_headers import ARRAYS_OFFSET, build_frame
 from structlearn.hpc.files.checkpoints.snapshot import DTYPE_NAMES, STORAGE_DTYPES, Snapshot, view_state
-from structlearn.hpc.files.checkpoints.state_tree import LazyState, unflatten_state
+from structlearn.hpc.files.checkpoints.state_tree import LazyState, materialize, unflatten_state
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 
 FORMAT: Final = "structlearn checkpoint"
@@ -83,12 +83,20 @@ def resolve_links(files: dict[str, Any]) -> None:
                 tensor.update(files[tensor["file"]]["tensors"][tensor["path"]])
 
 
-def read_state(path: Path, entry: dict[str, Any]) -> Any:
+def read_state(path: Path, entry: dict[str, Any], lazy: Collection[str] = ()) -> Any:
     """Read the nested state in a file, and verify it against the file's manifest entry.
+
+    The dicts at the paths `lazy` are verified too, but stay on disk.
 
     Raises:
         DamagedFileError: says what is wrong.
     """
+    if lazy:
+        with _reporting_damage(path):
+            state = materialize(open_state(path, entry), lazy)
+            prefixes = tuple(f"{part}/" for part in lazy)
+            _verify_tensors(path, entry, [name for name in entry["tensors"] if name.startswith(prefixes)])
+        return state
     tensors, checksums = {}, {}
     with _reporting_damage(path), ThreadPoolExecutor(1) as pool:
         _verify_structure(path, entry)
@@ -116,12 +124,18 @@ def open_state(path: Path, entry: dict[str, Any]) -> LazyState:
 
 def verify_file(path: Path, entry: dict[str, Any]) -> None:
     """Raise DamagedFileError unless every byte of a file is as it was written. It needs neither memory nor torch."""
-    with _reporting_damage(path), path.open("rb") as file:
+    with _reporting_damage(path):
         _verify_structure(path, entry)
-        for name, stored in entry["tensors"].items():
-            if "file" not in stored:
-                checksum = _range_crc32(file.fileno(), stored["offset"], stored["offset"] + stored["bytes"])
-                _verify_checksum(path, name, stored, checksum)
+        _verify_tensors(path, entry, [name for name, stored in entry["tensors"].items() if "file" not in stored])
+
+
+def _verify_tensors(path: Path, entry: dict[str, Any], names: list[str]) -> None:
+    for name in names:
+        stored = entry["tensors"][name]
+        holder = path.with_name(stored.get("file", path.name))
+        with _reporting_damage(holder), holder.open("rb") as file:
+            checksum = _range_crc32(file.fileno(), stored["offset"], stored["offset"] + stored["bytes"])
+        _verify_checksum(path, name, stored, checksum)
 
 
 @contextmanager

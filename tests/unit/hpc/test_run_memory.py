@@ -12,6 +12,7 @@ from structlearn.hpc.engine import Engine
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.run import train_run
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.state import frozen_backup
 
 MODEL = {"name": "mlp", "widths": [256] * 6}
 FROZEN = MODEL | {"freeze": ["features.*"]}
@@ -31,6 +32,48 @@ def test_a_resumed_run_shares_its_frozen_weights_with_its_earlier_checkpoints(tm
     assert older.samefile(newer)
     assert newer.with_name("shared.h5").stat().st_size < newer.stat().st_size / 8
     torch.testing.assert_close(load_finished_run(tmp_path).model.features.state_dict(), before, rtol=0, atol=0)
+
+
+@pytest.mark.cpu
+@pytest.mark.parametrize("resumes", [False, True])
+def test_the_best_model_shares_frozen_weights_and_survives_their_change(resumes, tmp_path, monkeypatch):
+    monkeypatch.setattr(frozen_backup, "MIN_BYTES", 0)
+    train_epoch, best = Engine._train_epoch, {}
+
+    def spoil_and_train(engine):
+        if engine.state.progress.epoch == 1:
+            best.update({name: value.clone() for name, value in engine.state.selected_weights.items()})
+            name, weight = next(engine.components.model.named_parameters())
+            assert engine.state.selected_weights[name].data_ptr() == weight.data_ptr()
+            weight.zero_()
+            monkeypatch.setattr("structlearn.hpc.task.score.Score.beats", lambda *_: False)
+        return train_epoch(engine)
+
+    monkeypatch.setattr(Engine, "_train_epoch", spoil_and_train)
+    for steps in (2, 4) if resumes else (4,):
+        train_steps(tmp_path, steps, model=FROZEN)
+    torch.testing.assert_close(dict(load_finished_run(tmp_path).model.state_dict()), best, rtol=0, atol=0)
+
+
+@pytest.mark.gpu
+def test_auto_trains_cuts_and_resumes_alike_with_its_last_good_state_on_the_host(tmp_path, monkeypatch):
+    monkeypatch.setattr("structlearn.schedule_free.auto_rate.SNAPSHOT_EVERY", 2)
+    end_epoch, found = Engine._end_epoch, {}
+
+    def recover_and_end(engine):
+        average = engine.components.training.average
+        average.recover()
+        assert {value.device.type for value in average.values.values()} == {place}
+        found[place] = {name: value.cpu() for name, value in engine.components.model.state_dict().items()}
+        end_epoch(engine)
+
+    monkeypatch.setattr(Engine, "_end_epoch", recover_and_end)
+    values = {"model": {"name": "mlp", "widths": [32]}, "pruning": {"name": "budget", "flops": 0.5}}
+    for place, entries in (("cuda", 1 << 30), ("cpu", 0)):
+        monkeypatch.setattr("structlearn.schedule_free.last_good_state.MIN_OFFLOADED", entries)
+        for steps in (16, 32):
+            train_steps(tmp_path / place, steps, evaluation={"every_steps": 16}, **values)
+    torch.testing.assert_close(found["cpu"], found["cuda"], rtol=0, atol=0)
 
 
 @pytest.mark.gpu

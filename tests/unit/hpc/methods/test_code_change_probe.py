@@ -198,3 +198,14 @@ def test_comments_do_not_count(old, new, same, edit):
     before = custom_source_checksums([own("net:build")])
     edit(old, new)
     assert (custom_source_checksums([own("net:build")]) == before) == same
+
+
+def test_a_large_model_is_probed_with_shared_matrices(monkeypatch):
+    def probe(activation):
+        return probe_model(OWN, nn.Sequential(nn.Linear(8, 8), activation, nn.Linear(8, 8)), torch.zeros(2, 8))
+
+    released = probe(nn.ReLU())
+    monkeypatch.setattr("structlearn.hpc.methods.code_change_probe._MAX_DISTINCT_WEIGHTS", 0)
+    assert probe(nn.ReLU()).equal(probe(nn.ReLU()))
+    assert probes_differ(probe(nn.ReLU()), probe(nn.Tanh()))
+    assert not probes_differ(released, probe(nn.ReLU()))

@@ -353,7 +353,7 @@ def test_a_disk_that_is_full(run_of, tmp_path, monkeypatch) -> None:
     def full(*_: object, **__: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("structlearn.hpc.trained.export_formats.write_atomically", full)
+    monkeypatch.setattr("safetensors.torch.save_file", full)
     with pytest.raises(RunError, match=r"cannot be written \(No space left on device\)"):
         export_run(run_of("mlp"), "safetensors", tmp_path / "x")
 
