@@ -43,7 +43,7 @@ def sides(folder: Path, everything: dict[str, Any]) -> tuple[dict[str, Callable[
 
     def write_ours() -> float:
         start = time.perf_counter()
-        ours.save(next(steps), 0, everything, {})
+        ours.save(next(steps), 0, everything, {}, repeats=ours.find_repeats(everything, {}))
         return time.perf_counter() - start
 
     def write_torch() -> float:

@@ -22,8 +22,10 @@ import torch
 from benchmarks.measure import publish_table
 
 MODULE, WIDTH, TIME_LIMIT_S = "benchmarks.training.data_memory", 1000, 1800
+NARROW_WIDTH = 100
 CASES = {
     "npy": (f"{MODULE}:arrays", "x.npy"),
+    "narrow": (f"{MODULE}:narrow_rows", "x.npy"),
     "hdf5": (f"{MODULE}:arrays", "x.h5"),
     "dataset": (f"{MODULE}:Windows", "train.bin"),
     "tokens": ("tokens", "train.bin"),
@@ -34,6 +36,12 @@ CASES = {
 def arrays(root: str) -> tuple[Any, Any]:
     """Return rows that are in a file, and their classes."""
     rows = np.load(root, mmap_mode="r") if root.endswith(".npy") else h5py.File(root)["x"]
+    return rows, np.arange(len(rows)) % 10
+
+
+def narrow_rows(root: str) -> tuple[Any, Any]:
+    """Return the same file as rows of 400 bytes, and their classes."""
+    rows = np.load(root, mmap_mode="r").reshape(-1, NARROW_WIDTH)
     return rows, np.arange(len(rows)) % 10
 
 
@@ -53,7 +61,8 @@ class Windows:
 
 def model(input_shape: tuple[int, ...], outputs: int) -> torch.nn.Module:
     """Return a single layer, for rows or for tokens."""
-    layer = torch.nn.Linear(WIDTH, outputs) if input_shape[0] == WIDTH else torch.nn.Embedding(outputs, outputs)
+    width = input_shape[0]
+    layer = torch.nn.Linear(width, outputs) if width in {WIDTH, NARROW_WIDTH} else torch.nn.Embedding(outputs, outputs)
     return torch.nn.Sequential(layer)
 
 

@@ -1,6 +1,6 @@
 """The peak memory of each phase of a run, in bytes a parameter, beside a plain loop with the same optimizer.
 
-    python -m benchmarks.training.memory [--models gpt2 resnet50] [--cases adamw auto] [--places host cuda]
+    python -m benchmarks.training.memory [--models gpt2 resnet50] [--cases adamw budget] [--places host cuda]
 
 On the host it is the resident memory of a process on the CPU, above that after its imports (Linux only). On `cuda` it
 is the bytes of the live tensors, on a GPU or else on the simulated device of the tests. Batches have two samples of 8
@@ -8,7 +8,8 @@ tokens or 32 x 32 pixels, so that copies of the state are not hidden by activati
 
 A run takes two steps, each with an evaluation and a checkpoint. New processes then export it, and resume it on two
 ranks. `budget` is `auto` with half the FLOPs. `frozen` is AdamW on the biases and norms only. `small` is a GPT-2 of
-10 M parameters, for a quick look.
+10 M parameters, for a quick look. `local_sgd` and `gossip` train with AdamW on two ranks, exchange after every step
+with their default compression, and resume on one rank. The figures are those of rank 0.
 """
 
 import argparse
@@ -16,7 +17,6 @@ import json
 import os
 import re
 import runpy
-import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -50,6 +50,7 @@ PHASES = {
     "checkpoint": "_save_checkpoint",
 }
 COLUMNS = ("plain loop", "start", *PHASES, "resume", "export", "files")
+EXCHANGES = ("local_sgd", "gossip")
 STEPS = 2
 LIMIT_S = 1800
 
@@ -110,8 +111,7 @@ class Peaks:
 
 def plain_loop(kind: str, case: str, device: str) -> None:
     model = build_model(kind, case).to(device)
-    uses_auto = case in {"auto", "budget"}
-    optimizer = structlearn.optimizer(model) if uses_auto else torch.optim.AdamW(model.parameters(), fused=True)
+    optimizer = structlearn.optimizer(model) if case == "budget" else torch.optim.AdamW(model.parameters(), fused=True)
     inputs, targets = (tensor[:2].to(device) for tensor in load_data(kind)["train"])
     for _ in range(STEPS):
         logits = model(inputs).logits.mT if kind in GPTS else model(inputs)
@@ -126,8 +126,8 @@ def train(kind: str, case: str, device: str, folder: str, steps: int) -> None:
         "steps": steps,
         "model": {"name": f"{MODULE}:build_model", "kind": kind, "case": case},
         "data": {"name": f"{MODULE}:load_data", "kind": kind, "batch_size": 2},
-        "optimizer": {"name": "auto" if case in {"auto", "budget"} else "adamw"},
-        "exchange": {"name": "sync"},
+        "optimizer": {"name": "auto" if case == "budget" else "adamw"},
+        "exchange": {"name": case if case in EXCHANGES else "sync"},
         "evaluation": {"every_steps": 1},
         "checkpoint": {"every_epochs": 1},
         "compute": {"device": device, "share_devices": True},
@@ -167,12 +167,15 @@ def measure_row(kind: str, case: str, place: str) -> str:
     found: dict[str, int] = {}
     with tempfile.TemporaryDirectory() as folder:
         program = ["-m", MODULE, "--stage", kind, case, place, folder]
-        for stage in ("plain loop", "train", "export") if place == "host" else ("plain loop", "train"):
-            output = subprocess.check_output([sys.executable, *program, stage], timeout=LIMIT_S)
-            found |= json.loads(output.splitlines()[-1])
+        ranks = {"plain loop": 1, "train": 1, "export": 1, "resume": 2}
+        if case in EXCHANGES:
+            ranks |= {"train": 2, "resume": 1}
+        if case in EXCHANGES or place != "host":
+            del ranks["export"]
+        for stage, count in ranks.items():
+            found |= run_on_ranks(count, [*program, stage], limit_s=LIMIT_S)
         files = {path.stat().st_ino: path.stat().st_size for path in Path(folder).glob("checkpoints/step-*/*")}
         found["files"] = sum(files.values()) // STEPS
-        found |= run_on_ranks(2, [*program, "resume"], limit_s=LIMIT_S)
     if case != "budget":
         del found["cut"]
     with torch.device("meta"):
@@ -186,7 +189,7 @@ def measure_row(kind: str, case: str, place: str) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--models", nargs="+", choices=[*GPTS, "resnet50"], default=["gpt2", "resnet50"])
-    for name, choices in {"cases": ["adamw", "auto", "budget", "frozen"], "places": ["host", "cuda"]}.items():
+    for name, choices in {"cases": ["adamw", "budget", "frozen", *EXCHANGES], "places": ["host", "cuda"]}.items():
         parser.add_argument(f"--{name}", nargs="+", choices=choices, default=choices)
     parser.add_argument("--stage", nargs=5, help=argparse.SUPPRESS)
     options = parser.parse_args()
