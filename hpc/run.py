@@ -24,6 +24,7 @@ from structlearn.hpc.config.frozen_config import check_can_resume, check_same_ex
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.config.identity import added_key_defaults, compute_run_id
 from structlearn.hpc.config.loading import config_to_dict, config_to_yaml
+from structlearn.hpc.config.rehearsal_log import is_rehearsal
 from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
@@ -48,6 +49,7 @@ from structlearn.hpc.methods.run_model import build_run_model
 from structlearn.hpc.recovery.abort import abort_all_ranks
 from structlearn.hpc.recovery.fault_tolerance import FaultTolerantRun
 from structlearn.hpc.recovery.resume import reason_not_resumable, restore_checkpoint
+from structlearn.hpc.rehearsal import RehearsalEngine
 from structlearn.hpc.reporting.final_table import print_final_report, print_final_tables
 from structlearn.hpc.reporting.learning_failure import detect_learning_failure
 from structlearn.hpc.reporting.loggers import RunLoggers
@@ -130,7 +132,7 @@ def _start_engine(
             print_line(f"structlearn: {text}", OutputLog.unless_captured(Path(config.run_dir)))
 
     components = build_components(config, comm, stop, notify)
-    engine = Engine(components)
+    engine = RehearsalEngine(components) if is_rehearsal(Path(config.run_dir)) else Engine(components)
     loaded = components.checkpoints.load(partial(reason_not_resumable, config), LAZY_PARTS)
     changed: list[ConfigChange] = []
     if loaded is not None:
@@ -201,6 +203,7 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
     comm = select_backend(config, comm, device, partial(abort_all_ranks, config=config, comm=comm, holding=True))
     dataset, pretrained = _load_data_and_weights(config, comm, notify)
     fingerprint, split_sizes = dataset.fingerprint(), describe_split(dataset)
+    split_counts = {str(name): len(part) for name, part in dataset.parts().items() if not part.is_stream}
     dataset = data.limit_evaluation_samples(dataset, config.data, config.evaluation.samples, config.seed)
     for note in dataset.notes:
         notify(note)
@@ -233,6 +236,7 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
         fingerprint=fingerprint,
         example_batch=dataset.example_batch,
         split_sizes=split_sizes,
+        split_counts=split_counts,
         sources=comm.all_gather(custom_source_checksums([config]), "hear which code rank 0 has")[0],
         stop=stop,
         rung=requested_rung(),

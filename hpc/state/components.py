@@ -76,6 +76,8 @@ class Components:
     """Seconds that this attempt has taken for that choice. They count as training time."""
     split_sizes: str = ""
     """A message for the user on how many samples each split has."""
+    split_counts: dict[str, int] = field(default_factory=dict)
+    """These numbers by split, before ``evaluation.samples`` limits them. A training stream has none."""
 
     @property
     def given_config(self) -> Config:

@@ -1,19 +1,25 @@
 """Arguments of the commands for sweeps and clusters: ``submit``, ``status``, ``retry``, ``doctor`` and others."""
 
 import contextlib
+import shutil
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, get_args
 
 import typer
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.cli.shared_options import Cluster, JsonFlag, override_args
+from structlearn.jobs.cli.shared_options import Cluster, JsonFlag, UsageError, override_args
 
 
 def submit(
     context: typer.Context,
     sweep: Annotated[Path, typer.Argument(help="The sweep's YAML file: a configuration and the keys to vary.")],
-    cluster: Annotated[Cluster, typer.Option(help="Where the runs train.")],
+    cluster: Annotated[
+        Cluster | None, typer.Option(help="Where the runs train. Required, except with --rehearse.")
+    ] = None,
+    rehearse: Annotated[
+        bool, typer.Option("--rehearse", help="Only try each kind of run briefly, and estimate the sweep's cost.")
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be submitted, and exit.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -24,10 +30,18 @@ def submit(
     from structlearn.jobs.commands.submit import submit_sweep
     from structlearn.jobs.sweep.script_runs import has_command
 
+    if cluster is None:
+        if not rehearse:
+            raise UsageError(f"Missing option '--cluster'. Choose from: {', '.join(get_args(Cluster))}", context)
+        cluster = "slurm" if shutil.which("sbatch") else "local"
     is_script = False
     with contextlib.suppress(ConfigError):  # reported below
         is_script = has_command(sweep, context.args)
     overrides = context.args if is_script else override_args(context, context.args)  # a script may have --clusters
+    if rehearse:
+        from structlearn.jobs.commands.rehearse import rehearse_sweep
+
+        raise typer.Exit(rehearse_sweep(sweep, overrides, cluster, dry_run=dry_run, as_json=as_json))
     raise typer.Exit(submit_sweep(sweep, overrides, cluster, dry_run=dry_run, as_json=as_json))
 
 

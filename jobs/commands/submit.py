@@ -51,11 +51,8 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
     """
     source = load_sweep_source(path, overrides)
     search, expanded = _check_search(source, cluster) or (None, expand_sweep(source))
+    expanded = prepare_for_cluster(expanded, cluster)
     folder = SweepFolder(expanded.folder)
-    if cluster == "slurm":
-        check_log_folder(folder.path)
-        runs = tuple(run.with_resources(pin_clusters(run.resources)) for run in expanded.runs)
-        expanded = replace(expanded, runs=runs)
     if not as_json:  # first: a preset may be the reason for an error that follows
         for preset in _site_presets(expanded):
             _print_line(f"site preset: {preset}")
@@ -97,6 +94,14 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
     summary = _submission_summary(folder, expanded, missing, states, cluster, search)
     _print_summary(summary | {"jobs": jobs}, as_json=as_json)
     return 1 if unfinished else 0
+
+
+def prepare_for_cluster(expanded: ExpandedSweep, cluster: ClusterName) -> ExpandedSweep:
+    """Check that SLURM can log into the sweep's folder, and name the clusters that the environment selects."""
+    if cluster != "slurm":
+        return expanded
+    check_log_folder(expanded.folder)
+    return replace(expanded, runs=tuple(run.with_resources(pin_clusters(run.resources)) for run in expanded.runs))
 
 
 def _print_warnings(expanded: ExpandedSweep) -> None:

@@ -145,7 +145,7 @@ def run_test_job(resources: Resources, limit_s: float) -> list[Finding]:
         folder = Path(tempfile.mkdtemp(prefix=".structlearn-doctor-", dir=Path.cwd()))
     except OSError as error:
         return [Finding("test job", "fail", f"cannot create a folder here ({error.strerror})", "use a writable folder")]
-    with _signals_as_interrupts():
+    with signals_as_interrupts():
         job, keep = "", False
         try:
             try:
@@ -244,7 +244,7 @@ def _clean_up(job: str, folder: Path, *, keep: bool) -> None:
 
 
 @contextlib.contextmanager
-def _signals_as_interrupts() -> Iterator[None]:
+def signals_as_interrupts() -> Iterator[None]:
     """Turn signals that would end this process into KeyboardInterrupt, so that it can clean up."""
 
     def interrupt(number: int, _frame: object) -> None:

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.halving_rung import paused_epoch
+from structlearn.hpc.config.rehearsal_log import RESUME_EPOCH, is_rehearsal
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.jobs.sweep.halving_state import HalvingState, resources_key
@@ -66,6 +67,10 @@ class RunQueue:
         folder, assigned = SweepFolder(self.run_dirs[0].parent), deque(self.run_dirs)
         last: Assignment | None = None
         while last := self._next_assignment(folder, assigned, last, stopping):
+            if is_rehearsal(last[0]):  # it resumes in the same job, so as not to queue twice
+                yield last[0], RESUME_EPOCH
+                if read_status(last[0]).get("state") != "stopped":
+                    continue
             yield last
             if last[1] and paused_epoch(read_status(last[0])):  # the rule may have changed meanwhile
                 assigned.appendleft(last[0])

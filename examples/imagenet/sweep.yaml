@@ -1,0 +1,36 @@
+# ResNet-50 on ImageNet: five methods under three exchanges, with three seeds each. See docs/guides/imagenet.md.
+# Change data.root and resources.partition, then:
+#   structlearn submit sweep.yaml --rehearse
+#   structlearn submit sweep.yaml --cluster slurm
+run_dir: runs/imagenet
+epochs: 90
+data:
+  name: imagenet
+  root: /data/imagenet.h5   # from structlearn data pack
+  stage: $TMPDIR            # each node copies the file to its own disk
+  batch_size: 128           # of one rank, so 1,024 images a step
+model: {name: resnet50}
+optimizer: {name: sgd, lr: 0.4, momentum: 0.9, weight_decay: 1.0e-4, decay: weights}   # 0.1 for each 256 images
+schedule: {name: cosine, warmup_fraction: 0.05, interval: step}
+compute: {device: cuda, precision: bfloat16, channels_last: true}
+resources:
+  partition: gpu
+  nodes: 2
+  ranks: 8
+  gpus_per_rank: 1
+  cpus_per_rank: 8
+  mem_gb: 64
+  timeout_min: 240          # a longer run resumes in a new job
+sweep:
+  seeds: 3
+  grid:
+    exchange:
+      - {name: sync}
+      - {name: local_sgd, tau: 8}
+      - {name: gossip, rho: 0.125}
+  zip:                      # one column for each method; null keeps the value above
+    #              SGD   Alrao             ScaLP                                SHADE                              auto with budget
+    optimizer:    [null, {name: alrao},    {name: auto},                        null,                              {name: auto}]
+    schedule:     [null, {name: constant}, {name: constant},                    null,                              {name: constant}]
+    pruning:      [null, null,             {name: scalp, target: {flops: 0.5}}, null,                              {name: budget, flops: 0.5}]
+    regularizers: [null, null,             null,                                [{name: shade, strength: auto}],   null]

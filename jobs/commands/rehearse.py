@@ -1,0 +1,151 @@
+"""``structlearn submit --rehearse``: submit short runs as a sweep in a scratch folder, wait for them, and report."""
+
+import contextlib
+import json
+import secrets
+import shutil
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from structlearn.hpc.run_folder import LOGS_DIR, OUTPUT_LOG, REHEARSAL_LOG
+from structlearn.hpc.runtime.console import format_bytes, print_line, print_notice
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.clusters.backends import ClusterName
+from structlearn.jobs.clusters.run_watcher import SweepWatcher
+from structlearn.jobs.commands.cancel import cancel_sweep
+from structlearn.jobs.commands.submit import prepare_for_cluster, submit_runs
+from structlearn.jobs.commands.trained_run import format_table
+from structlearn.jobs.doctor.slurm_test_job import POLL_S, signals_as_interrupts
+from structlearn.jobs.rehearsal.estimate import estimate_kind
+from structlearn.jobs.rehearsal.short_runs import STEPS, Kind, group_into_kinds
+from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.run_states import RunStatus, count_states, find_job_log
+from structlearn.jobs.sweep.script_runs import has_command
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.training_runs import SweepRun
+
+_TOTALS: Final = ("hours", "gpu_hours", "core_hours", "disk_bytes")
+
+
+def rehearse_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, dry_run: bool, as_json: bool) -> int:
+    """Rehearse each kind of run. Return 1 if any has failed; the scratch folder is then kept.
+
+    Raises:
+        ConfigError: the sweep file is invalid, or runs a script.
+        RunError: the cluster rejects the jobs.
+    """
+    if has_command(path, overrides):
+        raise ConfigError("--rehearse: a script cannot be shortened; try one of its runs with --cluster debug")
+    sweep = prepare_for_cluster(load_sweep(path, overrides), cluster)
+    # Beside the sweep's folder: on its file system, which the nodes reach, but not among its records.
+    folder = SweepFolder(sweep.folder.resolve().parent / f".structlearn-rehearsal-{secrets.token_hex(4)}")
+    kinds = group_into_kinds([run for run in sweep.runs if isinstance(run, SweepRun)], folder.path)
+    rows: list[dict[str, Any]] = [{"label": kind.short_run.label, "runs": len(kind.runs)} for kind in kinds]
+    report = {"folder": str(sweep.folder), "cluster": cluster, "runs": len(sweep.runs), "kinds": rows}
+    print_notice(f"{len(sweep.runs)} run(s) of {len(kinds)} kind(s); a rehearsal trains each kind for {STEPS} steps")
+    if dry_run:
+        print_line(json.dumps(report) if as_json else "\n".join(row["label"] for row in rows), sys.stdout)
+        return 0
+    with contextlib.redirect_stdout(sys.stderr):  # with --cluster debug the runs print, too
+        states = _train(folder, kinds, cluster)
+    for row, kind, state in zip(rows, kinds, states, strict=True):
+        row.update(_failure(folder, state) or estimate_kind(kind, has_time_limit=cluster == "slurm"))
+    totals = {key: sum(row[key] for row in rows) for key in _TOTALS if all(key in row for row in rows)}
+    failed = sum("error" in row for row in rows)
+    if not failed:
+        shutil.rmtree(folder.path, ignore_errors=True)
+    report |= {"failed": failed, **totals, "free_bytes": shutil.disk_usage(folder.path.parent).free}
+    print_line(json.dumps(report) if as_json else format_report(report), sys.stdout)
+    return 1 if failed else 0
+
+
+def _train(folder: SweepFolder, kinds: Sequence[Kind], cluster: ClusterName) -> list[RunStatus]:
+    """Submit the short runs, and return their final states. An interrupt or an error leaves no jobs or files."""
+    runs = [kind.short_run for kind in kinds]
+    with signals_as_interrupts():
+        try:
+            with folder.locked():
+                folder.add_runs(runs)
+                for run in runs:
+                    run.freeze()
+                    (folder.run_dir(run.id) / REHEARSAL_LOG).touch()
+                submit_runs(folder, [(run.id, run.resources) for run in runs], cluster)
+            print_notice(f"waiting for the jobs of {cluster} in {folder.path} (Ctrl-C cancels them)")
+            return _wait(folder)
+        except BaseException:
+            if folder.submissions() and cluster != "debug":
+                cancel_sweep(folder.path, [])
+                _wait(folder)  # or their last checkpoints would bring the folder back
+            shutil.rmtree(folder.path, ignore_errors=True)
+            raise
+
+
+def _wait(folder: SweepFolder) -> list[RunStatus]:
+    watcher, shown = SweepWatcher(folder), ""
+    while True:
+        snapshot = watcher.poll()
+        if snapshot.ended:
+            return snapshot.states
+        counts = count_states(snapshot.states)
+        text = f"{counts.get('done', 0) + counts.get('failed', 0)} of {len(snapshot.states)} have ended"
+        reasons = set(watcher.pending_reasons(snapshot).values()) - {"None"}
+        if reasons and "running" not in counts:
+            text += f"; pending: {', '.join(sorted(reasons))}"
+        if text != shown:
+            print_notice(text)
+            shown = text
+        time.sleep(POLL_S)
+
+
+def _failure(folder: SweepFolder, state: RunStatus) -> dict[str, str]:
+    """Return why a short run has failed, and its log; empty if it has not. A crash counts even if a restart worked."""
+    run_dir = folder.run_dir(state.id)
+    crashes = [attempt.reason for attempt in read_attempts(run_dir) if attempt.how == "failed"]
+    if crashes:
+        error = crashes[0]
+    elif state.kind != "done":
+        error = f"its job ended before it was done: {state.error or state.kind}"
+    elif state.failed == "diverged":
+        error = f"it diverged within {STEPS} steps"
+    else:
+        return {}
+    log = run_dir / LOGS_DIR / OUTPUT_LOG
+    return {"error": error, "log": str(log if log.exists() else find_job_log(folder, state.job) or folder.logs)}
+
+
+def format_report(report: Mapping[str, Any]) -> str:
+    """Return the result of ``--json`` as text: a table of the kinds, their failures, and the totals."""
+    table = [["kind", "runs", "ms/step", "data wait", "RAM/rank", "GPU memory", "hours/run", "disk/run"]]
+    lines = []
+    for row in report["kinds"]:
+        cells = ["-"] * 6
+        if "error" in row:
+            lines.append(f"FAILED {row['label']}: {row['error']}\n  see {row['log']}")
+        elif "step_s" in row:
+            cells = [
+                f"{1000 * row['step_s']:,.1f}",
+                f"{row['data_share']:.0%}",
+                format_bytes(row["host_bytes"]),
+                format_bytes(row["device_bytes"]) if row["device_bytes"] else "-",
+                _format_hours(row["hours"] / row["runs"]) if "hours" in row else "-",
+                format_bytes(row["disk_bytes"] // row["runs"]),
+            ]
+        table.append([row["label"], str(row["runs"]), *cells])
+    if "hours" in report:
+        unit, hours = ("GPU", report["gpu_hours"]) if report["gpu_hours"] else ("core", report["core_hours"])
+        lines.append(
+            f"expected time: {_format_hours(report['hours'])} hours of jobs ({_format_hours(hours)} {unit} hours), "
+            f"if every run trains to its end"
+        )
+    if "disk_bytes" in report:
+        needed, free = format_bytes(report["disk_bytes"]), format_bytes(report["free_bytes"])
+        lines.append(f"expected disk space: {needed} in {report['folder']}, where {free} are free")
+    return "\n".join([format_table(table, left=1), "", *lines])
+
+
+def _format_hours(hours: float) -> str:
+    return f"{hours:,.0f}" if hours >= 10 else f"{hours:.2g}"

@@ -1,0 +1,82 @@
+"""Scale the costs of a short run to the runs that it stands for."""
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from structlearn.hpc.config.rehearsal_log import LaunchCosts, read_launch_costs
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, complete_checkpoints
+from structlearn.jobs.rehearsal.short_runs import STEPS, Kind
+from structlearn.jobs.sweep.attempts import read_attempts
+
+
+def estimate_kind(kind: Kind, *, has_time_limit: bool) -> dict[str, Any]:
+    """Return what a finished short run has measured, and the hours and bytes of all runs of its kind together."""
+    run_dir, resources = Path(kind.short_run.config.run_dir), kind.runs[0].resources
+    launches = read_launch_costs(run_dir)
+    step_s = [seconds for launch in launches for seconds in launch.step_s]
+    if not step_s:  # a callback has ended it
+        return {}
+    found: dict[str, Any] = {
+        "step_s": fmean(step_s),
+        "data_share": sum(launch.data_s for launch in launches) / sum(step_s),
+        "host_bytes": max(launch.host_bytes for launch in launches),
+        "device_bytes": max(launch.device_bytes for launch in launches),
+        "disk_bytes": len(kind.runs) * _run_bytes(run_dir, kind.short_run.config.checkpoint.keep),
+    }
+    if not launches[0].steps_per_pass and not all(run.config.steps for run in kind.runs):
+        return found
+    launch_s = [attempt.ended - attempt.began for attempt in read_attempts(run_dir) if attempt.job]
+    start_s = max(0.0, launch_s[0] - launches[0].loop_s)
+    hours = 0.0
+    for run in kind.runs:
+        seconds = training_seconds(run.config, launches)
+        jobs = math.ceil(seconds / (60 * resources.timeout_min - resources.signal_s)) if has_time_limit else 1
+        hours += (seconds + jobs * start_s) / 3600
+    return found | {
+        "hours": hours,
+        "gpu_hours": hours * resources.ranks * resources.gpus_per_rank,
+        "core_hours": hours * resources.ranks * resources.cpus_per_rank,
+    }
+
+
+def training_seconds(config: Config, launches: Sequence[LaunchCosts]) -> float:
+    """Return the time of a whole run without its starts.
+
+    The short run prunes for the same share of its steps, so its mean step is that of the whole run.
+    """
+    last = launches[-1]
+    step_s = [seconds for launch in launches for seconds in launch.step_s]
+    cut_s = [seconds for launch in launches for seconds in launch.cut_s]
+    steps = config.levels * (config.steps or config.epochs * (last.steps_per_pass or 0))
+    seconds = steps * fmean(step_s)
+    seconds += config.total_epochs * min(seconds for launch in launches for seconds in launch.epoch_end_s)
+
+    evaluations = config.levels * math.ceil(config.epochs / config.evaluation.every_epochs) + last.final_evaluations
+    samples = sum(min(count, config.evaluation.samples or count) for count in last.split_counts.values())
+    evaluation_s = samples * last.sample_s
+    if cut_s:
+        evaluation_s *= fmean(step_s) / step_s[-1]  # only the pruned model was evaluated
+        seconds += fmean(cut_s) * min(config.levels * last.max_cuts, len(cut_s) * steps / config.levels / STEPS)
+    seconds += evaluations * evaluation_s
+
+    schedule = config.checkpoint
+    checkpoints = 2  # the other timed ones cost at most 1 %
+    if not schedule.is_timed:
+        checkpoints = math.ceil(config.total_epochs / (schedule.every_epochs or 1))
+    if schedule.every_steps:
+        checkpoints += steps // schedule.every_steps
+    return seconds + checkpoints * fmean(seconds for launch in launches for seconds in launch.checkpoint_s)
+
+
+def _run_bytes(run_dir: Path, keep: int) -> int:
+    """Return the size of a run's folder with `keep` checkpoints."""
+    checkpoint = max(map(_folder_bytes, complete_checkpoints(run_dir)))
+    return _folder_bytes(run_dir) - _folder_bytes(run_dir / CHECKPOINTS_DIR) + keep * checkpoint
+
+
+def _folder_bytes(folder: Path) -> int:
+    return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
