@@ -44,7 +44,7 @@ def rehearse_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *
     # Beside the sweep's folder: on its file system, which the nodes reach, but not among its records.
     folder = SweepFolder(sweep.folder.resolve().parent / f".structlearn-rehearsal-{secrets.token_hex(4)}")
     kinds = group_into_kinds([run for run in sweep.runs if isinstance(run, SweepRun)], folder.path)
-    rows: list[dict[str, Any]] = [{"label": kind.short_run.label, "runs": len(kind.runs)} for kind in kinds]
+    rows: list[dict[str, Any]] = [{"label": kind.label, "runs": len(kind.runs)} for kind in kinds]
     report = {"folder": str(sweep.folder), "cluster": cluster, "runs": len(sweep.runs), "kinds": rows}
     print_notice(f"{len(sweep.runs)} run(s) of {len(kinds)} kind(s); a rehearsal trains each kind for {STEPS} steps")
     if dry_run:

@@ -43,6 +43,13 @@ class Kind(NamedTuple):
     short_run: SweepRun
     runs: list[SweepRun]
 
+    @property
+    def label(self) -> str:
+        """The values that its runs have in common, of the keys that vary in the sweep."""
+        shared = set.intersection(*(set(run.label.split()) for run in self.runs))
+        words = [word for word in self.short_run.label.split() if word in shared and not word.startswith("seed=")]
+        return " ".join(words) or "as in the file"
+
 
 def group_into_kinds(runs: Sequence[SweepRun], scratch: Path) -> list[Kind]:
     """Return the kinds, whose short runs have their folders in `scratch`. Nothing is written."""
@@ -54,8 +61,7 @@ def group_into_kinds(runs: Sequence[SweepRun], scratch: Path) -> list[Kind]:
             values["run_dir"] = str(scratch / name)
             limit = TIME_LIMIT_MIN + math.ceil(run.resources.signal_s / 60)
             resources = replace(run.resources, timeout_min=min(run.resources.timeout_min, limit))
-            label = " ".join(word for word in run.label.split() if not word.startswith("seed=")) or "all runs"
-            kinds[name] = Kind(SweepRun(name, label, resolve_config(values), resources, values), [])
+            kinds[name] = Kind(SweepRun(name, run.label, resolve_config(values), resources, values), [])
         kinds[name].runs.append(run)
     return list(kinds.values())
 

@@ -1,0 +1,152 @@
+"""``submit --rehearse``: which short runs stand for a sweep, what they go through, and what is made of their costs."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.config.rehearsal_log import LaunchCosts, read_launch_costs
+from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.jobs.commands import rehearse
+from structlearn.jobs.rehearsal.estimate import training_seconds
+from structlearn.jobs.rehearsal.short_runs import group_into_kinds
+from structlearn.jobs.sweep.attempts import read_attempts
+from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+EXAMPLE = Path(__file__).parents[4] / "examples" / "imagenet" / "sweep.yaml"
+BUDGET = {"name": "budget", "flops": 0.5}
+CANNOT_RESUME = """
+class Hook:
+    def on_train_start(self, context):
+        if context.step:
+            raise ValueError("cannot resume")
+"""
+LAUNCH = LaunchCosts(
+    steps_per_pass=1000, split_counts={"valid": 100, "test": 400}, step_s=[1.0] * 20, sample_s=0.1, epoch_end_s=[3.0],
+    checkpoint_s=[7.0],
+)  # fmt: skip
+
+
+@pytest.fixture
+def sweep(tmp_path):
+    def write(**values):
+        path = tmp_path / "sweep.yaml"
+        path.write_text(yaml_io.dump_yaml({"run_dir": str(tmp_path / "runs" / "sweep"), **values}))
+        return path
+
+    return write
+
+
+@pytest.fixture
+def rehearsed(sweep, capsys):
+    """(exit code, report)."""
+
+    def run(*, cluster="debug", dry_run=False, **values):
+        code = rehearse.rehearse_sweep(sweep(**values), [], cluster, dry_run=dry_run, as_json=True)
+        return code, json.loads(capsys.readouterr().out)
+
+    return run
+
+
+def test_a_rehearsal_estimates_all_runs_and_leaves_nothing(rehearsed, tmp_path):
+    code, report = rehearsed(sweep={"seeds": 3}, resources={"cpus_per_rank": 2})
+    (kind,) = report["kinds"]
+    assert (code, report["failed"], kind["runs"]) == (0, 0, 3)
+    assert report["core_hours"] == 2 * report["hours"]
+    assert kind["host_bytes"] > 10**8
+    assert report["disk_bytes"] > 10**5
+    assert "expected disk space" in rehearse.format_report(report)
+    assert list((tmp_path / "runs").iterdir()) == []
+
+
+def test_one_kind_is_cut_and_resumed_while_another_fails_to_resume(rehearsed, tmp_path, monkeypatch):
+    (tmp_path / "cannot_resume.py").write_text(CANNOT_RESUME)
+    monkeypatch.syspath_prepend(tmp_path)
+    code, report = rehearsed(sweep={"zip": {"callbacks": [["cannot_resume:Hook"], None], "pruning": [None, BUDGET]}})
+    broken, pruned = report["kinds"]
+    assert (code, report["failed"]) == (1, 1)
+    assert "cannot resume" in broken["error"]
+    assert "cannot resume" in Path(broken["log"]).read_text()
+    assert "FAILED callbacks=" in rehearse.format_report(report)
+    assert "hours" in pruned
+    assert "hours" not in report
+
+    folder = SweepFolder(Path(broken["log"]).parents[2])
+    run_dir = folder.run_dir(list(folder.runs())[1])
+    assert [attempt.how for attempt in read_attempts(run_dir)] == ["paused", "done"]
+    first, second = read_launch_costs(run_dir)
+    assert [len(costs) for costs in (first.step_s, first.cut_s, second.step_s, second.cut_s)] == [20, 4, 20, 0]
+    assert first.steps_per_pass == (1797 - sum(first.split_counts.values())) // 32
+    assert first.split_counts["test"] > 8 * 32  # not only those that it has evaluated
+
+
+def test_a_run_that_diverges_has_failed(rehearsed):
+    code, report = rehearsed(optimizer={"lr": 1e30})
+    assert (code, report["kinds"][0]["error"]) == (1, "it diverged within 40 steps")
+
+
+def test_seeds_lengths_and_rates_make_no_new_kind(rehearsed, tmp_path):
+    grid = {"optimizer.lr": [0.1, 0.2], "epochs": [5, 9], "optimizer.momentum": [0.0, 0.9], "model.width": [0.5, 1.0]}
+    _, report = rehearsed(sweep={"seeds": 2, "grid": grid}, dry_run=True)
+    assert [kind["runs"] for kind in report["kinds"]] == [8] * 4
+    assert report["kinds"][0]["label"] == "momentum=0 width=0.5"
+    assert not (tmp_path / "runs").exists()
+
+
+def test_the_imagenet_example_has_15_kinds_with_its_resources(tmp_path, monkeypatch):
+    monkeypatch.setattr("structlearn.jobs.sweep.training_runs.check_config", lambda *_: None)  # it has no data
+    kinds = group_into_kinds(load_sweep(EXAMPLE).runs, tmp_path)
+    assert [len(kind.runs) for kind in kinds] == [3] * 15
+    assert kinds[0].short_run.resources == replace(kinds[0].runs[0].resources, timeout_min=62)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"schedule": {"name": "cosine", "warmup_epochs": 5}, "loggers": ["tensorboard"]},
+        {"steps": 9000, "schedule": {"name": "wsd", "warmup_steps": 500, "decay_steps": 900}},
+        {"pruning": BUDGET | {"until_step": 200}},
+        {"pruning": {"name": "scalp", "target": {"flops": 0.5, "until_step": 200}}},
+        {"pruning": {"name": "scalp", "every_epochs": 5}},
+    ],
+)
+def test_what_counts_steps_or_epochs_fits_into_the_short_run(values, sweep, tmp_path):
+    (kind,) = group_into_kinds(load_sweep(sweep(**values)).runs, tmp_path)
+    config = kind.short_run.config
+    check_config(config, None, 1)
+    assert (config.steps, config.epochs, config.loggers) == (40, 2, ())
+
+
+@pytest.mark.parametrize(
+    ("values", "costs", "expected"),
+    [
+        ({}, {}, 10_000 + 10 * 3 + 10 * 50 + 2 * 7),
+        ({"steps": 500}, {"steps_per_pass": None}, 500 + 10 * 3 + 10 * 50 + 2 * 7),
+        ({"evaluation": {"every_epochs": 4, "samples": 200}}, {}, 10_000 + 10 * 3 + 3 * 30 + 2 * 7),
+        ({"checkpoint": {"every_steps": 400}}, {}, 10_000 + 10 * 3 + 10 * 50 + 35 * 7),
+        ({}, {"final_evaluations": 8}, 10_000 + 10 * 3 + 18 * 50 + 2 * 7),
+        ({}, {"step_s": [3.0, 1.0], "cut_s": [5.0], "max_cuts": 20}, 20_000 + 10 * 3 + 10 * 100 + 2 * 7 + 20 * 5),
+    ],
+)
+def test_costs_are_scaled_to_the_whole_run(values, costs, expected):
+    assert training_seconds(resolve_config(values), [replace(LAUNCH, **costs)]) == pytest.approx(expected)
+
+
+def test_a_rejected_submission_leaves_nothing(rehearsed, tmp_path, monkeypatch):
+    def reject(*_):
+        raise RunError("invalid partition")
+
+    monkeypatch.setattr(rehearse, "submit_runs", reject)
+    with pytest.raises(RunError, match="invalid partition"):
+        rehearsed(cluster="local")
+    assert list((tmp_path / "runs").iterdir()) == []
+
+
+def test_a_script_is_refused(rehearsed):
+    with pytest.raises(ConfigError, match="a script cannot be shortened"):
+        rehearsed(command="python train.py")
