@@ -59,7 +59,7 @@ class RehearsalEngine(Engine):
             1 if sys.platform == "darwin" else 1024
         )
         if device.type == "cuda":
-            costs.device_bytes = torch.cuda.max_memory_reserved(device)
+            costs.device_bytes = torch.cuda.max_memory_allocated(device)
         ranks = comm.all_gather(asdict(costs), "gather the costs of the rehearsal")
         if comm.rank == 0:
             peaks = {key: max(rank[key] for rank in ranks) for key in ("host_bytes", "device_bytes")}

@@ -15,7 +15,8 @@ NAVIGATION = {
         f"guides/{name}"
         for name in (
             *("your-data", "fine-tune", "smaller-model", "regularize", "use-a-model", "own-loop", "slow-network"),
-            *("published-methods", "sweeps", "analysis", "script", "slurm", "gpu", "diagnostics", "troubleshooting"),
+            *("published-methods", "sweeps", "analysis", "script", "slurm", "imagenet", "gpu"),
+            *("diagnostics", "troubleshooting"),
         )
     ),
     "Concepts": ("concepts/run", "concepts/learning-rate", "concepts/pruning", "concepts/exchange"),

@@ -58,6 +58,17 @@ def preempt(cluster: Cluster, folder: SweepFolder) -> None:
     cluster.sbatch("sleep 2", "--partition=high", "--nodes=2")
 
 
+def train(cluster: Cluster, folder: SweepFolder, overrides: list[str]) -> None:
+    """Submit the array, preempt it, and wait for its end."""
+    began = time.monotonic()
+    submit(cluster, "--cluster=slurm", *overrides)
+    preempt(cluster, folder)
+    while cluster.run("squeue", "--noheader") and time.monotonic() - began < TIMEOUT_S:
+        time.sleep(5)
+    print(f"the array took {time.monotonic() - began:.0f} s")
+    print(*(line for line in cluster.logs(10_000).splitlines() if "preempted" in line), sep="\n")
+
+
 def compare_times(rehearsal: dict, folder: SweepFolder) -> pd.DataFrame:
     """Return each run's expected seconds, and those from the launches to the exits of its ranks."""
     rows = []
@@ -89,6 +100,7 @@ def main() -> None:
     values = OVERRIDES | {"data.root": given.images.absolute(), "run_dir": given.run_dir.absolute()}
     overrides = [*(f"--{key}={value}" for key, value in values.items()), *further]
     folder = SweepFolder(given.run_dir)
+    RESULTS.mkdir(exist_ok=True)
     with Cluster(cpus=1) as cluster:
         began = time.monotonic()
         rehearsal = submit(cluster, "--rehearse", *overrides)
@@ -96,13 +108,7 @@ def main() -> None:
         if given.rehearse_only or rehearsal["failed"]:
             return
         (RESULTS / "imagenette_rehearsal.txt").write_text(format_report(rehearsal | {"folder": "RUN_DIR"}) + "\n")
-        began = time.monotonic()
-        submit(cluster, "--cluster=slurm", *overrides)
-        preempt(cluster, folder)
-        while cluster.run("squeue", "--noheader") and time.monotonic() - began < TIMEOUT_S:
-            time.sleep(5)
-        print(f"the array took {time.monotonic() - began:.0f} s")
-        print(*(line for line in cluster.logs(10_000).splitlines() if "preempted" in line), sep="\n")
+        train(cluster, folder, overrides)
     publish_results({"times": compare_times(rehearsal, folder)}, {}, RESULTS)
 
 

@@ -41,7 +41,7 @@ class LaunchCosts:
     host_bytes: int = 0
     """Peak resident memory of the largest rank."""
     device_bytes: int = 0
-    """Peak of the memory that torch has reserved on a GPU, on the largest rank."""
+    """Peak of the tensors on a GPU, on the largest rank. CUDA's context and torch's cache come on top."""
 
 
 def is_rehearsal(run_dir: Path) -> bool:

@@ -73,6 +73,15 @@ failed. A wrong configuration fails at once.
 With `local`, runs of one rank are forks of one process that has loaded torch. They share a command line in `ps`; each
 run's `status.json` has its `pid`. They start as new processes with ROCm, outside Linux, and if the installed code has
 changed.
+
+--rehearse trains each kind of run for 40 steps, with pruning, two evaluations, checkpoints and a resume, and waits for
+the result. Runs are of one kind if they differ only in seed, length, rates and strengths; --dry-run lists the kinds.
+The jobs have the file's resources for at most about an hour, on SLURM if there is `sbatch`, and otherwise on `local`.
+They write into a hidden folder beside `run_dir`, which is kept only after a failure (exit code 1). Not for scripts.
+
+The expected hours leave out the queue, and what halving, early stopping, `data.grow` and pruning without a size save.
+They assume the default `until_step`, and miss work that is rarer than every 20 steps, such as averaging with a large
+`tau`. The disk space is that of finished runs: a run that prunes has larger checkpoints at first.
 """)
 
 STATUS: Final = unwrap("""

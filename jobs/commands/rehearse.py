@@ -93,7 +93,7 @@ def _wait(folder: SweepFolder) -> list[RunStatus]:
         counts = count_states(snapshot.states)
         text = f"{counts.get('done', 0) + counts.get('failed', 0)} of {len(snapshot.states)} have ended"
         reasons = set(watcher.pending_reasons(snapshot).values()) - {"None"}
-        if reasons and "running" not in counts:
+        if reasons and counts.keys() == {"pending"}:
             text += f"; pending: {', '.join(sorted(reasons))}"
         if text != shown:
             print_notice(text)
