@@ -34,7 +34,9 @@ def looks_pretrained(model: "nn.Module", own_batches: int = 0) -> bool:
 
 def has_learned_structure(weight: "Tensor") -> bool:
     """Return whether a weight matrix or kernel has a stronger direction than independent draws can have."""
-    matrix = weight.detach().flatten(1).float()
+    from structlearn.torch_utils.shards import full_tensor
+
+    matrix = full_tensor(weight).detach().flatten(1).float()
     limit = sum(math.sqrt(side) for side in matrix.shape) + NORM_MARGIN
     return matrix.numel() > 1 and _spectral_norm(matrix) > limit * float(matrix.std())
 

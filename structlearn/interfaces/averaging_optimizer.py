@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.optimizer_traits import OptimizerTraits
+from structlearn.torch_utils.shards import local_shard, part_for, shard_like
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
 if TYPE_CHECKING:
@@ -96,7 +97,8 @@ class OptimizerAverage(WeightAverage):
         parameters, leads = dict(model.named_parameters()), self.leads()
         for name, lead in leads.items():
             # Through `.data` the version counter does not change, so a graph that has saved the weight stays valid.
-            parameters[name].data.sub_(lead.to(parameters[name].device))
+            weight = parameters[name]
+            local_shard(weight).data.sub_(part_for(weight, lead).to(weight.device))
         for norm in spectral_norms(model) if leads else ():
             norm.refit()
 
@@ -124,6 +126,7 @@ class OptimizerAverage(WeightAverage):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
         for name in self.values.keys() & state["values"].keys():
-            own, saved = self.values[name], state["values"][name]
+            own = self.values[name]
+            saved = shard_like(state["values"][name], own)
             self.values[name] = own.copy_(saved) if own.shape == saved.shape else saved.to(own, copy=True)
         self.steps, self.frozen = int(state["steps"]), list(state["frozen"])

@@ -85,6 +85,8 @@ class budget(UnitRemoval, SizeTarget):
     heads keeps all or half of its width. false: each layer finds its own size, and `structlearn.load_pruned` loads the
     model."""
 
+    can_shard = True
+
     @property
     def size_target(self) -> SizeTarget:
         """The size to prune to."""

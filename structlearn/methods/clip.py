@@ -28,6 +28,7 @@ class clip(Method):
 
     key = ""  # a run has optimizer.clip_norm
     last = True
+    can_shard = True
 
     def act(self, model: "nn.Module", setting: Setting) -> "Clipping":
         """Return the hook that clips the gradients before each step."""

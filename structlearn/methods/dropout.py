@@ -25,6 +25,8 @@ class dropout(LayerRegularizer):
     """Names of the layers whose inputs are dropped; null: all linear layers except those that see the model's
     input."""
 
+    can_shard = True
+
     @property
     def has_auto_strength(self) -> bool:
         """Whether `rate` is `auto`."""

@@ -38,6 +38,7 @@ class ema(EmaOptions, Method):
     key = ""
     averages_weights = True
     last = True  # the average is that of weights after all changes
+    can_shard = True
 
     def act(self, model: "nn.Module", setting: Setting) -> "MovingAverage":
         """Return the hook that updates the average after each step."""
@@ -70,6 +71,8 @@ class MovingAverage(WeightAverage):
         """Update the average with the current values."""
         import torch
 
+        from structlearn.torch_utils.shards import local_shard
+
         if not self._slots:  # a state_dict in every step takes three times as long as this list (ResNet-50)
             split = [name.rpartition(".") for name in self.values]
             self._slots = [(self.model.get_submodule(layer), name) for layer, _, name in split]
@@ -82,7 +85,8 @@ class MovingAverage(WeightAverage):
                     self.values[name] = _float32_copy(value)
                 if average.dtype != value.dtype:
                     current[index] = value.to(self.values[name].dtype)
-            torch._foreach_lerp_(list(self.values.values()), current, self._newest_weight())
+            averages = list(map(local_shard, self.values.values()))
+            torch._foreach_lerp_(averages, list(map(local_shard, current)), self._newest_weight())
 
     def _newest_weight(self) -> float:
         """Return the weight of the last step's values in the average."""
@@ -135,11 +139,14 @@ class MovingAverage(WeightAverage):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
+        from structlearn.torch_utils.shards import shard_like
+
         values = (
             state["values"] if self.values.keys() <= state["values"].keys() else self._from_legacy_keys(state["values"])
         )
         for name in self.values.keys() & values.keys():
-            saved, average = values[name], self.values[name]
+            average = self.values[name]
+            saved = shard_like(values[name], average)
             self.values[name] = average.copy_(saved) if average.shape == saved.shape else saved.to(average, copy=True)
         self.steps, self.frozen = int(state["steps"]), list(state.get("frozen", ()))
         self.is_outdated = bool(state.get("is_outdated"))

@@ -137,6 +137,7 @@ class local_sgd(ExchangeMethod):
     """Nesterov momentum of the outer step. DiLoCo has 0.9, with a `tau` in the hundreds."""
 
     frequency_options = ("tau", "rate")
+    can_shard = True
 
     @property
     def has_outer_step(self) -> bool:

@@ -40,6 +40,8 @@ class MethodFacts:
     """Whether it learns from the model that its option `teacher` gives."""
     is_replicated: ClassVar[bool] = False
     """Whether the exchange leaves all ranks with the same model after every step."""
+    can_shard: ClassVar[bool] = False
+    """Whether it works on a model that FSDP2 has sharded."""
     penalizes_scales: ClassVar[bool] = False
     """Whether its penalty is on the scales of BatchNorms, and not on the weights of layers."""
     undecayed: ClassVar[str] = ""
@@ -142,6 +144,8 @@ class Context:
     """The argument or key that gives a custom loss; empty if there is none."""
     ranks: int | None = None
     optimizer: OptimizerSummary | None = None
+    sharded_by: str = ""
+    """The function or key that shards the model; empty if each rank has all of it."""
 
     sgd: ClassVar[str] = "torch.optim.SGD"
     task_option: ClassVar[str] = "task"

@@ -25,6 +25,7 @@ class label_smoothing(Method):
     """Fraction of each target that is spread over all classes, the correct one included."""
 
     changes_loss = True
+    can_shard = True
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""

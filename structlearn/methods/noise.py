@@ -27,6 +27,8 @@ class input_noise(Method):
     deviation: Positive = 0.1
     """Standard deviation of the noise, where inputs have standard deviation 1."""
 
+    can_shard = True
+
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""
         from structlearn import regularizers
@@ -94,6 +96,7 @@ class label_noise(Method):
     their own deviation where the run standardizes them, else 0.1."""
 
     changes_loss = True
+    can_shard = True
 
     def attach(self, model: "nn.Module", setting: Setting) -> "Regularizer":
         """Attach the regularizer to the model."""

@@ -30,6 +30,9 @@ def find_problems(methods: Sequence[MethodFacts], context: Context) -> Iterator[
         for option, reason in method.own_problems(context):
             yield Problem(method, option, reason)
         yield from _task_problems(method, context)
+        if context.sharded_by and not method.can_shard:
+            reason = f"needs the whole model on each rank, but {context.sharded_by} splits it (FSDP); leave one out"
+            yield Problem(method, "name", reason)
         for other in others:
             for option, reason in method.problems_beside(other, context):
                 yield Problem(method, option, reason)

@@ -43,6 +43,7 @@ class swa(SwaOptions, Method):
     key = ""
     averages_weights = True
     last = True  # the mean is that of weights after all changes
+    can_shard = True
 
     def act(self, model: "nn.Module", setting: Setting) -> "UniformAverage":
         """Return the hook that averages the weights once the first steps have passed."""

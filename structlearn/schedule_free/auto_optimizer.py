@@ -16,6 +16,7 @@ from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.schedule_free.matrix_steps import MatrixStack, choose_blocks
 from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
 from structlearn.torch_utils.reductions import accumulation_dtype
+from structlearn.torch_utils.shards import local_shard, total_norm
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -182,7 +183,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
     def _measure(self, gradients: list[Tensor]) -> Tensor:
         """Update the peak norm, and return what the gradients are divided by: that norm, or more for a spike."""
         dense = [gradient.coalesce().values() if gradient.is_sparse else gradient for gradient in gradients]
-        norm = torch.nn.utils.get_total_norm(dense)
+        norm = total_norm(dense)
         norm = norm.to(accumulation_dtype(norm))
         peak = torch.where(self.peak_norm == 0, norm, self.peak_norm)
         step = 1 + max(group["steps"] for group in self.param_groups)
@@ -195,8 +196,8 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Move y to where a new beta puts it. x and z stay."""
         ratio = self.lead_share / group["lead_share"]
         if ratio != 1 and group["params"]:
-            leads = [self.state_of(parameter)[LEAD] for parameter in group["params"]]
-            torch._foreach_add_(group["params"], leads, alpha=ratio - 1)
+            leads = [local_shard(self.state_of(parameter)[LEAD]) for parameter in group["params"]]
+            torch._foreach_add_(list(map(local_shard, group["params"])), leads, alpha=ratio - 1)
             torch._foreach_mul_(leads, ratio)
         group["lead_share"] = self.lead_share
 
@@ -208,22 +209,23 @@ class AutoOptimizer(ScheduleFreeAdamW):
         parameters = [parameter for parameter in batch.parameters if parameter.grad is not None]
         if not parameters:
             return
-        leads = [self.state_of(parameter)[LEAD] for parameter in parameters]
+        weights = list(map(local_shard, parameters))
+        leads = [local_shard(self.state_of(parameter)[LEAD]) for parameter in parameters]
         share = group["lead_share"]
         lr *= self.factors.get(parameters[0], 1.0)
         shrink = min(lr * self._decay(parameters[0], group), 0.5)
         kept, rate = (1 - newest) * (1 - shrink), (1 - newest) * share * lr
         unit = unit.to(parameters[0].device)
 
-        torch._foreach_add_(parameters, leads, alpha=-1.0)
+        torch._foreach_add_(weights, leads, alpha=-1.0)
         if shrink:
-            torch._foreach_add_(leads, parameters, alpha=-share * shrink / (1 - shrink))
+            torch._foreach_add_(leads, weights, alpha=-share * shrink / (1 - shrink))
         if batch.stack is None:
             self._adam_step(parameters, group, kept, rate, unit)
         else:
             torch._foreach_mul_(leads, kept)
             torch._foreach_add_(leads, self._matrix_directions(batch.stack, unit), alpha=-rate)
-        torch._foreach_add_(parameters, leads, alpha=1 + newest / ((1 - newest) * share))
+        torch._foreach_add_(weights, leads, alpha=1 + newest / ((1 - newest) * share))
 
     def _decay(self, parameter: Tensor, group: dict[str, Any]) -> float:
         default = group["default_decay"] * self.decay_factor if parameter in self.decayed else 0.0

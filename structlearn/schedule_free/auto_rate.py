@@ -22,6 +22,7 @@ from structlearn.schedule_free.rate_rule import choose_rates, choose_warmup
 from structlearn.schedule_free.step_control import OPPONENT_SHARE, StepControl
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.delayed_read import DelayedRead
+from structlearn.torch_utils.shards import full_tensor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -271,7 +272,7 @@ class AutoRate(LastGoodState, RateControl):
         norms = [torch.zeros((), device=self._device)]
         for group in self.optimizer.param_groups:
             for each in (each for each in group["params"] if each.grad is not None and group["lr"]):
-                gradient = real_view(each.grad.to_dense())
+                gradient = real_view(full_tensor(each.grad).to_dense())
                 norm = gradient.abs().sum(dtype=torch.float32).to(self._device)  # on a CPU, norm(1) is far slower
                 norms.append(norm * NEW_LAYER_FACTOR if each in self.optimizer.factors else norm)
         return torch.stack(norms).sum()

@@ -3,6 +3,9 @@
 A long axis is split into blocks with a basis each, so time and memory are proportional to the number of weights. A
 stale basis is harmless: at worst the step is as good as Adam's.
 
+Under FSDP, each rank has all bases. It gathers one stack at a time, and keeps its rows of the result. So steps and
+checkpoints do not depend on the shards, at the price of two more all-gathers of each matrix.
+
 Rejected: Muon, which takes several times the matrix products; and Shampoo's inverse
 roots, which need an eigendecomposition that waits for the device.
 """
@@ -16,6 +19,7 @@ import torch
 from torch import Tensor
 
 from structlearn.torch_utils.reductions import accumulation_dtype
+from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard, part_for
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -133,12 +137,14 @@ class MatrixStack:
 
     def _stacked(self, tensors: list[Tensor]) -> Tensor:
         """Return the tensors as (matrices, outputs, inputs). A single one is not copied, where a view will do."""
+        tensors = list(map(full_tensor, tensors))
         matrices = (tensors[0] if len(tensors) == 1 else torch.cat(tensors)).reshape(self._shape)
         return matrices if matrices.dtype == self._dtype else matrices.to(self._dtype)
 
     def _unstacked(self, matrices: Tensor) -> Sequence[Tensor]:
         shape = self.parameters[0].shape
-        return [matrices.reshape(shape)] if len(self.parameters) == 1 else matrices.reshape(-1, *shape).unbind()
+        parts = [matrices.reshape(shape)] if len(self.parameters) == 1 else matrices.reshape(-1, *shape).unbind()
+        return list(map(part_for, self.parameters, parts))
 
     def directions(self, squares: list[Tensor], unit: Tensor, replicas: Replicas) -> Sequence[Tensor]:
         """Return the direction of each matrix, and update the statistics. A missing gradient counts as zero.
@@ -150,7 +156,7 @@ class MatrixStack:
         """
         self.steps += 1
         given = [torch.zeros_like(weight) if weight.grad is None else weight.grad for weight in self.parameters]
-        gradients = self._stacked([gradient.to_dense() for gradient in given]) / unit
+        gradients = self._stacked([full_tensor(gradient).to_dense() for gradient in given]) / unit
         rotated = gradients
         for axis, bases in self.bases.items():
             rotated = _multiply_blocks(rotated, bases, axis)
@@ -167,8 +173,8 @@ class MatrixStack:
             self._add_covariances(gradients)
         if _is_refreshed(self.steps):
             means = self._refresh(means, replicas)
-        if means.data_ptr() != squares[0].data_ptr():
-            torch._foreach_copy_(squares, list(self._unstacked(means)))
+        if is_sharded(squares[0]) or means.data_ptr() != squares[0].data_ptr():
+            torch._foreach_copy_(list(map(local_shard, squares)), list(self._unstacked(means)))
         # A weight without a gradient may be masked, and must not follow its neighbors.
         return self._unstacked(directions.mul_(gradients.ne_(0)))
 

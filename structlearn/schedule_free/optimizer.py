@@ -18,6 +18,7 @@ from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_positive
 from structlearn.interfaces.averaging_optimizer import LEAD, AveragingOptimizer, OptimizerAverage
 from structlearn.torch_utils.averaging_rules import real_view
+from structlearn.torch_utils.shards import is_sharded
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -145,7 +146,7 @@ class ScheduleFreeAdamW(AveragingOptimizer):
         """Return a parameter, its lead, its gradient, its squared gradients and its step count, as real tensors."""
         state = self.state_of(parameter)
         tensors = parameter, state[LEAD], _in_layout_of(state[LEAD], gradient), state["exp_avg_sq"], state["step"]
-        return tuple(map(real_view, tensors)) if parameter.is_complex() else tensors
+        return tuple(map(real_view, tensors)) if parameter.is_complex() or is_sharded(parameter) else tensors
 
     def _update(self, operands: list[tuple[Tensor, ...]], group: dict[str, Any], lr: float, newest: float) -> None:
         """Take a step of z that gets the share `newest` (c in the paper) of the average.

@@ -18,6 +18,7 @@ import torch
 from torch import nn
 
 from structlearn.inspection.is_pretrained import has_learned_structure
+from structlearn.torch_utils.shards import full_tensor
 
 PROBE_STEPS: Final = 200
 """The rate follows the gradients for this many steps. They are ordinary training steps; none is repeated."""
@@ -50,7 +51,7 @@ The distance that gradient noise moves the weights then grows only with the loga
 
 
 def _typical_width(matrices: list[nn.Parameter]) -> int:
-    sizes = sorted((min(len(matrix), matrix[0].numel()), matrix.numel()) for matrix in matrices)
+    sizes = sorted((min(len(matrix), matrix.shape[1:].numel()), matrix.numel()) for matrix in matrices)
     totals = list(accumulate(weights for _, weights in sizes))
     return sizes[bisect_left(totals, totals[-1] / 2)][0]
 
@@ -92,7 +93,7 @@ class RateProbe:
             for weight in layer.parameters(recurse=False)
             if weight.dim() > 1 and weight.is_floating_point() and weight.numel() and not weight.is_meta
         }
-        scales = [float(each.float().square().mean().sqrt()) for each in matrices]
+        scales = [float(full_tensor(each).float().square().mean().sqrt()) for each in matrices]
         scales = [each for each in scales if 0 < each < math.inf]
         if not scales:
             return cls()

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
+from structlearn.torch_utils.shards import local_shard, part_for
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
 if TYPE_CHECKING:
@@ -47,7 +48,11 @@ def averaged_tensors(model: nn.Module) -> dict[str, Tensor]:
 
 
 def real_view(tensor: Tensor) -> Tensor:
-    """Return a tensor's memory as real numbers, without gradient; a complex tensor gets a last axis of length 2."""
+    """Return a tensor's memory as real numbers, without gradient; a complex tensor gets a last axis of length 2.
+
+    The memory of a sharded tensor is its local shard.
+    """
+    tensor = local_shard(tensor)
     if tensor.is_complex():
         return torch.view_as_real(tensor.detach().conj() if tensor.is_conj() else tensor.detach())
     return tensor.detach() if tensor.requires_grad else tensor
@@ -79,9 +84,9 @@ def load_average(model: nn.Module, averages: Mapping[str, Tensor]) -> None:
     """Load averages over steps, by tensor name, into the model that they came from or into a copy of it."""
     tensors = averaged_tensors(model)
     norms = [(norm, [each.clone() for each in norm.vectors]) for norm in spectral_norms(model)]
-    for name, average in averages.items():
-        tensor = tensors[name]
-        if tensor.requires_grad:
+    for name, value in averages.items():
+        tensor, average = local_shard(tensors[name]), part_for(tensors[name], value)
+        if tensors[name].requires_grad:
             tensor.copy_(average)
         elif tensor.shape == average.shape and not is_constant(tensor, average):
             # The model may have been moved since its last step.

@@ -3,7 +3,9 @@
 from collections.abc import Iterable
 
 from torch import Tensor
-from torch.nn.utils import clip_grads_with_norm_, get_total_norm
+from torch.nn.utils import clip_grads_with_norm_
+
+from structlearn.torch_utils.shards import is_sharded, total_norm
 
 
 def densify_gradients(parameters: Iterable[Tensor]) -> None:
@@ -16,8 +18,10 @@ def densify_gradients(parameters: Iterable[Tensor]) -> None:
 def clip_gradient_norm(parameters: Iterable[Tensor], max_norm: float) -> Tensor:
     """Clip as torch's `clip_grad_norm_` does, and return the norm from before. Sparse gradients stay sparse."""
     parameters = list(parameters)
-    norm = get_total_norm([_entries(parameter.grad) for parameter in parameters if parameter.grad is not None])
-    clip_grads_with_norm_(parameters, max_norm, norm)
+    norm = total_norm([_entries(parameter.grad) for parameter in parameters if parameter.grad is not None])
+    for sharded in (False, True):  # one kernel cannot take both kinds
+        alike = [parameter for parameter in parameters if is_sharded(parameter) == sharded]
+        clip_grads_with_norm_(alike, max_norm, norm)
     return norm
 
 

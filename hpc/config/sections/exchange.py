@@ -58,6 +58,7 @@ class Sync(ExchangeOptions):
     """
 
     is_replicated = True
+    can_shard = True
 
     @property
     def sent_format(self) -> str:

@@ -114,6 +114,7 @@ class Sgd(OptimizerSection):
     """Use Nesterov's form of momentum."""
 
     is_sgd = True
+    can_shard = True
 
     def own_problems(self, context: Context) -> OptionProblems:
         """Refuse Nesterov's momentum without a momentum."""
@@ -134,6 +135,8 @@ class Adam(OptimizerSection):
     decoupled: Flag = False
     """Decay the weights directly instead of through the gradient (AdamW)."""
 
+    can_shard = True
+
 
 @section
 class Adagrad(OptimizerSection):
@@ -144,6 +147,8 @@ class Adagrad(OptimizerSection):
     """Learning rate."""
     eps: Positive = 1e-10
     """Small number added to the denominator of the step."""
+
+    can_shard = True
 
 
 @section
@@ -159,6 +164,8 @@ class RmsProp(OptimizerSection):
     """Momentum."""
     eps: Positive = 1e-8
     """Small number added to the denominator of the step."""
+
+    can_shard = True
 
 
 @section

@@ -17,6 +17,8 @@ class NoPruning(Method):
 
     name: Literal["none"] = "none"
 
+    can_shard = True
+
 
 if TYPE_CHECKING:
     PruningConfig = Method

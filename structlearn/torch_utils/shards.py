@@ -1,0 +1,69 @@
+"""Tensors that FSDP2 has sharded (DTensors). Each function takes an ordinary tensor too, and leaves it as it is.
+
+Elementwise work uses the local shard. Anything else gathers one tensor at a time, so its result does not depend on the
+number of shards. ``torch.distributed.tensor`` is slow to import, and is not imported unless a tensor is sharded.
+"""
+
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils import get_total_norm
+
+
+def is_sharded(tensor: object) -> bool:
+    """Return whether a value is a DTensor."""
+    return type(tensor) is not Tensor and hasattr(tensor, "device_mesh")
+
+
+def has_shards(model: nn.Module) -> bool:
+    """Return whether any parameter of a model is sharded."""
+    return any(map(is_sharded, model.parameters()))
+
+
+def local_shard(tensor: Any) -> Tensor:
+    """Return a view of this rank's part of a tensor, which may be empty."""
+    shard: Tensor = tensor
+    if is_sharded(tensor):
+        with torch.no_grad():
+            shard = tensor.to_local().detach()
+    return shard
+
+
+def full_tensor(tensor: Any) -> Tensor:
+    """Return all of a tensor, or the total of a sum over one. Collective over the ranks that share it."""
+    full: Tensor = tensor
+    if is_sharded(tensor):
+        full = tensor.detach().to(tensor.device_mesh.device_type).full_tensor()  # a copy may be kept on the host
+    return full
+
+
+def total_norm(tensors: list[Tensor]) -> Tensor:
+    """Return the 2-norm of all tensors together, of which some may be sharded. Collective in that case."""
+    sharded = [tensor for tensor in tensors if is_sharded(tensor)]
+    if sharded:
+        tensors = [full_tensor(get_total_norm(sharded)), *(tensor for tensor in tensors if not is_sharded(tensor))]
+    return get_total_norm(tensors)
+
+
+def shard_like(full: Tensor, like: Any) -> Tensor:
+    """Return a tensor that all ranks have, split as `like` is. Their shapes may differ. Nothing is sent."""
+    if not is_sharded(like) or is_sharded(full):
+        return full
+    from torch.distributed.tensor import distribute_tensor
+
+    sharded = distribute_tensor(full.detach().contiguous(), like.device_mesh, like.placements, src_data_rank=None)
+    return sharded.to(like.device, copy=True)  # a view would keep all of it in memory
+
+
+def part_for(target: Tensor, value: Tensor) -> Tensor:
+    """Return what of `value` belongs to the memory of `target`. Collective if only `value` is sharded."""
+    return local_shard(shard_like(value, target)) if is_sharded(target) else full_tensor(value)
+
+
+def from_rows(rows: Tensor, shape: torch.Size, mesh: Any) -> Tensor:
+    """Return the sharded tensor of a shape, given this rank's rows. It is on the device of the mesh."""
+    from torch.distributed.tensor import DTensor, Shard
+
+    stride = torch.empty(shape, device="meta").stride()
+    return DTensor.from_local(rows, mesh, [Shard(0)], shape=shape, stride=stride)
