@@ -25,6 +25,7 @@ SOURCES: Final = (
     "hpc/files/checkpoints/__init__.py",
     "hpc/files/checkpoints/state_tree.py",
     "hpc/files/checkpoints/repeats.py",
+    "hpc/files/checkpoints/sharded_tensors.py",
     "hpc/state/run_state.py",
     "jobs/sweep/sweep_folder.py",
     "jobs/sweep/sweep_folder.py:Submission",

@@ -15,6 +15,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG
 from structlearn.hpc.data.loading.batch_loader import Batch
 from structlearn.hpc.exchange import Pause
+from structlearn.hpc.files.checkpoints.sharded_tensors import split_shards
 from structlearn.hpc.methods.sparsity_levels import begin_level_if_due
 from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.reporting.phase_timer import PhaseTimer
@@ -25,7 +26,7 @@ from structlearn.hpc.state.checkpoint_schedule import CheckpointSchedule
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.state.training_state import frozen_tensors
-from structlearn.hpc.task.evaluation import evaluate_model
+from structlearn.hpc.task.evaluation import evaluate_model, in_lockstep
 from structlearn.hpc.task.gradient_accumulation import GradientAccumulator
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.tasks.model_call import ForwardFn
@@ -238,8 +239,7 @@ class Engine:
     def _forward_backward(self, batches: Iterator[Batch]) -> torch.Tensor:
         """Run the forward and backward passes of one step, over all accumulated batches, and return its loss."""
         components, timer, count = self.components, self._timer, self.components.config.accumulate
-        comm = components.comm if components.exchange.replicated else SingleProcess()
-        step = GradientAccumulator(components.task, components.model, count, comm)
+        step = GradientAccumulator(components.task, components.model, count, components.exchange.step_comm)
         if self.state.loader_step % components.loader.steps_per_epoch == 0:  # a pass over the data begins
             self.state.recurrent_state.reset()
         forward = self.state.recurrent_state.wrap(self._forward)
@@ -381,6 +381,12 @@ class Engine:
         )
         # The few evaluations between two cuts do not pay for graphs of their own.
         forward = components.model if components.training.cuts.is_above_size else self._forward
+        if components.exchange.shard_comm.size > 1:
+            batches = in_lockstep(
+                batches,
+                components.exchange.shard_comm,
+                lambda: components.task.score_sums(forward, [components.loader.first_batch()]),
+            )
         if alone:
             return evaluate_model(forward, batches, components.task, SingleProcess(), part)
         return evaluate_model(forward, batches, components.task, components.comm, part, components.metrics)
@@ -436,6 +442,10 @@ class Engine:
         shared, per_rank = state.checkpoint_state(self.components)
         if self.components.exchange.replicated:
             self._check_replicas_equal(shared["network"]["parameters"])
+        if self.components.training.shards is not None:
+            shared, per_rank = split_shards(
+                shared, per_rank, self.components.comm.rank, self.components.config.compute.shard
+            )
         revision = len(state.record["resized"]) + len(state.record.changes)
         repeats = checkpoints.find_repeats(shared, per_rank, frozen_tensors(self.components.training))
         save = checkpoints.save if wait else checkpoints.async_save
@@ -447,7 +457,8 @@ class Engine:
         """Check that all ranks hold the same parameters. A difference would silently corrupt all later steps."""
         digest = state_checksum(parameters.values()) if self.components.comm.size > 1 else 0
         digests = self.components.comm.all_gather(digest, "compare the networks of all ranks")
-        if len(set(digests)) > 1:
+        shard = self.components.config.compute.shard
+        if any(digest != digests[rank % shard] for rank, digest in enumerate(digests)):
             step, strategy = self.state.progress.step, self.components.config.exchange.name
             raise RunError(
                 f"after step {step} the ranks hold different networks (checksums {digests}), though "

@@ -18,6 +18,7 @@ from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.auto_exchange.choice import apply_choice, choose_exchange, earlier_choice
 from structlearn.hpc.callbacks.build_callbacks import build_callbacks
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
+from structlearn.hpc.comm.shard_groups import ShardGroups, open_shard_groups
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import check_can_resume, check_same_experiment, freeze_config
@@ -200,7 +201,11 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
     config = apply_choice(given, kept, comm.size)
     device_setup.configure_torch(config.compute, comm)
     device = device_setup.select_device(config.compute, comm)
-    comm = select_backend(config, comm, device, partial(abort_all_ranks, config=config, comm=comm, holding=True))
+    on_error = partial(abort_all_ranks, config=config, comm=comm, holding=True)
+    with_backend = partial(select_backend, config, device=device, on_error=on_error)
+    comm, groups = with_backend(comm), None
+    if config.compute.shard > 1:
+        groups = open_shard_groups(comm, config.compute.shard, device, config.compute.deadline_s, with_backend)
     dataset, pretrained = _load_data_and_weights(config, comm, notify)
     fingerprint, split_sizes = dataset.fingerprint(), describe_split(dataset)
     split_counts = {str(name): len(part) for name, part in dataset.parts().items() if not part.is_stream}
@@ -223,10 +228,12 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
         cores=device_setup.cores_per_rank(comm),
         keep=not config.uses_custom_code,
     ).with_accumulation(config.accumulate)
-    built = build_run_model(config, dataset, loader, pretrained, device, comm, notify)
+    built = build_run_model(config, dataset, loader, pretrained, device, comm, notify, groups)
+    if built.training.shards is not None:
+        built.training.shards.reshard()  # after the trials of the task
     choice = kept or choose_exchange(given, built, loader, comm)
     config = apply_choice(given, choice, comm.size)
-    of_ranks = _build_rank_components(config, given, comm, loader, built.model, built.optimizer, built.data)
+    of_ranks = _build_rank_components(config, given, comm, loader, built.model, built.optimizer, built.data, groups)
     components: Components = Components(
         config=config,
         device=device,
@@ -317,6 +324,7 @@ def _build_rank_components(
     model: nn.Module,
     optimizer: Optimizer,
     about: dict[str, Any],
+    groups: ShardGroups | None = None,
 ) -> dict[str, Any]:
     """Build the components that depend on the set of ranks. Collective. ``given`` may have ``exchange.name: auto``."""
     run_dir, identity = Path(config.run_dir), compute_run_id(given)
@@ -347,11 +355,14 @@ def _build_rank_components(
             "outputs": about["outputs"],
         }
 
+    build_exchange = (
+        exchange.build_exchange if groups is None else partial(exchange.build_sharded_exchange, groups=groups)
+    )
     return {
         "comm": comm,
         "loader": loader,
         "length": length,
-        "exchange": exchange.build_exchange(config, comm, model, optimizer, pause_schedule),
+        "exchange": build_exchange(config, comm, model, optimizer, pause_schedule),
         "checkpoints": CheckpointManager(run_dir / CHECKPOINTS_DIR, comm, identity, config.checkpoint.keep, deadline_s),
         "heartbeat": Heartbeat(run_dir, comm.rank, comm.size, {"run_id": identity, "epochs": config.total_epochs}),
         "record_file": RecordWriter(run_dir / RECORD_FILE if comm.rank == 0 else None, attributes, deadline_s),

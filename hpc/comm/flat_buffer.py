@@ -4,6 +4,8 @@ from collections.abc import Sequence
 
 import torch
 
+from structlearn.torch_utils.shards import local_shard
+
 
 class FlatBuffer:
     """A flat buffer for a list of tensors, in memory that MPI can read.
@@ -72,4 +74,4 @@ def split_like(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.T
 
 def storage_address(tensor: torch.Tensor) -> int:
     """Return the address of a tensor's storage, which all its views share."""
-    return tensor.untyped_storage().data_ptr()
+    return local_shard(tensor).untyped_storage().data_ptr()

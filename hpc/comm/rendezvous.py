@@ -1,14 +1,17 @@
 """Where the ranks of torch.distributed find each other: a key-value store, and the groups made through it.
 
 No default process group is initialized. The methods would take it for a DDP job, and it belongs to the user's code.
+The exception is a sharded run, because FSDP2 needs one.
 """
 
+import atexit
 import ipaddress
 import itertools
 import os
 import socket
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -43,10 +46,13 @@ class Rendezvous:
     """Whether all ranks share a machine. The libraries then listen on loopback only."""
     deadline_s: float
     _groups: Iterator[int] = field(default_factory=itertools.count)
+    _subgroups: Counter[str] = field(default_factory=Counter)
 
     def among(self, members: list[int]) -> "Rendezvous":
-        """Return the rendezvous of some ranks, this one among them. Call it once for the same ranks."""
-        store = distributed.PrefixStore(f"ranks{members}", self.store)
+        """Return the rendezvous of some ranks, this one among them."""
+        name = f"ranks{members}"
+        self._subgroups[name] += 1
+        store = distributed.PrefixStore(f"{name}{self._subgroups[name]}", self.store)
         return Rendezvous(store, members.index(self.rank), len(members), self.one_machine, self.deadline_s)
 
     def create_group(self, library: Library, device: torch.device, first_use: Callable[[Any], T], limit_s: float) -> T:
@@ -73,11 +79,27 @@ class Rendezvous:
         # torch's watchdog would kill the process after an error, even in a trial. `DeviceWatchdog` takes its place.
         # It must still run, to set the collectives' results; with blocking waits torch would not start it.
         variables = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_BLOCKING_WAIT": "0"}
-        if self.one_machine and sys.platform == "linux":
-            interface = f"{library.upper()}_SOCKET_IFNAME"
-            variables[interface] = os.environ.get(interface, "lo")
-        with _environment(variables):
+        with _environment(variables | self._interface(library)):
             return call_with_deadline(create, f"start {library}", limit_s)
+
+    def create_mesh(self, library: Library, device: torch.device, size: int) -> Any:
+        """Start the default process group, and return the `DeviceMesh` of this rank's `size` neighbors. Collective."""
+        from torch.distributed.device_mesh import DeviceMesh
+
+        timeout = timedelta(seconds=min(self.deadline_s, _MAX_TIMEOUT_S))  # FSDP's waits have no other deadline
+        with _environment(self._interface(library)):
+            if not distributed.is_initialized():
+                distributed.init_process_group(
+                    library, store=distributed.PrefixStore("default", self.store), rank=self.rank, world_size=self.size,
+                    timeout=timeout, device_id=device if library == "nccl" else None,
+                )  # fmt: skip
+                atexit.register(distributed.destroy_process_group)
+            group, _ = distributed.new_subgroups(size, timeout=timeout)
+        return DeviceMesh.from_group(group, device.type)
+
+    def _interface(self, library: Library) -> dict[str, str]:
+        name = f"{library.upper()}_SOCKET_IFNAME"
+        return {name: os.environ.get(name, "lo")} if self.one_machine and sys.platform == "linux" else {}
 
 
 def library_timeout(deadline_s: float) -> timedelta:

@@ -90,6 +90,11 @@ def resume_objection(ended_by: str, epochs_done: int, before: Config, now: Confi
             f"monitor: it cannot change in {now.run_dir}, because the phases of pruning.name: {now.pruning.name} "
             f"depend on its past values; give the earlier one, or another run_dir"
         )
+    if now.compute.shard > 1 and not before.exchange.can_shard:
+        return (
+            f"compute.shard: the run in {now.run_dir} has exchange.name: {before.exchange.name}, whose state cannot "
+            f"be sharded; resume it once with sync or persyn first"
+        )
     if before.steps or now.steps:
         return _steps_objection(ended_by, steps_done, before, now)
     return _epochs_objection(ended_by, epochs_done, before, now)

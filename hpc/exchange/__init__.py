@@ -10,6 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.comm.shard_groups import ShardGroups
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync
 from structlearn.hpc.exchange.compressed.gossip import CompressedGossipStrategy
@@ -24,6 +25,7 @@ from structlearn.hpc.exchange.messages.pause_schedule import Pause as Pause
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule as PauseSchedule
 from structlearn.hpc.exchange.no_exchange import NoExchangeStrategy
 from structlearn.hpc.exchange.powersgd import PowerSgdStrategy
+from structlearn.hpc.exchange.sharded import ShardedLocalSgd, ShardedSync
 from structlearn.hpc.exchange.strategy import Exchange as Exchange
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.torch_utils.model_traits import ModelTraits
@@ -63,3 +65,19 @@ def build_exchange(  # noqa: PLR0911  one case for each strategy
             return DownpourStrategy(comm, model, downpour, pause_schedule, seed=seed, deadline_s=deadline_s)
         case _:  # apply_choice replaces auto before an exchange is built
             raise AssertionError(f"no strategy is known for the exchange {config.exchange.name}")
+
+
+def build_sharded_exchange(
+    config: Config,
+    comm: Communicator,
+    model: nn.Module,
+    optimizer: Optimizer,
+    pause_schedule: PauseSchedule,
+    groups: ShardGroups,
+) -> Exchange:
+    """Build the exchange of a sharded model, with the configuration's strategy between the groups."""
+    inner = partial(
+        build_exchange, config, groups.across, optimizer=optimizer, pause_schedule=PauseSchedule(1, None, 1)
+    )
+    kind = ShardedSync if config.exchange.is_replicated else ShardedLocalSgd
+    return kind(comm, model, pause_schedule, groups, inner)

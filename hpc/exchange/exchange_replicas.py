@@ -8,6 +8,7 @@ from torch import Tensor
 from structlearn.hpc.comm.processes_adapter import RankProcesses
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.strategy import Exchange
+from structlearn.interfaces.replicas import Replicas
 from structlearn.structure import Cut
 
 
@@ -21,6 +22,12 @@ class ExchangeReplicas(RankProcesses):
         self.has_other_weights = exchange.has_other_weights
         self.has_server = exchange.num_workers < exchange.comm.size
         self.divides_work = exchange.sends_whole_gradients and exchange.comm.size > 1
+
+    @property
+    def in_step(self) -> Replicas:
+        """The ranks that may communicate within a step. Those that share a model always may."""
+        group = self._exchange.shard_comm
+        return super().in_step if self.replicated or group.size == 1 else RankProcesses(group)
 
     def sum_shares(self, values: Tensor) -> None:
         """All-reduce a tensor where it is, as gradients are."""

@@ -35,6 +35,7 @@ from torch import nn
 from structlearn.hpc.comm.coalesce import CoalescedTensors, split_for_packing
 from structlearn.hpc.comm.communicator import Communicator, PendingMax
 from structlearn.hpc.comm.flat_buffer import FlatBuffer, copy_all
+from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     BufferBindings,
     UntrainedTensors,
@@ -101,6 +102,8 @@ class Exchange(ABC):
 
     def __init__(self, comm: Communicator, model: nn.Module, pause_schedule: PauseSchedule) -> None:
         self.comm = comm
+        self.shard_comm: Communicator = SingleProcess()
+        """The ranks that hold the shards of this rank's model. They all call it equally often."""
         self.model = model
         self.pause_schedule = pause_schedule
         self.num_workers = comm.size
@@ -125,6 +128,11 @@ class Exchange(ABC):
     def has_other_weights(self) -> bool:
         """Whether training depends on weights that differ from this rank's, so that it can restart only at a pause."""
         return not self.replicated and self.comm.size > 1
+
+    @property
+    def step_comm(self) -> Communicator:
+        """The ranks whose gradients are averaged in every step."""
+        return self.comm if self.replicated else self.shard_comm
 
     def before_backward(self, *, last: bool) -> None:
         """Prepare for a backward pass. ``last``: it is the last one of a gradient accumulation step."""

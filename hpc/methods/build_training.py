@@ -178,6 +178,7 @@ def build_training(
         deviation,
         steps=steps,
         batch_size=config.data.batch_size,
+        will_shard=config.compute.shard > 1,
     )
     training = TrainingCore(model, list(methods.values()), setting, seed=config.seed)
     check_head_is_trained(training.model, frozen)

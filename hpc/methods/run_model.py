@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.processes_adapter import RankProcesses
+from structlearn.hpc.comm.shard_groups import ShardGroups
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.data import BatchLoader, DataSet
@@ -23,6 +24,7 @@ from structlearn.hpc.methods.optim.parameter_groups import UserParameters
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -41,6 +43,7 @@ from structlearn.hpc.task.task_setup import (
     needs_trial_batch,
 )
 from structlearn.regularizers.self_distillation import declare_trained_outputs
+from structlearn.tasks.batch_tree import map_tensors
 from structlearn.tasks.model_call import ModelCall
 from structlearn.torch_utils.seeding import seed_for
 from structlearn.training.core import TrainingCore
@@ -80,6 +83,7 @@ def build_run_model(
     device: torch.device,
     comm: Communicator,
     notify: Callable[[str], None],
+    groups: ShardGroups | None = None,
 ) -> RunModel:
     """Build, check and initialize a run's model, the same on all ranks, with all that trains it. Collective."""
     example = dataset.example
@@ -103,7 +107,8 @@ def build_run_model(
 
     def typical_inputs() -> Any:
         call = plain[0].call
-        return call.inputs(loader.first_batch() if call.needs_labels else (loader.example_inputs(), None))
+        inputs = call.inputs(loader.first_batch() if call.needs_labels else (loader.example_inputs(), None))
+        return inputs if groups is None else map_tensors(Tensor.cpu, inputs)
 
     with as_config_errors(methods):
         load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)
@@ -113,7 +118,7 @@ def build_run_model(
         training = build_training(
             config, methods, dataset, example, dataset.task, num_targets, init_model, deviation, length.total_steps
         )
-        model = _move_to_device(config, training.model, device)
+        model = _place_model(config, training, device, groups)
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
@@ -141,9 +146,18 @@ def build_run_model(
     return RunModel(training, model, optimizer, task, metrics, FixedBatches(loader, indices, call.inputs), about, probe)
 
 
-def _move_to_device(config: Config, model: nn.Module, device: torch.device) -> nn.Module:
-    model = model.to(device)
-    device_setup.check_deterministic(config.compute, model, device)
-    if config.compute.channels_last:
-        model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
-    return model
+def _place_model(config: Config, training: TrainingCore, device: torch.device, groups: ShardGroups | None) -> nn.Module:
+    """Move the model to the device, or let the training shard it when it begins."""
+    device_setup.check_deterministic(config.compute, training.model, device)
+    if groups is None:
+        model = training.model.to(device)
+        if config.compute.channels_last:
+            model = model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+        return model
+    from structlearn.sharding.model_shards import ModelShards  # FSDP is slow to import
+
+    try:
+        training.shards = ModelShards(training.model, groups.mesh, getattr(torch, config.compute.precision))
+    except ValueError as error:
+        raise ConfigError(f"compute.shard: FSDP cannot shard this model: {error}; change that, or give 1") from error
+    return training.model

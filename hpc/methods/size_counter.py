@@ -90,7 +90,8 @@ def _drop_custom_hooks(model: nn.Module) -> None:
 
 
 def _is_custom(hook: Callable[..., Any]) -> bool:
-    return not str(getattr(hook, "func", hook).__module__).startswith(("torch.", "structlearn."))
+    module = getattr(getattr(hook, "func", hook), "__module__", None)
+    return not str(module).startswith(("torch.", "structlearn."))
 
 
 def _python_rng_position() -> tuple[Any, ...]:

@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 
 from structlearn.hpc.files.checkpoints.snapshot import view_state
 from structlearn.hpc.files.checkpoints.state_tree import flatten_state, materialize, unflatten_state, view_key
+from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard, part_for, shard_like
 
 
 def split_state_dict(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
@@ -30,7 +31,10 @@ def load_model_state(model: nn.Module, saved: Mapping[str, Any]) -> None:
     parameters, state = split_state_dict(model)[0], {}
     for name in saved:
         value, own = materialize(saved[name]), parameters.get(name)
-        if own is not None and is_dense(own) and is_dense(value) and own.shape == value.shape:
+        if own is not None and is_sharded(own) and own.shape == value.shape:
+            local_shard(own).copy_(part_for(own, value))
+            value = own
+        elif own is not None and is_dense(own) and is_dense(value) and own.shape == value.shape:
             value = own.copy_(value)
         state[name] = value
     model.load_state_dict(state)  # for all other entries, the hooks and the errors
@@ -44,11 +48,23 @@ def copy_to_host(state: dict[str, Any]) -> dict[str, Any]:
     return dict(unflatten_state(skeleton, {name: copies[view_key(tensor)] for name, tensor in tensors.items()}))
 
 
+def gather_to_host(model: nn.Module, *, keeps: bool) -> dict[str, Any]:
+    """Return a sharded model's whole state dict, on the host, to the ranks that keep it. Collective."""
+    gathered = {}
+    for parameter in model.parameters():
+        full = full_tensor(parameter)
+        if keeps:
+            gathered[id(parameter)] = full.to("cpu", copy=True)
+    state = model.state_dict(keep_vars=True) if keeps else {}
+    others = copy_to_host({name: value for name, value in state.items() if id(value) not in gathered})
+    return {name: others[name] if name in others else gathered[id(value)] for name, value in state.items()}
+
+
 def state_checksum(values: Iterable[Any]) -> int:
     """Return a checksum of the tensors among the values of a state, whatever their type and layout."""
     found = 0
     for value in values:
-        for _, array in view_state(value).arrays:
+        for _, array in view_state(local_shard(value)).arrays:
             found = zlib.crc32(array.data, found)
     return found
 
@@ -80,6 +96,11 @@ def load_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
         {**group, **{name: current[name] for name in DEVICE_OPTIONS if name in current}}
         for group, current in zip(state["param_groups"], optimizer.param_groups, strict=True)
     ]
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    for index, parameter in enumerate(parameters):
+        if is_sharded(parameter):  # first, since torch would move the state of an unsharded run to the device whole
+            saved = state["state"].get(index, {})
+            saved.update({key: shard_like(value, parameter) for key, value in saved.items() if key != "step"})
     optimizer.load_state_dict({**state, "param_groups": groups})
     match_parameter_strides(optimizer)
 

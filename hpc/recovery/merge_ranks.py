@@ -17,6 +17,7 @@ from structlearn.hpc.state.training_state import saved_average, saved_network
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
+from structlearn.torch_utils.shards import is_sharded, part_for
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
 Shares = dict[int, list[float]]
@@ -48,11 +49,13 @@ class WeightedMean:
             name: the name of the model's tensor.
             saved: its value on each rank of the shares. None counts as zeros.
         """
-        target = real_view(target)
+        whole, target = target, real_view(target)
         own, differs = target.cpu(), False
         exact = torch.zeros_like(own, dtype=torch.float64)
         for shares, value in zip(self.shares.values(), saved, strict=True):
-            laid_out = torch.zeros_like(own) if value is None else torch.empty_like(own).copy_(real_view(value))
+            laid_out = torch.zeros_like(own)
+            if value is not None:
+                laid_out.copy_(real_view(part_for(whole, value)))
             differs = differs or not laid_out.equal(own)
             slices = zip(self._slices(exact, name), self._slices(laid_out, name), shares, self._totals, strict=True)
             for sums, piece, share, total in slices:
@@ -156,7 +159,8 @@ def _merge_weights(model: nn.Module, ranks: list[_SavedRank], mean: WeightedMean
     for (name, _), value in tensors_by_key(model).items():
         key = keys.get(view_key(value), name)
         if key in state and key not in common and real_view(state[key]).shape == value.shape:
-            mean.load_into(value, name, (ranks[rank].weights[key] for rank in mean.shares))
+            target = state[key] if is_sharded(state[key]) else value
+            mean.load_into(target, name, (ranks[rank].weights[key] for rank in mean.shares))
 
 
 def _merge_optimizers(

@@ -14,6 +14,7 @@ from structlearn.hpc.data.dataset import fingerprints_match
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
+from structlearn.hpc.files.checkpoints.sharded_tensors import join_shards
 from structlearn.hpc.files.checkpoints.state_tree import materialize
 from structlearn.hpc.methods.code_change_probe import probes_differ
 from structlearn.hpc.methods.torch_state import set_rng_states
@@ -23,7 +24,7 @@ from structlearn.hpc.run_folder import INHERITED_FILE
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunProgress, RunState, build_schedule
-from structlearn.hpc.state.training_state import load_training_state
+from structlearn.hpc.state.training_state import LAZY_PARTS, load_training_state
 
 
 def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigChange]:
@@ -34,6 +35,8 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     Raises:
         ConfigError: the samples, the teacher or the model's code have changed, or the changes are not allowed.
     """
+    shards = engine.components.training.shards
+    loaded = join_shards(loaded, None if shards is None else shards.mesh, LAZY_PARTS)
     state, components, shared = engine.state, engine.components, loaded.shared
     _check_samples(components, loaded)
     if probes_differ(shared.get("probe"), components.probe):
@@ -65,7 +68,8 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     components.task.load_state_dict((loaded.rank_state or shared).get("task", {}))  # with other ranks: that of rank 0
     if changed and progress.ended_by:
         _reopen_finished_run(state, components)
-    if loaded.rank_state is not None and saved_exchange is components.exchange:
+    has_same_ranks = loaded.rank_state is not None and before.compute.shard == given.compute.shard
+    if has_same_ranks and saved_exchange is components.exchange:
         _load_rank_state(state, components, loaded, epoch_steps)
     elif state.progress.ended_by:
         state.done_at_other_world_size = True

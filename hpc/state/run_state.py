@@ -58,7 +58,7 @@ from structlearn.hpc.methods.final_model import selected_plan_of
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping, initial_groups
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.size_counter import SizeCounter
-from structlearn.hpc.methods.torch_state import copy_to_host, get_rng_states
+from structlearn.hpc.methods.torch_state import copy_to_host, gather_to_host, get_rng_states
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.frozen_backup import FrozenBackup
 from structlearn.hpc.state.training_state import split_training_state
@@ -250,16 +250,22 @@ class RunState:
         sizes = self.record["sizes"]
         ends_size = len(sizes) > 0 and self.progress.epoch >= self.level_end
         ends = bool(self.progress.ended_by) or ends_size
-        if self.keeps_selected and (best or (ends and not self.record.selected_epoch)):
+        if best or (ends and not self.record.selected_epoch):
             self.selected_weights = None  # first, so that there are never two copies
-            weights, frozen = components.model.state_dict(), self._shareable_weights(components)
-            copies = copy_to_host({name: value for name, value in weights.items() if name not in frozen})
-            self.selected_weights, self.selected_plan = {**weights, **copies}, components.training.plan
+            self.selected_weights, self.selected_plan = self._copy_weights(components), components.training.plan
         if has_size := len(sizes) > 0 and components.training.cuts.phase == "fine_tuning":
             sizes.columns["answer_epoch"][-1] = self.record.selected_epoch or self.progress.epoch * ends
         if ends_size and not self.is_last_level and self.keeps_selected:  # also if the run ends: it may be resumed
             model = {"answer": self.selected_weights, "answer_plan": self.selected_plan.as_dict()}
             self.earlier_sizes += (model if has_size else {},)
+
+    def _copy_weights(self, components: Components) -> dict[str, torch.Tensor] | None:
+        if components.training.shards is not None:
+            return gather_to_host(components.model, keeps=self.keeps_selected) or None
+        if not self.keeps_selected:
+            return None
+        weights, frozen = components.model.state_dict(), self._shareable_weights(components)
+        return {**weights, **copy_to_host({name: value for name, value in weights.items() if name not in frozen})}
 
     def _shareable_weights(self, components: Components) -> dict[str, torch.Tensor]:
         if components.training.pruner is not None or components.config.sparsity is not None:  # they change all weights

@@ -8,12 +8,13 @@ from torch import Tensor
 
 from structlearn.hpc.files.checkpoints.state_tree import materialize
 from structlearn.hpc.methods.torch_state import load_model_state, load_optimizer_state, split_state_dict
+from structlearn.torch_utils.shards import local_shard
 from structlearn.training.core import TrainingCore
 
 SHARED_PARTS: Final = ("regularizers", "auto_strength")
 PRUNING_PARTS: Final = ("head", "plan", "pruner", "steps_per_epoch", "levels", "sparsity")
 """These are shared too, under the key ``pruning``."""
-LAZY_PARTS: Final = ("network/parameters", "answer")
+LAZY_PARTS: Final = ("network/parameters", "answer", "shards")
 """A resume reads these one tensor at a time."""
 
 
@@ -47,7 +48,7 @@ def frozen_tensors(training: TrainingCore) -> list[Tensor]:
     frozen: list[Tensor] = [parameter for parameter in training.model.parameters() if not parameter.requires_grad]
     if training.distillation is not None and training.distillation.teacher is not None:
         frozen += training.distillation.teacher.parameters()
-    return frozen
+    return list(map(local_shard, frozen))
 
 
 def saved_network(shared: Mapping[str, Any], per_rank: Mapping[str, Any]) -> tuple[Mapping[str, Any], Any]:

@@ -1,6 +1,6 @@
 """Distributed evaluation: every rank scores its shard of the samples, and the sums are all-reduced."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 import torch
@@ -47,3 +47,13 @@ def evaluate_model(
     comm.all_reduce_(total, f"evaluate on {what}")
     score = task.score_from_sums(total.tolist())
     return score if metrics is None else metrics.finish(score, comm, what, strict=strict)
+
+
+def in_lockstep(batches: Iterable[Batch], group: Communicator, evaluate_dummy: Callable[[], object]) -> Iterator[Batch]:
+    """Yield a rank's batches. Then evaluate dummies while another rank of the group needs its shards of the model."""
+    label = "evaluate a sharded model"
+    for batch in batches:
+        group.start_max(1, label).wait()
+        yield batch
+    while group.start_max(0, label).wait():
+        evaluate_dummy()

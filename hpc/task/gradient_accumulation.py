@@ -10,6 +10,7 @@ from structlearn.hpc.task.loss_buffer import NO_LOSS
 from structlearn.hpc.task.task import Task
 from structlearn.tasks.batch_tree import Batch
 from structlearn.tasks.model_call import ForwardFn
+from structlearn.torch_utils.shards import local_shard
 
 _OPERATION: Final = "add up the weights of the batches"
 
@@ -29,7 +30,9 @@ class GradientAccumulator:
     """
 
     def __init__(self, task: Task, model: nn.Module, batches: int, comm: Communicator) -> None:
-        self._task, self._model, self._batches, self._comm = task, model, batches, comm
+        self._task, self._batches, self._comm = task, batches, comm
+        # After a forward pass, a sharded model holds other parameters than those that have the gradients.
+        self._accumulating = list(model.parameters()) if batches > 1 else []
         self._losses: list[Tensor] = []
         self._weights: list[Tensor] = []
         self._total: Tensor | None = None
@@ -62,10 +65,9 @@ class GradientAccumulator:
         self._total, mean_last = means
         empty = self._total == 0
         total = torch.where(empty, 1.0, self._total)
-        if self._batches > 1:
-            for parameter in self._model.parameters():
-                if parameter.grad is not None:
-                    parameter.grad.div_(total)
+        for parameter in self._accumulating:
+            if parameter.grad is not None:
+                local_shard(parameter.grad).div_(total)
         return last / total, torch.where(empty, 1.0, mean_last / total)
 
     def loss(self) -> Tensor:

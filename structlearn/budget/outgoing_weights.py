@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from structlearn.torch_utils.reductions import sum_except_axis, upcast
+from structlearn.torch_utils.shards import full_tensor, local_shard, part_for
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -69,7 +70,7 @@ class OutgoingWeights:
         for weight, axis, _, by_unit in self._readers:
             if weight.grad is not None:
                 products = upcast(weight) * weight.grad.to_dense().conj()
-                by_unit.add_to(slopes, sum_except_axis(products.real, axis).to(slopes))
+                by_unit.add_to(slopes, full_tensor(sum_except_axis(products.real, axis)).to(slopes))
         return slopes
 
     @torch.no_grad()
@@ -78,4 +79,5 @@ class OutgoingWeights:
         factors = functional.pad(factors, (0, 1), value=1.0)
         for weight, axis, units, _ in self._readers:
             if weight in trained and weight.numel():
-                weight.movedim(axis, -1).mul_(factors[units].to(weight.device))
+                own = factors[units] if axis else part_for(weight, factors[units])  # shards are rows
+                local_shard(weight).movedim(axis, -1).mul_(own.to(weight.device))

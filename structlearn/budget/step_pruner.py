@@ -16,6 +16,7 @@ from structlearn.pruning.pruner import BasePruner
 from structlearn.structure import Plan
 from structlearn.structure.norm_correction import normalization_shifts
 from structlearn.structure.unit_merging import merging_shifts
+from structlearn.torch_utils.shards import full_tensor, has_shards, shard_like
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -145,13 +146,22 @@ class StepPruner(BasePruner):
         local = self.statistics()
         statistics = collectives.total(local.to("cpu", torch.float64, copy=True)).to(local)
         proposal, shifts = None, dict[str, "Tensor"]()
+        all_take_part = has_shards(self.structure.model)  # no rank can read its weights or call it alone
         with weights():
             if collectives.is_first:
                 proposal = self.propose(step, statistics)
+            elif all_take_part:
+                self.importance(statistics)
+            if all_take_part:
+                proposal = collectives.agree(proposal)
+            if proposal is not None:
                 shifts = self.shifts(self.structure, Plan.from_dict(proposal["decision"]["plan"]), run_model)
         proposal, names = collectives.agree([proposal, list(shifts)])
-        tensors = self.structure.tensors()  # shifts of weights are too large for JSON
-        shifts = {name: collectives.first(shifts.get(name, tensors[name].detach())) for name in names}
+        tensors = self.structure.tensors()
+        shifts = {name: shifts.get(name, tensors[name].detach()) for name in names}
+        for name in names:  # shifts of weights are too large for JSON
+            shift = full_tensor(shard_like(shifts[name], tensors[name]))  # sharded on all ranks, so all gather
+            shifts[name] = shard_like(collectives.first(shift), tensors[name])
         decision = self.accept(proposal or {})
         return replace(decision, shifts={**decision.shifts, **shifts})
 

@@ -72,8 +72,8 @@ class budget(UnitRemoval, SizeTarget):
     factor that falls from 15 to 0 over each size's steps. These inputs stay in memory until the loss, also under
     activation checkpointing. The teacher counts less on each sample and batch whose targets the model predicts better,
     so the data may differ from those that it was trained on. null: true for a pretrained model, unless it has another
-    teacher, distillation would be refused, its outputs cannot be compared with the targets, or `prepare` has a
-    `criterion` other than the cross-entropy and no `task`."""
+    teacher, distillation would be refused, it is sharded, its outputs cannot be compared with the targets, or `prepare`
+    has a `criterion` other than the cross-entropy and no `task`."""
     units: Annotated[tuple[UnitKind, ...], *units_field(*ALL_UNITS)] = ALL_UNITS
     """What may be removed. channels: those of convolutions, linear and recurrent layers. heads: attention heads; with
     grouped queries, a key and value head with all its query heads. width: channels under LayerNorm, RMSNorm or
@@ -102,6 +102,13 @@ class budget(UnitRemoval, SizeTarget):
     def _earlier_sizes(self) -> tuple[float | str, ...]:
         return self.sizes
 
+    def own_problems(self, context: Context) -> OptionProblems:
+        """Refuse the options that need a whole model on one device, if it is sharded."""
+        yield from super().own_problems(context)
+        for option in ("distill", "latency"):
+            if context.sharded_by and getattr(self, option):
+                yield option, f"it needs a whole model on one device, but {context.sharded_by} splits it; leave one out"
+
     def problems_beside(self, other: MethodFacts, context: Context) -> OptionProblems:
         """Refuse a second teacher."""
         if self.distill and other.has_teacher:
@@ -114,7 +121,7 @@ class budget(UnitRemoval, SizeTarget):
 
         optional = self.distill is None
         if self.distill is False or (
-            optional and (setting.is_task_assumed or distillation_obstacle(model, setting.task))
+            optional and (setting.is_task_assumed or setting.will_shard or distillation_obstacle(model, setting.task))
         ):
             return None
         distillation = SelfDistillation(model, task=setting.task, optional=optional)

@@ -85,6 +85,8 @@ class Setting:
     """False under `structlearn.optimizer`, whose user holds only the model and the optimizer."""
     restore_uncut: "Callable[[nn.Module], None] | None" = None
     """For a pruner whose fractions refer to the sizes before an earlier pruning: gives a copy of the model these."""
+    will_shard: bool = False
+    """Whether the training shards the model itself, so that no device has room for a second one."""
 
     @property
     def example(self) -> "Example":

@@ -12,6 +12,7 @@ from structlearn.schedule_free.optimizer import ScheduleFreeAverage
 from structlearn.schedule_free.rate_probe import MAX_RATE
 from structlearn.torch_utils.averaging_rules import averaged_buffers, averaged_tensors, real_view
 from structlearn.torch_utils.reductions import accumulation_dtype
+from structlearn.torch_utils.shards import full_tensor, local_shard
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -34,7 +35,7 @@ def _kept_copy(value: Tensor, device: torch.device) -> Tensor:
 def _mean_magnitude(tensors: Iterable[Tensor], device: torch.device) -> Tensor:
     total, count = torch.zeros((), device=device), 0
     for tensor in tensors:
-        view = real_view(tensor.detach())
+        view = real_view(full_tensor(tensor).detach())
         total = total + view.abs().sum(dtype=accumulation_dtype(view)).to(device)
         count += view.numel()
     return total / max(1, count)
@@ -74,6 +75,7 @@ class LastGoodState(ScheduleFreeAverage):
         for name, tensor in self._changing_tensors().items():
             average = (tensor - leads[name] if name in leads else tensor).to(accumulation_dtype(tensor))
             if (good := self.values.get(name)) is not None and good.shape == average.shape:
+                good, average = local_shard(good), local_shard(average)
                 kept = good.to(average.device, non_blocking=True)
                 good.copy_(torch.where(healthy.to(kept.device), average, kept, out=kept), non_blocking=True)
             else:  # a cache that has grown, say

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks
+from structlearn.torch_utils.shards import is_sharded
 
 if TYPE_CHECKING:
     from structlearn.interfaces.process_group import Collectives
@@ -42,6 +43,8 @@ class RowCounter(ModelHooks):
     def __init__(self, model: nn.Module) -> None:
         super().__init__(model)
         self._rows: Counter[nn.Module] = Counter()
+        self._shards = {layer: list(filter(is_sharded, _applied_matrices(layer))) for layer in model.modules()}
+        """These hold the gradients, while a layer computes with what FSDP has gathered."""
 
     def _register(self) -> list[Handle]:
         hook = EagerHook(self._after_call, self._is_needed)
@@ -58,7 +61,8 @@ class RowCounter(ModelHooks):
             output = output[0]
         if not isinstance(output, Tensor) or not output.requires_grad or output.is_nested or not output.dim():
             return
-        leaves = [weight for weight in _applied_matrices(layer) if weight.is_leaf]  # functional_call gives it others
+        matrices = self._shards.get(layer) or _applied_matrices(layer)
+        leaves = [weight for weight in matrices if weight.is_leaf]  # functional_call gives it others
         if leaves and all(weight.grad is None for weight in leaves):  # earlier gradients were discarded
             del self._rows[layer]
         width = getattr(layer, "out_channels", output.shape[-1])

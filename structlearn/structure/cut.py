@@ -8,6 +8,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from structlearn.torch_utils.shards import full_tensor, is_sharded, shard_like
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
@@ -99,8 +101,10 @@ class Cut:
         """Prune `value` like the tensor `name`, whose old shape it has: momentum, a mask, a center variable.
 
         `value` may also broadcast to that shape; its axes of length one are left alone. The result is a new tensor in
-        the same memory format, or `value` itself if nothing changes.
+        the same memory format, or `value` itself if nothing changes. A sharded one is gathered, and split anew.
         """
+        if is_sharded(value) and name in self._index:
+            return shard_like(self.select(name, full_tensor(value)), value)
         if name in self._emptied:
             return value.new_empty([0] * value.dim()) if value.dim() else value
         indices, shape = self._index.get(name, {}), value.shape

@@ -16,6 +16,7 @@ from structlearn.structure.layer_sizes import set_sizes
 from structlearn.structure.unit_merging import observe_calls
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
 from structlearn.torch_utils.model_copy import copy_model
+from structlearn.torch_utils.shards import full_tensor
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -94,15 +95,15 @@ class _Fit:
 
     def __init__(self, name: str, norm: nn.Module, cut: Cut, kept: Tensor, axis: int) -> None:
         self.norm, self._kept, self._axis = norm, kept, axis
+        self._originals = {key: full_tensor(parameter) for key, parameter in norm.named_parameters(name)}
         self._twin = copy_model(norm)
         for key, each in self._twin.named_parameters(name):
-            each.data = cut.select(key, each.data)
+            each.data = cut.select(key, self._originals[key].data)
         set_sizes(self._twin, depthwise=False)
         for attribute, value in cut.attributes.items():
             if attribute.place.module == name:
                 replace(attribute.place, module="").write(self._twin, value)
         self._trained = {key: each for key, each in self._twin.named_parameters(name) if each.requires_grad}
-        self._originals = dict(norm.named_parameters(name))
         count = len(self._trained)
         self._moments, self._rows = torch.zeros(len(kept), count, count + 1, device=kept.device), 0
 

@@ -31,6 +31,7 @@ from structlearn.structure.unreached.other_uses import find_protections, trace_a
 from structlearn.structure.unreached.protection import initially_protected
 from structlearn.torch_utils.example_inputs import example_arguments
 from structlearn.torch_utils.reductions import sum_except_axis, sum_squares_except_axis, upcast
+from structlearn.torch_utils.shards import full_tensor
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
@@ -185,7 +186,7 @@ class Structure:
     @torch.no_grad()
     def norms(self, role: Role) -> dict[str, Tensor]:
         """Return the 2-norm of each unit's entries of one role: for each set [size], in float32 or wider."""
-        found = self._sum_by_unit(role, lambda _, tensor, axis: sum_squares_except_axis(tensor, axis))
+        found = self._sum_by_unit(role, lambda _, tensor, axis: sum_squares_except_axis(full_tensor(tensor), axis))
         return {name: sums.sqrt() for name, sums in found.items()}
 
     def _sum_by_unit(self, role: Role, sums: Callable[[str, Tensor, int], Tensor]) -> dict[str, Tensor]:
@@ -193,7 +194,7 @@ class Structure:
         named, widths = self.tensors(), list(self.widths.values())
         axes = [each for each in self._axes if each.role == role]
         if not axes:
-            total = next(iter(named.values())).new_zeros(sum(widths), dtype=torch.float32)
+            total = torch.zeros(sum(widths), dtype=torch.float32, device=next(iter(named.values())).device)
         else:
             found = torch.cat([sums(each.tensor, named[each.tensor], each.axis) for each in axes])
             units = torch.from_numpy(np.concatenate([each.units for each in axes])).to(found.device)

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.uncut_sizes import record_uncut_sizes
 from structlearn.torch_utils.model_copy import DetachedCopies, copied_option_dicts
+from structlearn.torch_utils.shards import is_sharded, memo_without_shards
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -92,14 +93,20 @@ def replace_data(parameter: nn.Parameter, value: Tensor) -> None:
     Autograd caches the expected gradient shape while any graph is alive, such as that of the last loss. Changing the
     dtype in between clears that cache.
     """
+    if is_sharded(parameter):  # assigning to `data` would keep the old shard
+        torch.utils.swap_tensors(parameter, nn.Parameter(value, parameter.requires_grad))
+        return
     parameter.data = value.new_empty(0, dtype=torch.float16 if value.dtype != torch.float16 else torch.float32)
     parameter.data = value
 
 
 def deep_copy(holder: T, model: nn.Module) -> T:
-    """Return a deep copy of a model, or of an object that holds it. Non-leaf tensors are detached."""
+    """Return a deep copy of a model, or of an object that holds it. Non-leaf tensors are detached.
+
+    The copy of a sharded model has only its shapes.
+    """
     with DetachedCopies():
-        return deepcopy(holder, copied_option_dicts(model))
+        return deepcopy(holder, copied_option_dicts(model) | memo_without_shards(model))
 
 
 @torch.no_grad()

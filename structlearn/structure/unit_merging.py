@@ -17,6 +17,7 @@ from structlearn.structure.bias_absorption import CONVOLUTIONS, layer_input, rem
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.restore_state import trial_pass
+from structlearn.torch_utils.shards import full_tensor, local_shard, shard_like
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.torch_utils.transposed_linear import TransposedLinear, input_axis
 
@@ -68,7 +69,7 @@ def merging_shifts(structure: Structure, plan: Plan, run_model: Callable[[], obj
         observe_calls(model, [(each.layer, each.observe) for each in group.values()], run_model)
         found |= {f"{name}.{key}": shift for name, each in group.items() for key, shift in each.shifts().items()}
         del waiting[:count], group
-    return {name: shift for name, shift in found.items() if shift.isfinite().all()}
+    return found
 
 
 def observe_calls(
@@ -106,7 +107,7 @@ class _Regression:
         self.layer, self._removed = layer, removed
         self._has_intercept = layer.bias in own
         self._rows = 0
-        self._origin = upcast(layer.weight).new_zeros(len(removed))
+        self._origin = upcast(local_shard(layer.weight)).new_zeros(len(removed))
         """Subtracted from the inputs, so that a large mean does not swamp their variance."""
         self._sums, self._products = torch.zeros_like(self._origin), torch.diag(self._origin)
 
@@ -127,9 +128,12 @@ class _Regression:
 
     def shifts(self) -> dict[str, Tensor]:
         with torch.no_grad(), torch.autocast(self._origin.device.type, enabled=False):
-            return self._solve() if self._rows else {}
+            weight = full_tensor(self.layer.weight)
+            shifts = self._solve(weight) if self._rows else {}
+        finite = {key: shift for key, shift in shifts.items() if shift.isfinite().all()}
+        return {key: shard_like(shift, getattr(self.layer, key)) for key, shift in finite.items()}
 
-    def _solve(self) -> dict[str, Tensor]:
+    def _solve(self, weight: Tensor) -> dict[str, Tensor]:
         gone, kept, axis = self._removed, ~self._removed, input_axis(self.layer)
         mean = self._sums / self._rows * self._has_intercept
         covariance = (self._products / self._rows - torch.outer(mean, mean))[kept]
@@ -140,12 +144,12 @@ class _Regression:
         if failed:
             return {}
         slopes = torch.cholesky_solve(covariance[:, gone], factor)  # [kept, gone]
-        weight = upcast(self.layer.weight).movedim(axis, -1)
+        weight = upcast(weight).movedim(axis, -1)
         shift, leaving = torch.zeros_like(weight), weight[..., gone]
         shift[..., kept] = leaving @ slopes.T
-        found = {"weight": shift.movedim(-1, axis).to(self.layer.weight)}
+        found = {"weight": shift.movedim(-1, axis).to(self.layer.weight.dtype)}
         if self._has_intercept:
             mean += self._origin
             response = leaving @ (mean[gone] - mean[kept] @ slopes)
-            found["bias"] = response.reshape(len(response), -1).sum(1).to(self.layer.bias)
+            found["bias"] = response.reshape(len(response), -1).sum(1).to(self.layer.bias.dtype)
         return found

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from structlearn.torch_utils.shards import memo_without_shards
 from structlearn.torch_utils.train_eval_modes import eval_modules, set_train_mode
 
 _IMMUTABLE_TYPES: Final = frozenset({bool, int, float, str, type(None)})
@@ -21,12 +22,12 @@ def copy_model(model: nn.Module, device: str | None = None, *, training: bool = 
     With `training`, the copy is in training mode, except for modules that the user has put in `eval()`.
 
     Hooks that are methods of an object with `structural = False` are dropped: they act only in training, and do not
-    affect the structure.
+    affect the structure. The copy of a sharded model has only its shapes.
 
     Raises:
         ValueError: the model cannot be copied.
     """
-    memo = copied_option_dicts(model)
+    memo = copied_option_dicts(model) | memo_without_shards(model)
     modules = list(model.modules())
     for module in modules:
         _seed_memo(module, device, memo)
@@ -83,7 +84,8 @@ def _seed_memo(module: nn.Module, device: str | None, memo: dict[int, Any]) -> N
     if device is not None:
         for parameter in module._parameters.values():  # noqa: SLF001  parameters(recurse=False) is slow
             if parameter is not None:
-                memo[id(parameter)] = nn.Parameter(torch.empty_like(parameter, device=device), requires_grad=False)
+                like = memo.get(id(parameter), parameter)
+                memo[id(parameter)] = nn.Parameter(torch.empty_like(like, device=device), requires_grad=False)
         for buffer in module._buffers.values():  # noqa: SLF001
             if buffer is not None:
                 memo[id(buffer)] = torch.empty_like(buffer, device=device)

@@ -89,17 +89,18 @@ class ModelHooks(ABC):
 class EagerHook:
     """A module hook that calls a function outside torch.compile, if a condition holds. A copy or pickle never does."""
 
-    def __init__(self, call: Callable[..., None] | None = None, condition: Callable[[], bool] = lambda: True) -> None:
+    def __init__(self, call: Callable[..., Any] | None = None, condition: Callable[[], bool] = lambda: True) -> None:
         self._call, self._condition = None if call is None else torch.compiler.disable(call), condition
 
     def __reduce__(self) -> tuple[Any, ...]:
         # None.__init__ takes any arguments and does nothing, so the pickle loads without structlearn.
         return getattr, (None, "__init__")
 
-    def __call__(self, *arguments: Any) -> None:
+    def __call__(self, *arguments: Any) -> Any:
         """Call the function with the hook's arguments, of which the module is the first."""
         if self._call is not None and self._condition():
-            self._call(*arguments)
+            return self._call(*arguments)
+        return None
 
 
 def hookable_modules(model: nn.Module) -> list[nn.Module]:

@@ -67,3 +67,14 @@ def from_rows(rows: Tensor, shape: torch.Size, mesh: Any) -> Tensor:
 
     stride = torch.empty(shape, device="meta").stride()
     return DTensor.from_local(rows, mesh, [Shard(0)], shape=shape, stride=stride)
+
+
+def memo_without_shards(model: nn.Module) -> dict[int, Any]:
+    """Return a memo for `deepcopy` that puts a sharded model on the host, with zeros that take no memory as weights."""
+    if not has_shards(model):
+        return {}
+    memo: dict[int, Any] = {id(buffer): buffer.to("cpu", copy=True) for buffer in model.buffers()}
+    for parameter in model.parameters():
+        zeros = torch.zeros((), dtype=parameter.dtype, device="cpu").expand(parameter.shape)
+        memo[id(parameter)] = nn.Parameter(zeros, parameter.requires_grad)
+    return memo

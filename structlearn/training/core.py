@@ -76,6 +76,7 @@ if TYPE_CHECKING:
     from structlearn.interfaces.step_hook import StepHook
     from structlearn.methods.method import Method, Setting
     from structlearn.pruning.pruner import BasePruner
+    from structlearn.sharding.model_shards import ModelShards
     from structlearn.sparse import Sparsifier
     from structlearn.structure import Cut
     from structlearn.training.training_inputs import TrainingInputs
@@ -104,6 +105,8 @@ class TrainingCore:
     pruner: BasePruner | None = None
     sparsifier: Sparsifier | None = None
     """The masks, and what each level has kept, if a method prunes single weights."""
+    shards: ModelShards | None = None
+    """Set before :meth:`begin`, which then shards the model, once the pruner has traced it on the host."""
     inputs: TrainingInputs
     _optimizer_hooks: OptimizerHooks
 
@@ -216,11 +219,15 @@ class TrainingCore:
             self._create_pruner(self.unit_removal, optimizer, warn or self.warn)
             self._report_start(warn or self.warn)
             self._begin_distillation(self.unit_removal)
+        if self.shards is not None:
+            self.shards.apply(example_arguments(self.model, self.example_on_device()), optimizer)
+            if self.pruner is not None:
+                self.pruner.follow_move()
         hooks = self._create_step_hooks(optimizer)
         self._optimizer = optimizer
         self._initial_lrs = [copy.copy(group.get("lr")) for group in optimizer.param_groups]
         self._optimizer_hooks = OptimizerHooks(optimizer, self.regularizers, self.pruner, hooks)
-        if self.setting.has_run:
+        if self.setting.has_run and self.shards is None:  # torch cannot swap a tensor that has weak references
             reserve_for_optimizer(self.model, optimizer)
         return optimizer
 
@@ -498,7 +505,8 @@ class TrainingCore:
                 assert self.structure is not None
                 shifts = decision.shift(self.structure)
                 apply = self.structure.apply if self.pruner is None else self.pruner.cut
-                cut = apply(decision.plan, self._optimizer)
+                with nullcontext() if self.shards is None else self.shards.changing_shapes():
+                    cut = apply(decision.plan, self._optimizer)
                 self.copies.follow(cut, shifts)
             self.followed(cut, shifts)
         self.last_decision = decision

@@ -9,6 +9,7 @@ from structlearn.hpc.config.checks.distributed_checks import (
     device_problems,
     fault_tolerance_problems,
     gossip_matrix_problems,
+    shard_problems,
 )
 from structlearn.hpc.config.checks.method_checks import penalty_problems, regularizer_problems
 from structlearn.hpc.config.checks.metric_checks import metric_problems, monitor_problems
@@ -38,6 +39,7 @@ def check_config(config: Config, local_ranks: int | None, world_size: int) -> No
     problems = [
         *find(config, local_ranks, world_size),
         *device_problems(config, local_ranks),
+        *shard_problems(config, world_size),
         *custom_module_problems(config),
         *pretrained_problems(config),
         *teacher_problems(config),

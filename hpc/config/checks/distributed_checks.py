@@ -25,6 +25,26 @@ def device_problems(config: Config, local_ranks: int | None) -> Iterator[str]:
         )
 
 
+def shard_problems(config: Config, world_size: int) -> Iterator[str]:
+    """Check that the ranks form whole groups, and refuse the keys that need a whole model. Methods have their facts."""
+    shard = config.compute.shard
+    if shard == 1:
+        return
+    if world_size % shard:
+        yield f"compute.shard: got {shard}, which does not divide the number of ranks, {world_size}; change one of them"
+    unsupported = {
+        "exchange.name: auto": config.exchange.name == "auto",
+        "optimizer.groups with a name": any(group.name for group in config.optimizer.groups),
+        "compute.compile": config.compute.compile,
+        "compute.precision: float16": config.compute.scales_loss,
+        "record.noise_every": isinstance(config.record.noise_every, int),
+        "record.smoothness_every": config.record.smoothness_every is not None,
+    }
+    for key, is_given in unsupported.items():
+        if is_given:
+            yield f"compute.shard: a sharded model cannot have {key}; leave one out"
+
+
 def gossip_matrix_problems(config: Config, world_size: int, key: str = "exchange.matrix") -> Iterator[str]:
     """Check that the file of a gossip matrix fits the number of ranks. Messages start with ``key``."""
     exchange = config.exchange

@@ -70,6 +70,7 @@ def method_problems(
         custom_loss=" and ".join(key for key in ("loss", "task") if getattr(config, key) is not None),
         ranks=ranks,
         optimizer=optimizer,
+        sharded_by="compute.shard" if config.compute.shard > 1 else "",
         keys={id(section): key for key, section in sections.items()},
     )
     return map(context.describe, find_problems(list(sections.values()), context))

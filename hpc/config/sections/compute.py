@@ -39,6 +39,18 @@ class Compute:
     """Device of the ranks. auto: one CUDA device for each rank where there are any, else the CPU."""
     share_devices: Flag = False
     """Let several ranks use one CUDA device."""
+    shard: Count = 1
+    """Split the weights, the gradients and the optimizer's state over groups of this many consecutive ranks, with
+    torch's FSDP2. Give the GPUs of a node. Each rank still takes its own `data.batch_size` samples. The groups train
+    together by `sync` or `persyn`. It needs torch 2.7, and uses the default process group.
+
+    - Each rank builds the whole model on the host first, and rank 0 keeps the selected model there.
+    - All ranks of a group must call the same layers. In a callback, all must call the model or none.
+    - Under `sync`, gradients go to the other groups after the backward pass, not during it.
+    - It may change on resume. Compression then drops its residuals, and DiLoCo its outer momentum. PowerSGD also drops
+      its residuals at each cut.
+    - The gradient noise is not measured.
+    """
     precision: Literal["float32", "bfloat16", "float16"] = "float32"
     """Number format of the computation. bfloat16: forward and backward run under autocast; weights and optimizer stay
     in float32. float16: likewise, and a GradScaler scales the loss; callbacks, penalties and clipping see unscaled

@@ -15,6 +15,7 @@ from structlearn.hpc.comm.flat_buffer import storage_address, transfer_dtype
 from structlearn.torch_utils.averaging_rules import averaged_buffers, is_averaged, keeping_constants, real_view
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
+from structlearn.torch_utils.shards import local_shard
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
 _LEFT_OUT: Final = "structlearn_left_out"
@@ -101,7 +102,7 @@ def running_averages(optimizer: Optimizer, *, required_only: bool = False) -> li
 def averages_by_parameter(optimizer: Optimizer, *, required_only: bool = False) -> dict[int, list[torch.Tensor]]:
     """Return the running averages, keyed by their parameter's ``data_ptr``, which flat views of it share."""
     return {
-        parameter.data_ptr(): averages_of(optimizer, parameter, required_only=required_only)
+        local_shard(parameter).data_ptr(): averages_of(optimizer, parameter, required_only=required_only)
         for group in optimizer.param_groups
         for parameter in group["params"]
     }
@@ -142,7 +143,7 @@ def zero_optimizer_state(optimizer: Optimizer) -> None:
     """Zero all optimizer state, including the step count that Adam uses for bias correction."""
     state = [value for parts in optimizer.state.values() for value in parts.values() if isinstance(value, torch.Tensor)]
     if state:
-        torch._foreach_zero_(state)
+        torch._foreach_zero_(list(map(local_shard, state)))
 
 
 class UntrainedTensors:

@@ -1,0 +1,46 @@
+"""The groups of ranks that each share one model (``compute.shard``)."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+
+from structlearn.hpc.comm.communicator import Communicator, uses_nccl
+from structlearn.hpc.comm.gloo_communicator import GlooCommunicator
+from structlearn.hpc.comm.rendezvous import start_store
+from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.comm.torch_communicator import TorchCommunicator
+
+
+class ShardGroups(NamedTuple):
+    """A rank's place among the groups. Consecutive ranks form a group, so that it is within a node if it fits."""
+
+    within: Communicator
+    """The ranks of its group."""
+    across: Communicator
+    """The ranks that hold the same shard, one of each group."""
+    mesh: Any
+    """Its group, as the `DeviceMesh` that FSDP2 takes."""
+
+
+def open_shard_groups(
+    comm: Communicator,
+    size: int,
+    device: torch.device,
+    deadline_s: float,
+    select_backend: Callable[[Communicator], Communicator],
+) -> ShardGroups:
+    """Divide the ranks into groups of a size. Collective."""
+    host = comm.host if isinstance(comm, TorchCommunicator) else comm
+    rendezvous = host.rendezvous if isinstance(host, GlooCommunicator) else start_store(host, deadline_s, deadline_s)
+    mesh = rendezvous.create_mesh("nccl" if uses_nccl(comm, device) else "gloo", device, size)
+    if size == comm.size:
+        return ShardGroups(comm, SingleProcess(), mesh)
+
+    def connect(members: range) -> Communicator:
+        comm.barrier("form the groups of compute.shard")
+        return select_backend(comm.subgroup(list(members)))
+
+    position = comm.rank % size
+    first = comm.rank - position
+    return ShardGroups(connect(range(first, first + size)), connect(range(position, comm.size, size)), mesh)

@@ -1,0 +1,1 @@
+"""Sharding a model with FSDP2 in a way that can be repeated after a cut."""

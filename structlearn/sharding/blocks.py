@@ -1,0 +1,72 @@
+"""Choose the modules whose parameters FSDP2 gathers together, from one traced forward pass."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from structlearn.torch_utils.example_inputs import argument_tensors, call_with_arguments
+from structlearn.torch_utils.restore_state import trial_pass
+
+MAX_SHARE: Final = 0.25
+"""A module with more of the parameters is divided further."""
+MIN_SHARE: Final = 0.001
+"""A module with fewer is not worth an all-gather of its own."""
+
+
+class _ParameterUses(TorchFunctionMode):
+    """Finds, for each parameter, the modules that were running whenever its values were used."""
+
+    def __init__(self) -> None:
+        self.running: list[nn.Module] = []
+        self.around: dict[Tensor, set[nn.Module]] = {}
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if argument_tensors((result,)):  # a shard has the right shape, dtype and device
+            for tensor in argument_tensors((args, kwargs)):
+                if isinstance(tensor, nn.Parameter):
+                    self.around.setdefault(tensor, set(self.running)).intersection_update(self.running)
+        return result
+
+    def enter(self, module: nn.Module, *_: Any) -> None:
+        self.running.append(module)
+
+    def leave(self, *_: Any) -> None:
+        self.running.pop()
+
+    def is_self_contained(self, module: nn.Module) -> bool:
+        """Return whether a module's parameters were used, and only during its own calls."""
+        used = [self.around[parameter] for parameter in module.parameters() if parameter in self.around]
+        return bool(used) and all(module in modules for modules in used)
+
+
+def choose_sharded_blocks(model: nn.Module, arguments: tuple[Any, ...]) -> list[nn.Module]:
+    """Return submodules that are gathered one after the other. Tied weights and all others stay with the model."""
+    uses = _ParameterUses()
+    with ExitStack() as stack, trial_pass(model), torch.no_grad():
+        for module in model.modules():
+            stack.enter_context(module.register_forward_pre_hook(uses.enter, prepend=True))
+            stack.enter_context(module.register_forward_hook(uses.leave))
+        with uses:
+            call_with_arguments(model, arguments)
+    return list(dict.fromkeys(_blocks_in(model, uses, _size(model))))
+
+
+def _blocks_in(parent: nn.Module, uses: _ParameterUses, total: int) -> Iterator[nn.Module]:
+    for module in parent.children():
+        share = _size(module) / total
+        if share < MIN_SHARE:
+            continue
+        inner = list(_blocks_in(module, uses, total))
+        if uses.is_self_contained(module) and (share <= MAX_SHARE or not inner):
+            yield module
+        else:
+            yield from inner
+
+
+def _size(module: nn.Module) -> int:
+    return sum(map(torch.numel, module.parameters()))

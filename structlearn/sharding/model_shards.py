@@ -1,0 +1,172 @@
+"""Shard a model with FSDP2, and again after each cut.
+
+`fully_shard` fixes the shapes of a module's parameters, cannot be undone, and takes each module only once. So it is
+applied to proxies, which pass its hooks and its parameters on to the model. After a cut, new proxies replace them. The
+model keeps its classes, and between steps its parameters are the objects that the optimizer and the methods hold.
+
+Rejected: building a new model after each cut, which all hooks and references would have to follow.
+"""
+
+import gc
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import Shard, distribute_tensor
+from torch.optim import Optimizer
+
+from structlearn.sharding.blocks import choose_sharded_blocks
+from structlearn.torch_utils.model_hooks import EagerHook
+from structlearn.torch_utils.shards import full_tensor, shard_like
+from structlearn.torch_utils.spectral_norm import spectral_norms
+
+Owners = dict[nn.Parameter, list[tuple[nn.Module, str]]]
+"""The modules that hold each parameter, with its name in each."""
+
+
+class _Proxy(nn.Module):
+    """Stands for some parameters of a module, which FSDP2 then gathers around the calls of that module."""
+
+    def __init__(self, module: nn.Module, owners: Owners, hooks: ExitStack) -> None:
+        super().__init__()
+        self.originals = {f"parameter{number}": parameter for number, parameter in enumerate(owners)}
+        self._owners, self._hooks = owners, hooks
+        self._add_pre_hook, self._add_hook = module.register_forward_pre_hook, module.register_forward_hook
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        if isinstance(value, nn.Parameter):
+            for module, key in self._owners[self.originals[name]]:
+                setattr(module, key, value)
+
+    def register_forward_pre_hook(self, hook: Callable[..., Any], **options: Any) -> Any:
+        return self._hooks.enter_context(self._add_pre_hook(EagerHook(hook), **options))
+
+    def register_forward_hook(self, hook: Callable[..., Any], **options: Any) -> Any:
+        return self._hooks.enter_context(self._add_hook(EagerHook(hook), **options))
+
+    def shard(self, mesh: DeviceMesh, policy: MixedPrecisionPolicy) -> None:
+        for name, parameter in self.originals.items():
+            self.register_parameter(name, nn.Parameter(full_tensor(parameter), parameter.requires_grad))
+        fully_shard(self, mesh=mesh, mp_policy=policy)
+        for name, parameter in self.originals.items():
+            torch.utils.swap_tensors(parameter, self.get_parameter(name))
+        self.load_state_dict(self.originals, strict=False, assign=True)
+
+
+class ModelShards:
+    """Moves a model from the host to the devices of a mesh, block by block. All methods are collective.
+
+    Args:
+        model: The model, on the host, with the same weights on all ranks.
+        mesh: The ranks that share it.
+        precision: With 16 bits, the blocks' matrices are gathered in these, and the model always runs under autocast.
+            Autocast alone would keep its copies of all of them until the backward pass.
+
+    Raises:
+        ValueError: FSDP2 cannot shard the model.
+    """
+
+    def __init__(self, model: nn.Module, mesh: DeviceMesh, precision: torch.dtype = torch.float32) -> None:
+        _check_model(model)
+        self.mesh, self._model, self._precision = mesh, model, precision
+        self.blocks: list[nn.Module] = []
+        self._root: Any = None
+        self._hooks, self._autocast = ExitStack(), ExitStack()
+
+    def apply(self, arguments: tuple[Any, ...], optimizer: Optimizer) -> None:
+        """Give the model and its optimizer new, sharded parameters. `arguments` are those of a call on the host."""
+        self.blocks = choose_sharded_blocks(self._model, arguments)
+        moved = {buffer: buffer.to(self.mesh.device_type) for buffer in self._model.buffers()}
+        for parameter in self._model.parameters():
+            sharded = distribute_tensor(parameter.detach().contiguous(), self.mesh, [Shard(0)], src_data_rank=None)
+            moved[parameter] = nn.Parameter(sharded.clone(), parameter.requires_grad)
+        for module in self._model.modules():
+            for named in (module.named_parameters, module.named_buffers):
+                for name, tensor in list(named(recurse=False, remove_duplicate=False)):
+                    setattr(module, name, moved[tensor])
+        for group in optimizer.param_groups:
+            group["params"][:] = [moved[parameter] for parameter in group["params"]]
+            if group.get("fused") and "betas" not in group:  # only Adam's fused kernel takes sharded tensors
+                group.update(fused=False, foreach=True)
+        for parameter in list(optimizer.state):  # Adagrad has its state from the start
+            state = optimizer.state[moved[parameter]] = optimizer.state.pop(parameter)
+            state.update({key: shard_like(value, moved[parameter]) for key, value in state.items() if value.dim()})
+        self._shard()
+
+    def reshard(self) -> None:
+        """Free what a forward pass has gathered for a backward pass that will not come."""
+        self._root.reshard()
+
+    @contextmanager
+    def changing_shapes(self) -> Iterator[None]:
+        """Let the block resize the sharded parameters. It may not call the model."""
+        self._hooks.close()
+        self._root = None
+        gc.collect()  # FSDP's state has cycles, and holds the memory of the old shards
+        yield
+        self._shard()
+
+    @torch.no_grad()
+    def _shard(self) -> None:
+        owners: Owners = defaultdict(list)
+        for module in self._model.modules():
+            for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
+                if parameter.numel():  # not those of a removed block
+                    owners[parameter].append((module, name))
+        policy = MixedPrecisionPolicy()
+        if self._precision != torch.float32:
+            policy = MixedPrecisionPolicy(self._precision, torch.float32, cast_forward_inputs=False)
+        proxies = nn.ModuleList()
+        for block in self.blocks:
+            own = {parameter: owners.pop(parameter) for parameter in self._gathered_with(block) if parameter in owners}
+            if own:
+                proxy = _Proxy(block, own, self._hooks)
+                proxy.register_forward_hook(_copy_if_view)
+                proxy.shard(self.mesh, policy)
+                proxies.append(proxy)
+        self._root = _Proxy(self._model, owners, self._hooks)
+        self._root.blocks = proxies
+        self._root.register_forward_hook(_copy_if_view)
+        self._root.shard(self.mesh, MixedPrecisionPolicy())
+        self._root.register_forward_pre_hook(self._before_call)
+        self._root.register_forward_hook(self._after_call, always_call=True)
+
+    def _gathered_with(self, block: nn.Module) -> list[nn.Parameter]:
+        """Return a block's parameters; with 16 bits not the vectors, which a BatchNorm needs in float32."""
+        return [
+            parameter for parameter in block.parameters() if self._precision == torch.float32 or parameter.dim() > 1
+        ]
+
+    def _before_call(self, *_: Any) -> None:
+        if self._precision != torch.float32:
+            self._autocast.enter_context(torch.autocast(self.mesh.device_type, self._precision))
+
+    def _after_call(self, *_: Any) -> None:
+        self._autocast.close()
+        if not torch.is_grad_enabled():
+            self.reshard()
+
+
+def _copy_if_view(_module: nn.Module, _arguments: Any, output: Any) -> Any:
+    """Copy an output that is a view, since an in-place activation on it would drop FSDP's backward hook."""
+    is_view = isinstance(output, Tensor) and output.requires_grad and output._base is not None  # noqa: SLF001
+    return output.clone() if is_view else output
+
+
+def _check_model(model: nn.Module) -> None:
+    if spectral_norms(model):
+        raise ValueError("it has spectral norm")
+    for name, module in model.named_modules():
+        if isinstance(module, nn.RNNBase | torch.jit.ScriptModule):
+            raise ValueError(f"{name or 'it'} is recurrent or scripted")  # noqa: TRY004
+        if getattr(module, "sparse", False) is True:
+            raise ValueError(f"{name} has sparse gradients")
+    for name, parameter in model.named_parameters():
+        if not parameter.dim() or parameter.is_complex():
+            raise ValueError(f"{name} is a scalar or complex, and only real tensors with an axis can be split")

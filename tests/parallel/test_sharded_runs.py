@@ -1,0 +1,214 @@
+"""``compute.shard``: a sharded run equals an unsharded one, resumes with other shards, and never gathers everything.
+
+mpiexec -n 4 python test_sharded_runs.py FOLDER CASE...
+"""
+
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+FILE = Path(__file__)
+BASE = {
+    "epochs": 2,
+    "answer": "last",
+    "model": {"name": "mlp", "widths": [37, 21]},
+    # The ranks have different numbers of validation batches.
+    "data": {"name": "digits", "train_size": 320, "batch_size": 8},
+    "evaluation": {"samples": 17, "batch_size": 4},
+    "optimizer": {"name": "sgd", "lr": 0.05, "clip_norm": 0.5},
+    "record": {"noise_every": None},
+}
+AUTO = {"optimizer": {"name": "auto"}}
+BUDGET = {"pruning": {"name": "budget", "parameters": 0.45, "multiple_of": 1, "until_step": 12, "distill": False}}
+TEXTS = {
+    "model": {"name": "test_sharded_runs:gpt2"},
+    "data": {"name": "tasks:texts", "collate": "tasks:pad", "batch_size": 2},
+    "accumulate": 2,
+}
+LOCAL_SGD = {"name": "persyn", "tau": 3, "consensus_every": 2}
+
+
+def gpt2():
+    import transformers
+
+    sizes = {"vocab_size": 11, "n_positions": 13, "n_embd": 16, "n_head": 4, "n_layer": 4, "use_cache": False}
+    return transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0))
+
+
+class Habits(nn.Module):
+    """An in-place activation on a view, a weight that is used outside of its layer, frozen and unused layers."""
+
+    def __init__(self):
+        super().__init__()
+        self.rows, self.frozen, self.unused = nn.Linear(8, 9), nn.Linear(9, 9).requires_grad_(False), nn.Linear(3, 3)
+        self.gate, self.head = nn.Linear(9, 1), nn.Linear(72, 10)
+
+    def forward(self, images):
+        hidden = self.frozen(self.rows(images[:, 0]).relu_())
+        hidden = hidden * self.gate(hidden).sigmoid()
+        return nn.functional.linear(hidden.flatten(1), self.head.weight, self.head.bias)
+
+
+class Cases:
+    """Each method is a case that all four ranks run."""
+
+    def __init__(self, comm, folder):
+        self.comm, self.folder = comm, folder
+
+    def run(self, name, shard, comm=None, **sections):
+        from auto_runs import Run
+
+        compute = {"shard": shard, "deadline_s": 120, "share_devices": True, **sections.pop("compute", {})}
+        return Run(self.folder / name, comm or self.comm, **BASE | sections, compute=compute)
+
+    def assert_close(self, run, expected, tolerance=2e-5):
+        if self.comm.rank == 0:
+            torch.testing.assert_close(run.answer.state_dict(), expected.answer.state_dict(), rtol=0, atol=tolerance)
+            for column in ("valid_loss", "flops", "parameters"):
+                assert run.epochs[column] == pytest.approx(expected.epochs[column], abs=tolerance), column
+
+    def equals_unsharded(self, shard, tolerance=2e-5, **sections):
+        sharded = self.run("sharded", shard, **sections).train()
+        self.assert_close(sharded, self.run("whole", 1, **sections).train(), tolerance)
+        return sharded
+
+    def resumes_exactly(self, **sections):
+        whole = self.run("once", 2, **sections).train()
+        self.run("twice", 2, **sections).train(stop_after=1)
+        self.run("twice", 2, **sections).train().assert_same_bits(whole)
+        return whole
+
+    def auto_and_budget(self):
+        run = self.equals_unsharded(4, 2e-3, **AUTO, **BUDGET)
+        assert run.parts.training.version > 1
+        assert any(width % 4 for width in run.parts.training.structure.widths.values())
+        for parameter, state in run.parts.optimizer.state.items():
+            for tensor in (parameter, state["lead"], state["exp_avg_sq"]):
+                rows = -(-len(parameter) // 4)
+                assert tensor.to_local().untyped_storage().nbytes() <= 4 * rows * parameter.shape[1:].numel()
+
+    def other_shards(self):
+        sections = {**BUDGET, "ema": {}, "epochs": 4}
+        for shard, stop in ((1, 1), (4, 9), (2, 21), (1, None)):
+            run = self.run("resumed", shard, **sections).train(stop)
+        self.assert_close(run, self.run("whole", 1, **sections).train())
+
+    def habits(self):
+        self.equals_unsharded(2, model={"name": "test_sharded_runs:Habits"}, swa={})
+
+    def optimizers(self):
+        regularizers = [{"name": name} for name in ("dropout", "label_smoothing", "input_noise", "label_noise")]
+        for name in ("adam", "adagrad", "rmsprop", "schedule_free"):
+            sections = {"optimizer": {"name": name, "lr": 1e-3}, "epochs": 1, "regularizers": regularizers}
+            Cases(self.comm, self.folder / name).equals_unsharded(4, 2e-4, **sections)
+
+    def batch_norm_scales(self):
+        model = {"name": "mlp", "widths": [37, 21], "batch_norm": True}
+        run = self.equals_unsharded(4, 2e-4, model=model, optimizer={"name": "adam", "eps": 1e-3}, **BUDGET)
+        assert run.parts.training.pruner.state_dict()["learns_scales"]
+
+    def removed_blocks(self):
+        pruning = BUDGET["pruning"] | {"parameters": 0.55, "units": ["channels", "heads", "blocks"]}
+        sections = {"model": {"name": "budget_runs:Deep"}, "pruning": pruning}
+        self.run("sharded", 4, **sections).train(stop_after=11)
+        run = self.run("sharded", 4, **sections).train()
+        assert any(not parameter.numel() for parameter in run.parts.model.parameters())
+        self.assert_close(run, self.run("whole", 1, **sections).train(), 2e-4)
+
+    def pretrained_transformer(self):
+        from safetensors.torch import save_model
+
+        first, path = self.run("first", 1, **TEXTS).train(), str(self.folder / "weights.safetensors")
+        if self.comm.rank == 0:
+            save_model(first.parts.model, path)
+        self.comm.barrier("save the weights")
+        model = TEXTS["model"] | {"weights": path}
+        run = self.equals_unsharded(2, 2e-4, **TEXTS | {"model": model}, pruning=BUDGET["pruning"] | {"until_step": 4})
+        assert run.parts.training.pruner.merges
+
+    def never_whole(self):
+        run, gathered = self.run("run", 4, **TEXTS, **AUTO, pruning=BUDGET["pruning"] | {"until_step": 4}), []
+        model = run.parts.model
+        assert run.parts.training.shards.blocks[1:5] == list(model.transformer.h)
+
+        def note(*_):
+            gathered.append(sum(type(block.ln_1.weight) is nn.Parameter for block in model.transformer.h))
+
+        for block in model.transformer.h:
+            block.mlp.register_forward_hook(note)
+        run.train()
+        assert max(gathered) == 1
+
+    def bfloat16(self):
+        model = {"name": "mlp", "widths": [37, 21], "batch_norm": True}
+        self.equals_unsharded(4, 2e-2, model=model, compute={"precision": "bfloat16"})
+
+    def local_sgd(self):
+        """Two groups of two ranks are two ranks with twice the batch."""
+        sections = {**BUDGET, "exchange": LOCAL_SGD | {"outer_momentum": 0.5}, "ema": {}}
+        run = self.resumes_exactly(**sections)
+        if self.comm.rank < 2:
+            data = BASE["data"] | {"batch_size": 16}
+            self.assert_close(run, self.run("whole", 1, self.comm.subgroup([0, 1]), **sections, data=data).train())
+
+    def local_sgd_with_other_shards(self):
+        from structlearn.hpc.methods.torch_state import gather_to_host
+
+        sections = {**AUTO, **BUDGET, "exchange": LOCAL_SGD, "epochs": 4}
+        expected = None
+        for shard, stop in ((1, 1), (2, 9), (4, 21), (1, None)):
+            run = self.run("run", shard, **sections)
+            if expected:
+                torch.testing.assert_close(gather_to_host(run.parts.model, keeps=True), expected)
+            with run.train(stop).parts.exchange.consensus():
+                expected = gather_to_host(run.parts.model, keeps=True)
+
+    def compressed_local_sgd(self):
+        run = self.resumes_exactly(exchange=LOCAL_SGD | {"compress": "int8", "delay": 0}, **BUDGET)
+        self.assert_close(run, self.run("exact", 2, exchange=LOCAL_SGD, **BUDGET).train(), 2e-3)
+
+    def powersgd(self):
+        run = self.resumes_exactly(exchange={"name": "sync", "compress": "powersgd"}, **AUTO, **BUDGET)
+        exact = self.run("exact", 2, **AUTO, **BUDGET).train()
+        assert 0 < run.parts.exchange.counters.bytes_sent < exact.parts.exchange.counters.bytes_sent
+        assert run.epochs["train_loss"][1] < run.epochs["train_loss"][0]
+
+    def divergence(self):
+        from auto_runs import spoil
+
+        run = self.run("run", 2, **AUTO, exchange=LOCAL_SGD, epochs=3)
+
+        def spoil_one_shard(*_):
+            if self.comm.rank == 3 and run.average.steps == 14:
+                spoil(run.parts.model, "nan")
+
+        run.parts.optimizer.register_step_post_hook(spoil_one_shard)
+        run.train().assert_recovered(1, accuracy=0)
+
+
+@pytest.mark.parallel
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "cases",
+    [
+        pytest.param("auto_and_budget other_shards", id="core"),
+        pytest.param("habits optimizers batch_norm_scales removed_blocks bfloat16", id="models"),
+        pytest.param("pretrained_transformer never_whole", id="transformer"),
+        pytest.param("local_sgd local_sgd_with_other_shards compressed_local_sgd powersgd divergence", id="groups"),
+    ],
+)
+def test_sharded_runs(cases, ranks, tmp_path):
+    done = ranks(4, "-m", "mpi4py", str(FILE), str(tmp_path), *cases.split(), path=FILE.parents[1] / "support")
+    assert done.returncode == 0, done.stderr
+
+
+if __name__ == "__main__":
+    from structlearn.hpc.comm.connect import connect_ranks
+
+    communicator = connect_ranks(120.0)
+    for case in sys.argv[2:]:
+        getattr(Cases(communicator, Path(sys.argv[1], case)), case)()
+        communicator.barrier(f"end {case}")
