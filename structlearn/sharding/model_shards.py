@@ -94,9 +94,9 @@ class ModelShards:
             group["params"][:] = [moved[parameter] for parameter in group["params"]]
             if group.get("fused") and "betas" not in group:  # only Adam's fused kernel takes sharded tensors
                 group.update(fused=False, foreach=True)
-        for parameter in list(optimizer.state):  # Adagrad has its state from the start
-            state = optimizer.state[moved[parameter]] = optimizer.state.pop(parameter)
-            state.update({key: shard_like(value, moved[parameter]) for key, value in state.items() if value.dim()})
+        for old in list(optimizer.state):  # Adagrad has its state from the start
+            state = optimizer.state[moved[old]] = optimizer.state.pop(old)
+            state.update({key: shard_like(value, moved[old]) for key, value in state.items() if value.dim()})
         self._shard()
 
     def reshard(self) -> None:

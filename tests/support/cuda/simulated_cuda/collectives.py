@@ -14,6 +14,7 @@ DEADLOCK_S = 60.0
 """How long a synchronization of the device waits for the other ranks to join a collective."""
 _COLLECTIVES = ("allreduce", "allgather", "alltoall_base", "broadcast")
 _OPERATORS = ("allreduce_", "allgather_", "_allgather_base_", "alltoall_base_", "broadcast_", "barrier")
+_FSDP_OPERATORS = ("_reduce_scatter_base_", "allgather_into_tensor_coalesced_")
 _C10D = torch.library.Library("c10d", "IMPL")
 _Gloo = distributed.ProcessGroupGloo
 _started = WeakSet()
@@ -92,13 +93,21 @@ def install():
     """Let torch find NCCL, and let gloo take device tensors, as it does in a build for CUDA."""
     distributed.ProcessGroupNCCL = ProcessGroupNCCL
     distributed.is_nccl_available = lambda: True
+    distributed.init_process_group = _init_with_gloo
     for name in _COLLECTIVES:
         setattr(_Gloo, name, _on_host_views(getattr(_Gloo, name)))
     distributed.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's statistics need CUDA's timer
     # DDP and the functions of torch.distributed call operators.
     with warnings.catch_warnings(action="ignore"):  # about replacing a kernel
-        for name in _OPERATORS:
+        for name in (*_OPERATORS, *_FSDP_OPERATORS):
             _C10D.impl(name, _on_host_views(getattr(torch.ops.c10d, name)), "CUDA")
+
+
+def _init_with_gloo(backend=None, *arguments, **options):
+    """Start a default group of NCCL as one of gloo that takes only device tensors."""
+    if backend == "nccl":
+        backend, options = "cuda:gloo", options | {"device_id": None}
+    distributed.distributed_c10d.init_process_group(backend, *arguments, **options)
 
 
 def _on_host_views(collective):
