@@ -12,7 +12,7 @@ from structlearn.schedule_free.optimizer import ScheduleFreeAverage
 from structlearn.schedule_free.rate_probe import MAX_RATE
 from structlearn.torch_utils.averaging_rules import averaged_buffers, averaged_tensors, real_view
 from structlearn.torch_utils.reductions import accumulation_dtype
-from structlearn.torch_utils.shards import full_tensor, local_shard
+from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -27,6 +27,8 @@ MIN_OFFLOADED: Final = 1 << 18
 
 def _kept_copy(value: Tensor, device: torch.device) -> Tensor:
     value, dtype = value.detach(), accumulation_dtype(value)
+    if device.type == "cuda" and is_sharded(value) and value.numel() >= MIN_OFFLOADED:
+        return value.to(device, dtype).to("cpu", non_blocking=True)  # which pins it
     if device.type == "cuda" and type(value) is Tensor and value.numel() >= MIN_OFFLOADED:
         return torch.empty_like(value, dtype=dtype, device="cpu", pin_memory=True).copy_(value, non_blocking=True)
     return value.to(device, dtype, copy=True)

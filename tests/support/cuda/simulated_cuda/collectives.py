@@ -104,9 +104,9 @@ def install():
 
 
 def _init_with_gloo(backend=None, *arguments, **options):
-    """Start a default group of NCCL as one of gloo that takes only device tensors."""
+    """Start a default group of NCCL as one of gloo."""
     if backend == "nccl":
-        backend, options = "cuda:gloo", options | {"device_id": None}
+        backend, options = "gloo", options | {"device_id": None}
     distributed.distributed_c10d.init_process_group(backend, *arguments, **options)
 
 

@@ -84,6 +84,7 @@ def install():
     cuda._queued_calls.clear()  # checks of the driver, and Triton's kernels
     torch.backends.cudnn.is_acceptable = lambda _tensor: False  # without its warning
     torch.UntypedStorage.__new__ = _new_storage
+    torch.UntypedStorage.resize_ = _resize_storage
 
 
 def _function(name):
@@ -129,3 +130,12 @@ def _new_storage(cls, *arguments, **options):
         with _C._DisableTorchDispatch():
             return torch.empty(arguments or 0, dtype=torch.uint8, device=device).untyped_storage()
     return _C.StorageBase.__new__(cls, *arguments, **options)
+
+
+def _resize_storage(storage, size):
+    """Free or allocate a storage's memory, as FSDP does."""
+    if not storage.is_cuda:
+        return _C.StorageBase.resize_(storage, size)
+    assert not size or not storage.nbytes(), "the simulation keeps no values"
+    storage._swap_data_ptr_(torch.UntypedStorage(size, device=storage.device))
+    return storage
