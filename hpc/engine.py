@@ -447,7 +447,9 @@ class Engine:
                 shared, per_rank, self.components.comm.rank, self.components.config.compute.shard
             )
         revision = len(state.record["resized"]) + len(state.record.changes)
-        repeats = checkpoints.find_repeats(shared, per_rank, frozen_tensors(self.components.training))
+        repeats = checkpoints.find_repeats(
+            shared, per_rank, frozen_tensors(self.components.training, state.selected_weights)
+        )
         save = checkpoints.save if wait else checkpoints.async_save
         save(*position, shared, per_rank, resized=revision, repeats=repeats)
         state.last_saved = position

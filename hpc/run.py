@@ -3,7 +3,7 @@
 import json
 import sys
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import asdict, replace
 from functools import cache, partial
 from pathlib import Path
@@ -18,7 +18,7 @@ from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.auto_exchange.choice import apply_choice, choose_exchange, earlier_choice
 from structlearn.hpc.callbacks.build_callbacks import build_callbacks
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
-from structlearn.hpc.comm.shard_groups import ShardGroups, open_shard_groups
+from structlearn.hpc.comm.shard_groups import ShardGroups, open_shard_groups, reporting_lost_ranks
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import check_can_resume, check_same_experiment, freeze_config
@@ -104,7 +104,7 @@ def train_run(
         while True:
             if engine.components.comm.rank == 0:  # another process, if rank 0 was lost
                 loggers.start({"epoch": engine.state.progress.epoch})
-            with closing(display):
+            with closing(display), reporting_lost_ranks() if config.compute.shard > 1 else nullcontext():
                 if (summary := fault_tolerance.attempt(display)) is not None:
                     break
             fault_tolerance.shrink()

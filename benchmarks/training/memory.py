@@ -186,6 +186,13 @@ def measure_row(kind: str, case: str, place: str) -> str:
     return f"| {kind} | {case} | {place} | {' | '.join(cells)} | {ratios} |"
 
 
+def simulate_cuda() -> None:
+    """Give the processes that start from now on the simulated device, unless there is a GPU."""
+    if not torch.cuda.is_available():
+        library = runpy.run_path(str(SIMULATION / "simulated_cuda" / "build.py"))["build_library"]()
+        os.environ.update(SIMULATED_CUDA_LIBRARY=str(library), PYTHONPATH=str(SIMULATION))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--models", nargs="+", choices=[*GPTS, "resnet50"], default=["gpt2", "resnet50"])
@@ -204,9 +211,8 @@ def main() -> None:
     lines += [f"| {' | '.join(header)} |", "|---" * len(header) + "|"]
     # The host comes first, since the simulation stays in the environment.
     for place, kind, case in product(sorted(options.places, reverse=True), options.models, options.cases):
-        if place == "cuda" and not torch.cuda.is_available():
-            library = runpy.run_path(str(SIMULATION / "simulated_cuda" / "build.py"))["build_library"]()
-            os.environ.update(SIMULATED_CUDA_LIBRARY=str(library), PYTHONPATH=str(SIMULATION))
+        if place == "cuda":
+            simulate_cuda()
         lines.append(measure_row(kind, case, place))
         print(lines[-1], file=sys.stderr)
     publish_table("memory", "Peak memory in bytes a parameter", lines)

@@ -1,11 +1,13 @@
 """The groups of ranks that each share one model (``compute.shard``)."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
 
 from structlearn.hpc.comm.communicator import Communicator, uses_nccl
+from structlearn.hpc.comm.deadlines import ConnectionLostError
 from structlearn.hpc.comm.gloo_communicator import GlooCommunicator
 from structlearn.hpc.comm.rendezvous import start_store
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -44,3 +46,14 @@ def open_shard_groups(
     position = comm.rank % size
     first = comm.rank - position
     return ShardGroups(connect(range(first, first + size)), connect(range(position, comm.size, size)), mesh)
+
+
+@contextmanager
+def reporting_lost_ranks() -> Iterator[None]:
+    """Turn a failure or timeout of FSDP's own collectives into the error after which a run is resumed."""
+    try:
+        yield
+    except RuntimeError as error:
+        if "gloo/transport" not in str(error) and type(error).__name__ != "DistBackendError":
+            raise
+        raise ConnectionLostError(f"in: exchange shards: {str(error).partition('. This is typically')[0]}") from None

@@ -63,6 +63,7 @@ def _is_allocation_error(error: BaseException) -> bool:
 def _memory_advice(activity: Activity, config: "Config", *, gpu: bool) -> str:
     """Return advice on the keys that reduce the memory use of an activity."""
     model = f"use a smaller model ({_describe_model_size(config)})"
+    model += f", or split it over more devices with compute.shard (now {config.compute.shard})"
     sample = next((key for key in ("size", "length") if hasattr(config.data, key)), "")
     batch = f"lower data.batch_size (now {config.data.batch_size}; accumulate can keep the global batch)"
     batch += f" or data.{sample} (now {getattr(config.data, sample)})" if sample else ""

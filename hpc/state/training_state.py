@@ -43,9 +43,12 @@ def split_training_state(training: TrainingCore, *, replicated: bool) -> tuple[d
     return shared, per_rank
 
 
-def frozen_tensors(training: TrainingCore) -> list[Tensor]:
+def frozen_tensors(training: TrainingCore, selected: Mapping[str, Tensor] | None = None) -> list[Tensor]:
     """Return the weights that no step changes: frozen parameters, and those of a teacher."""
-    frozen: list[Tensor] = [parameter for parameter in training.model.parameters() if not parameter.requires_grad]
+    named = {name: parameter for name, parameter in training.model.named_parameters() if not parameter.requires_grad}
+    frozen: list[Tensor] = list(named.values())
+    if training.shards is not None and selected:  # the selected model is whole, so it equals no shard
+        frozen += [value for name, value in selected.items() if name in named]
     if training.distillation is not None and training.distillation.teacher is not None:
         frozen += training.distillation.teacher.parameters()
     return list(map(local_shard, frozen))

@@ -99,6 +99,13 @@ class Cases:
     def habits(self):
         self.equals_unsharded(2, model={"name": "test_sharded_runs:Habits"}, swa={})
 
+    def frozen_weights(self):
+        model = {"name": "mlp", "widths": [1024], "freeze": ["features"]}
+        run = self.resumes_exactly(model=model, answer="best", checkpoint={"every_epochs": 1})
+        for name in ("frozen.h5", "frozen-0001.h5"):
+            first, second = run.run_dir.glob(f"checkpoints/step-*/{name}")
+            assert first.samefile(second)
+
     def optimizers(self):
         regularizers = [{"name": name} for name in ("dropout", "label_smoothing", "input_noise", "label_noise")]
         for name in ("adam", "adagrad", "rmsprop", "schedule_free"):
@@ -195,7 +202,7 @@ class Cases:
     "cases",
     [
         pytest.param("auto_and_budget other_shards", id="core"),
-        pytest.param("habits optimizers batch_norm_scales removed_blocks bfloat16", id="models"),
+        pytest.param("habits frozen_weights optimizers batch_norm_scales removed_blocks bfloat16", id="models"),
         pytest.param("pretrained_transformer never_whole", id="transformer"),
         pytest.param("local_sgd local_sgd_with_other_shards compressed_local_sgd powersgd divergence", id="groups"),
     ],
@@ -203,6 +210,43 @@ class Cases:
 def test_sharded_runs(cases, ranks, tmp_path):
     done = ranks(4, "-m", "mpi4py", str(FILE), str(tmp_path), *cases.split(), path=FILE.parents[1] / "support")
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("sections", "message"),
+    [
+        ({"optimizer": {"name": "alrao"}}, "optimizer.name: alrao needs the whole model"),
+        ({"pruning": {"name": "scalp"}}, "pruning.name: scalp needs the whole model"),
+        ({"regularizers": [{"name": "shade"}]}, "shade needs the whole model"),
+        ({"exchange": {"name": "gossip"}}, "exchange.name: gossip needs the whole model"),
+        ({"exchange": {"name": "auto"}}, "cannot have exchange.name: auto"),
+        ({"pruning": {"name": "budget", "latency": 0.5}}, "pruning.latency: it needs a whole model"),
+        ({"compute": {"shard": 2, "precision": "float16"}}, "cannot have compute.precision: float16"),
+        ({"compute": {"shard": 3}}, "got 3, which does not divide the number of ranks, 4"),
+    ],
+)
+def test_what_cannot_be_sharded_is_refused_before_a_rank_starts(sections, message, tmp_path):
+    from structlearn.hpc.config.checks.all_checks import check_config
+    from structlearn.hpc.config.loading import validate_config
+    from structlearn.hpc.runtime.errors import ConfigError
+
+    with pytest.raises(ConfigError, match=message):
+        check_config(validate_config(BASE | {"run_dir": str(tmp_path), "compute": {"shard": 2}} | sections), None, 4)
+
+
+@pytest.mark.parametrize(
+    ("model", "message"),
+    [
+        (nn.LSTM(2, 2), "recurrent"),
+        (nn.Embedding(2, 2, sparse=True), "sparse"),
+        (nn.ParameterList([torch.ones(())]), "scalar"),
+    ],
+)
+def test_a_model_that_cannot_be_sharded_is_refused(model, message):
+    from structlearn.sharding.model_shards import ModelShards
+
+    with pytest.raises(ValueError, match=message):
+        ModelShards(model, None)
 
 
 if __name__ == "__main__":

@@ -37,7 +37,7 @@ from typing import Any, Final, Protocol
 from torch import Tensor
 
 from structlearn.hpc.files.checkpoints import shard_markers, tensorfile
-from structlearn.hpc.files.checkpoints.repeats import FROZEN_FILE, Repeats, find_repeats
+from structlearn.hpc.files.checkpoints.repeats import Repeats, find_repeats, frozen_file
 from structlearn.hpc.files.checkpoints.snapshot import Snapshot, copy_arrays, dtype_names, flatten_storable
 from structlearn.hpc.files.checkpoints.tensor_feed import TensorFeed
 from structlearn.hpc.files.checkpoints.tensorfile import FORMAT, READABLE_VERSIONS, VERSION, DamagedFileError
@@ -181,7 +181,7 @@ class CheckpointManager:
         if repeats.frozen:
             linked = self._writer.wait(self._writer.submit(partial(self._link_frozen, folder, set(repeats.frozen))))
             if not linked:
-                states[FROZEN_FILE] = dict(sorted(repeats.frozen.items()))
+                states[frozen_file(self._comm.rank)] = dict(sorted(repeats.frozen.items()))
         snapshots, feeds = self._take_snapshots(states, repeats)
         self._pending = self._submit(folder, step, snapshots, linked)
         try:
@@ -305,7 +305,7 @@ class CheckpointManager:
 
     def _submit(self, folder: Path, step: int, states: dict[str, Snapshot], linked: dict[str, Any]) -> _PendingSave:
         stop_waiting = threading.Event()
-        written = self._writer.submit(lambda: linked | self._write_shard(folder, states))
+        written = self._writer.submit(partial(self._write_shard, folder, states, linked))
 
         def complete() -> bool:
             own = written.result()
@@ -338,20 +338,21 @@ class CheckpointManager:
     def _link_frozen(self, folder: Path, digests: set[str]) -> dict[str, Any]:
         """Link the newest checkpoint's frozen file, if it has these tensors intact. Return its entry, or nothing."""
         confirm_ownership()
+        name = frozen_file(self._comm.rank)
         with suppress(OSError, LookupError, DamagedFileError):
             newest = self._manifests()[-1]
-            entry = _read_manifest(newest)["files"][FROZEN_FILE]
+            entry = _read_manifest(newest)["files"][name]
             if entry["tensors"].keys() == digests:
                 folder.mkdir(exist_ok=True)
-                (folder / FROZEN_FILE).hardlink_to(newest.with_name(FROZEN_FILE))
-                tensorfile.verify_file(folder / FROZEN_FILE, entry)
-                return {FROZEN_FILE: entry}
+                (folder / name).hardlink_to(newest.with_name(name))
+                tensorfile.verify_file(folder / name, entry)
+                return {name: entry}
         return {}
 
-    def _write_shard(self, folder: Path, states: dict[str, Snapshot]) -> dict[str, Any]:
+    def _write_shard(self, folder: Path, states: dict[str, Snapshot], linked: dict[str, Any]) -> dict[str, Any]:
         confirm_ownership()
         folder.mkdir(parents=True, exist_ok=True)
-        files = {name: self._write_file(folder / name, state) for name, state in states.items()}
+        files = linked | {name: self._write_file(folder / name, state) for name, state in states.items()}
         if self._comm.rank > 0:
             shard_markers.write_marker(folder, self._comm.rank, files)
         return files

@@ -9,7 +9,8 @@ datasets share their bytes. Otherwise the path is an external link to another fi
 Frozen parameters and the teacher of `budget` are in `frozen.h5`, named by a digest of their content. While they stay
 the same, it is a hard link to the file of the checkpoint before; without hard links it is written again. So each
 checkpoint's folder is complete, and can be copied or deleted alone. Damage to this file affects all checkpoints that
-share it. The next save replaces it, and the file of any checkpoint with the same frozen weights repairs it.
+share it. The next save replaces it, and the file of any checkpoint with the same frozen weights repairs it. With
+`compute.shard`, each further rank has such a file for its shards, as `frozen-0001.h5`.
 
 Version 1 has no links and no `frozen.h5`, and is otherwise the same.
 """
@@ -36,7 +37,12 @@ class Repeats:
     links: dict[str, dict[str, Link]] = field(default_factory=dict)
     """Where a tensor is stored instead, by its file and its path."""
     frozen: dict[str, Tensor] = field(default_factory=dict)
-    """The content of `frozen.h5`; empty except on rank 0."""
+    """The content of its :func:`frozen_file`. Other ranks than 0 have only shards there."""
+
+
+def frozen_file(rank: int) -> str:
+    """Return the name of the file with a rank's frozen tensors."""
+    return f"frozen-{rank:04d}.h5" if rank else FROZEN_FILE
 
 
 def find_repeats(
@@ -56,19 +62,19 @@ def find_repeats(
         for path, tensor in flatten_storable(state)[1].items()
         if tensor.nbytes >= MIN_BYTES
     }
-    frozen_views = {view_key(tensor) for tensor in flatten_storable(list(frozen))[1].values()} if rank == 0 else set()
+    frozen_views = {view_key(tensor) for tensor in flatten_storable(list(frozen))[1].values()}
     # A few entries tell most tensors apart, so only the others are read in full.
     samples = {place: tensor_digest(_sample(tensor))[:8] for place, tensor in tensors.items()}
     counts = Counter(sample for of_rank in all_gather(list(samples.values()), "compare tensors") for sample in of_rank)
     repeats, digests = Repeats(), {}
     for place, tensor in tensors.items():
-        is_frozen = view_key(tensor) in frozen_views
+        is_frozen = view_key(tensor) in frozen_views and (rank == 0 or place.path.startswith("shards/"))
         if is_frozen or counts[samples[place]] > 1:
             digests[place] = tensor_digest(tensor)
         if is_frozen:
             repeats.frozen[digests[place]] = tensor
 
-    stored = {digest: Link(FROZEN_FILE, digest) for digest in repeats.frozen}
+    stored = {digest: Link(frozen_file(rank), digest) for digest in repeats.frozen}
     for place, digest in digests.items():
         stored.setdefault(digest, place)
     stored |= all_gather(stored if rank == 0 else None, "hear which tensors rank 0 stores")[0]

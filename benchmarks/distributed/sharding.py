@@ -1,0 +1,184 @@
+"""GPT-2 124M under `compute.shard`: its memory on a device, and the time of a step beside plain FSDP2.
+
+    python -m benchmarks.distributed.sharding memory
+    python -m benchmarks.distributed.sharding time [--rounds 12]
+
+`memory` trains with `auto` and half the FLOPs on four ranks, on GPUs or else on the simulated device of the tests. It
+kills a rank after the cut, resumes on two ranks, and exports the result. The state is what a device holds right
+after an optimizer step, with the gradients. `time` runs on two ranks on the CPU, where each step of a run
+alternates with one of a plain loop over `fully_shard`, both with fused AdamW. Weights and tokens are random.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+
+import structlearn
+from benchmarks.measure import format_median, format_ratio, is_rank, make_parser, pin_rank, publish_table, run_on_ranks
+from benchmarks.training.memory import GPTS, LIMIT_S, PHASES, Peaks, build_model, simulate_cuda
+from structlearn.hpc.callbacks.callback import Callback, CallbackContext
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.config.loading import resolve_config
+from structlearn.hpc.engine import Engine
+from structlearn.hpc.run import train_run
+from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.trained.export_model import export_run
+
+MODULE = "benchmarks.distributed.sharding"
+SAMPLES, TOKENS = 16, 32
+"""Of a step, on all ranks together. From 512 tokens on, `auto` has the bases of both axes of each matrix."""
+WARMUP = 2
+
+
+def load_data() -> dict[str, tuple[torch.Tensor, torch.Tensor]]:
+    generator = torch.Generator().manual_seed(0)
+    inputs, targets = torch.randint(GPTS["gpt2"].vocab_size, (2, SAMPLES + 4, TOKENS), generator=generator)
+    parts = {"test": slice(2), "valid": slice(2, 4), "train": slice(4, None)}
+    return {name: (inputs[rows], targets[rows]) for name, rows in parts.items()}
+
+
+def train(folder: Path, device: str, samples: int, **values: Any) -> None:
+    comm = connect_ranks(LIMIT_S)
+    values |= {
+        "run_dir": str(folder),
+        "model": {"name": "benchmarks.training.memory:build_model", "kind": "gpt2", "case": "all"},
+        "data": {"name": f"{MODULE}:load_data", "batch_size": samples // comm.size},
+        "compute": {"device": device, "shard": comm.size, "deadline_s": LIMIT_S},
+    }
+    train_run(resolve_config(values), comm, StopRequest(), progress="none")
+
+
+class Memory(Callback):
+    """Writes the figures of rank 0 to a file, and kills that rank in a step."""
+
+    def __init__(self, path: str, kill_at: int) -> None:
+        self._path, self._kill_at = Path(path), kill_at
+
+    def on_train_start(self, context: CallbackContext) -> None:
+        """Note the peak of the start, and watch the other phases."""
+        self._found = {"start": torch.cuda.max_memory_allocated(), "first step": context.step + 1}
+        self._peaks = Peaks("cuda")
+        self._base = torch.cuda.memory_allocated()
+        for name, function in PHASES.items():
+            self._peaks.watch(Engine, function, name)
+        context.optimizer.register_step_post_hook(self._note_state)
+
+    def _note_state(self, *_: Any) -> None:
+        self._found["state"] = max(self._found.get("state", 0), torch.cuda.memory_allocated())
+
+    def on_step_end(self, context: CallbackContext) -> None:
+        """Kill rank 0 if that is due."""
+        if context.step == self._kill_at and context.rank == 0:
+            self.on_train_end(context)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def on_train_end(self, context: CallbackContext) -> None:
+        """Write the figures."""
+        if context.rank == 0:
+            peaks = {name: self._base + peak for name, peak in self._peaks.found.items()}
+            self._path.write_text(json.dumps(peaks | self._found))
+
+
+class PlainSteps(Callback):
+    """Takes a step of plain FSDP2 before each of the run's, and times both."""
+
+    def __init__(self, rounds: int) -> None:
+        self._rounds, self._start = rounds, 0.0
+        self._seconds: dict[str, list[float]] = {"run": [], "plain": []}
+        self._model: Any = build_model("gpt2", "all")
+        for module in (*self._model.transformer.h, self._model):
+            fully_shard(module)
+        self._optimizer = torch.optim.AdamW(self._model.parameters(), fused=True)
+
+    def _lap(self, side: str) -> None:
+        torch.distributed.barrier()
+        self._seconds[side].append(time.perf_counter() - self._start)
+        self._start = time.perf_counter()
+
+    def on_step_start(self, context: CallbackContext) -> None:
+        """Take the plain step. After the last round, print the times and exit."""
+        self._lap("run")
+        inputs, targets = context.batch
+        nn.functional.cross_entropy(self._model(inputs).logits.flatten(0, 1), targets.flatten()).backward()
+        self._optimizer.step()
+        self._optimizer.zero_grad()
+        self._lap("plain")
+        if context.step == WARMUP + self._rounds:
+            if context.rank == 0:
+                print(json.dumps({side: seconds[WARMUP:] for side, seconds in self._seconds.items()}), flush=True)
+            sys.exit()
+
+
+def run_rank(what: str, folder: Path, number: int) -> None:
+    if what == "time":
+        pin_rank(structlearn.rank())
+        callback: dict[str, Any] = {"name": f"{MODULE}:PlainSteps", "rounds": number}
+        train(folder, "cpu", 8, steps=10_000, optimizer={"name": "adamw"}, callbacks=[callback])
+        return
+    callback = {"name": f"{MODULE}:Memory", "path": f"{folder}.json", "kill_at": number}
+    train(
+        folder, "cuda", SAMPLES, steps=6, optimizer={"name": "auto"}, callbacks=[callback],
+        pruning={"name": "budget", "flops": 0.5, "until_step": 3},
+        evaluation={"every_steps": 2}, checkpoint={"every_epochs": 1},
+    )  # fmt: skip
+    print("{}")
+
+
+def measure_memory(folder: Path) -> None:
+    simulate_cuda()
+    with torch.device("meta"):
+        parameters = sum(map(torch.numel, build_model("gpt2", "all").parameters()))
+    columns = ("state", "start", *PHASES)
+    lines = [f"| shard | first step | {' | '.join(columns)} |", "|---" * (2 + len(columns)) + "|"]
+    states = {}
+    for ranks, name, kill_at in ((4, "sharded", 6), (2, "sharded", 0), (1, "whole", 2)):
+        figures = folder / f"{name}.json"
+        figures.unlink(missing_ok=True)
+        with suppress(subprocess.CalledProcessError):  # after another error than the kill, there are no figures
+            run_on_ranks(ranks, ["-m", MODULE, "memory", str(folder / name), str(kill_at)], limit_s=LIMIT_S)
+        found = json.loads(figures.read_text())
+        cells = [f"{found[column] / parameters:.2f}" if column in found else "" for column in columns]
+        lines.append(f"| {ranks} | {found['first step']} | {' | '.join(cells)} |")
+        states[ranks] = found["state"]
+        print(lines[-1], file=sys.stderr)
+    exported = folder / "export" / "model.safetensors"
+    export_run(folder / "sharded", "safetensors", exported)
+    lines += ["", f"One of four ranks holds {states[4] / states[1]:.3f} of the unsharded state."]
+    lines += [f"The export has {exported.stat().st_size / 1e6:.0f} MB."]
+    publish_table("sharding-memory", "Memory of rank 0's device, in bytes for each parameter of the uncut model", lines)
+
+
+def measure_time(folder: Path, rounds: int) -> None:
+    seconds = run_on_ranks(2, ["-m", MODULE, "time", str(folder), str(rounds)], limit_s=LIMIT_S)
+    run, plain = seconds["run"], seconds["plain"]
+    row = f"| {format_median(run)} | {format_median(plain)} | {format_ratio(run, plain)} |"
+    publish_table("sharding-time", "Seconds for a step", ["| run | plain FSDP2 | ratio |", "|---|---|---|", row])
+
+
+def main() -> None:
+    if is_rank():
+        run_rank(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
+        return
+    parser = make_parser(__doc__, rounds=12)
+    parser.add_argument("what", choices=["memory", "time"])
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        if options.what == "memory":
+            measure_memory(Path(folder))
+        else:
+            measure_time(Path(folder), options.rounds)
+
+
+if __name__ == "__main__":
+    main()
