@@ -180,6 +180,7 @@ def _write_section(section: Section, names: SettingLabels, out: Path, name: str)
         "name": name,
         "title": section.title,
         "caption": section.caption,
+        "repeats": section.repeats,
         "data": "",
         "table": None,
     }

@@ -64,7 +64,7 @@ from structlearn.hpc.run_folder import (
     is_resumable,
     last_saved_epoch,
 )
-from structlearn.hpc.runtime.console import message_stream, print_line
+from structlearn.hpc.runtime.console import format_count, message_stream, print_line
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.state.components import Components, StopFlag
@@ -405,15 +405,20 @@ def _opening_line(
     config: Config, comm: Communicator, components: Components, engine: Engine, loaded: LoadedCheckpoint | None
 ) -> str:
     parameters = sum(parameter.numel() for parameter in components.model.parameters())
-    method = "".join(f", {each.name}" for each in (config.pruning, config.sparsity) if each and each.name != "none")
+    choices = [f"optimizer: {config.optimizer.name}"]
+    for key, section in (("pruning", config.pruning), ("sparsity", config.sparsity)):
+        if section and section.name != "none":
+            choices.append(f"{key}: {section.name}")
+    if comm.size > 1:
+        exchange = components.config.exchange.name
+        choices.append(f"exchange: {exchange}" + {"sync": " (all-reduce)", "persyn": " (local SGD)"}.get(exchange, ""))
     position = ""
     if loaded is not None:
         before = f"was done ({engine.state.progress.ended_by})" if engine.state.progress.ended_by else "resumed"
         position = f"; {before} at epoch {engine.state.progress.epoch}, step {engine.state.progress.step}"
         if loaded.world_size != comm.size:
-            position += f", from a checkpoint of {loaded.world_size} rank(s)"
+            position += f", from a checkpoint of {format_count(loaded.world_size, 'rank')}"
     return (
         f"{config.run_dir}: {config.model.name} ({parameters:,} parameters) on {config.data.name}, "
-        f"{comm.size} rank(s) on {components.device.type}, {components.config.exchange.name}, "
-        f"{config.optimizer.name}{method}{position}"
+        f"{format_count(comm.size, 'rank')} on {components.device.type}{position}\n{', '.join(choices)}"
     )

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 MAX_ROWS: Final = 16
 """Maximum number of settings in the figure."""
+_FEW_SEEDS: Final = 3  # the interval is ±12.7 standard errors with two seeds, and ±4.3 with three
 _COLUMNS: Final = ["group", "baseline", "measure", "pairs", "difference", "low", "high", "verdict"]
 
 
@@ -64,7 +65,21 @@ def format_differences(table: pd.DataFrame) -> pd.DataFrame:
     write = "{:+.2%}" if table["measure"].iloc[0] in ACCURACIES else "{:+.3g}"
     texts = table[["difference", "low", "high"]].map(lambda value: write.format(value).rstrip("%").replace("-", "−"))
     interval = (texts["low"] + " to " + texts["high"]).where(table["pairs"] > 1, formatting.MISSING)
-    return table[["group", "pairs"]].assign(paired=texts["difference"], between=interval, verdict=table["verdict"])
+    verdicts = [_explain_verdict(row) for _, row in table.iterrows()]
+    return table[["group", "pairs"]].assign(paired=texts["difference"], between=interval, verdict=verdicts)
+
+
+def _explain_verdict(row: pd.Series) -> str:
+    """Return a row's verdict, or the reason why it has none: even a large difference can be "unclear"."""
+    if row["verdict"] != "unclear":
+        return str(row["verdict"])
+    if math.isclose(row["low"], row["high"], rel_tol=1e-8):
+        return "same gap at each seed: no interval"
+    if row["low"] > 0 or row["high"] < 0:
+        return "the leader failed at another seed"
+    if row["pairs"] <= _FEW_SEEDS:
+        return f"needs more than {row['pairs']} seeds"
+    return "not significant"
 
 
 def difference_figure(table: pd.DataFrame, title: str, width: float = PAGE_WIDTH, *, high: bool = False) -> Figure:

@@ -49,6 +49,7 @@ class Section:
         draw: Creates the figure.
         numbers: The table as written to its CSV file.
         shown: The table formatted for display.
+        repeats: The title of a section that shows nearly the same. The page folds this one below it.
     """
 
     title: str
@@ -56,6 +57,7 @@ class Section:
     draw: Callable[[], Figure] | None = None
     numbers: pd.DataFrame | None = None
     shown: pd.DataFrame | None = None
+    repeats: str = ""
 
 
 @dataclass(frozen=True)
@@ -140,7 +142,7 @@ def _difference_sections(study: ReportData, task: ComparableRuns) -> Iterator[Se
     caption = (
         f"{metric_name(task.tested, capital=True)}{unit}, each setting minus the baseline"
         f" ({baseline}{why}), paired by seed: mean and Student's 95 % interval, not corrected for the number of"
-        " settings. Unclear does not mean equal."
+        " settings. An interval that includes zero does not mean equal: with few seeds, even a large gap has one."
     )
     title = f"{task.name}: difference from {baseline}"
     best = task.ranked.index[task.ranked.index.isin(table["group"])][: paired_differences.MAX_ROWS]
@@ -191,6 +193,24 @@ def _pareto_sections(
     names = _labels_in_color_order(study, task)
     draw = partial(front_figure, task, cost, names, title, axis, study.width, models=models)
     yield Section(title, caption, draw, table, shown)
+
+
+def _flop_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    return _pareto_sections(study, task, "flops", "FLOPs", "FLOPs for one sample")
+
+
+def _size_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
+    """Yield the front by parameters. It is folded if that by FLOPs has the same settings, unless it was asked for."""
+
+    def settings(section: Section) -> list[str]:
+        return [] if section.shown is None else section.shown["group"].tolist()
+
+    by_flops = next(_flop_sections(study, task), None)
+    for by_size in _pareto_sections(study, task, "parameters", "size", "parameters"):
+        if by_flops and settings(by_flops) == settings(by_size) and "pareto_size" not in study.options.figure:
+            yield replace(by_size, repeats=by_flops.title)
+        else:
+            yield by_size
 
 
 def _latency_sections(study: ReportData, task: ComparableRuns, cost: str) -> Iterator[Section]:
@@ -342,14 +362,8 @@ _SECTION_BUILDERS: Final[dict[str, tuple[Callable[[ReportData, ComparableRuns], 
     "rungs": (_rung_sections, "paused runs"),
     "differences": (_difference_sections, "two settings that have finished with the same two seeds, or --baseline"),
     "effects": (_importance_sections, _NEEDS_ENOUGH_SETTINGS),
-    "pareto_size": (
-        partial(_pareto_sections, cost="parameters", what="size", axis="parameters"),
-        "finished settings of different size",
-    ),
-    "pareto_flops": (
-        partial(_pareto_sections, cost="flops", what="FLOPs", axis="FLOPs for one sample"),
-        "finished settings with different FLOPs, or a run with pruning.sizes",
-    ),
+    "pareto_size": (_size_sections, "finished settings of different size"),
+    "pareto_flops": (_flop_sections, "finished settings with different FLOPs, or a run with pruning.sizes"),
     "pareto_time": (partial(_latency_sections, cost="inference_ms"), _NEEDS_TIMED_RUNS),
     "pareto_batch": (partial(_latency_sections, cost="inference_batch_ms"), _NEEDS_TIMED_RUNS),
     "sparsity": (_sparsity_sections, "sparse runs that are done, with different numbers of weights"),

@@ -20,10 +20,10 @@ from structlearn.hpc.data.input_conversion import input_converter
 from structlearn.hpc.data.tables import csv_parquet_reader
 from structlearn.hpc.data.tables.column_encoding import Column
 from structlearn.hpc.data.tables.column_roles import TableSchema
-from structlearn.hpc.data.tables.frame_converter import TableOptions, format_count
+from structlearn.hpc.data.tables.frame_converter import TableOptions
 from structlearn.hpc.data.tables.table_file import Table, read_table, table_from_frame
 from structlearn.hpc.data.tables.tabular_dataset import encode_table
-from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 
 

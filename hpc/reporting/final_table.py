@@ -10,7 +10,7 @@ from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.reporting.learning_failure import learning_failure_advice
 from structlearn.hpc.reporting.progress_display import format_duration
 from structlearn.hpc.run_folder import RECORD_FILE
-from structlearn.hpc.runtime.console import SafeOutput, message_stream, print_line
+from structlearn.hpc.runtime.console import SafeOutput, format_count, message_stream, print_line
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -27,6 +27,7 @@ _END_REASONS: Final = {
 }
 _FAILED: Final = {"chance": ", but no better than chance"}
 _PHASES: Final = {"pruning": "pruning", "fine_tuning": "fine-tuning"}
+_PHASES_WHEN_DONE: Final = {"pruning": "pruning until the end"}
 
 
 def print_final_report(summary: dict[str, Any], config: Config, *, progress: str, as_json: bool) -> None:
@@ -51,15 +52,15 @@ def print_final_tables(summary: dict[str, Any], config: Config, out: TextIO | No
             markup=False,
             emoji=False,
         )
-        console.print(build_final_table(summary))
+        console.print(build_final_table(summary, by_steps=bool(config.steps)))
         if summary.get("sizes"):
-            console.print(build_sizes_table(summary))
+            console.print(build_sizes_table(summary, by_steps=bool(config.steps)))
         if text := learning_failure_advice(summary.get("failed", ""), summary["epochs"], config.optimizer):
             console.print(text)
 
 
-def build_final_table(summary: dict[str, Any]) -> "Table":
-    """Return the table that is printed at the end of a run."""
+def build_final_table(summary: dict[str, Any], *, by_steps: bool = False) -> "Table":
+    """Return the table that is printed at the end of a run. With `by_steps`, its epochs are only evaluations."""
     from rich import box
     from rich.table import Table
 
@@ -68,21 +69,28 @@ def build_final_table(summary: dict[str, Any]) -> "Table":
     monitor = summary.get("monitor", "")
     reason = reason.format(score=monitor or "the validation loss")
     metrics = ({monitor: summary[monitor]} if monitor.endswith("_loss") else {}) | metric_scores(summary)
+    length, selected = format_count(summary["steps"], "step"), summary.get("answer_epoch")
+    if by_steps:
+        position = f"evaluation {selected} of {summary['epochs']}"
+    else:
+        length = f"{format_count(summary['epochs'], 'epoch')} ({length})"
+        position = f"epoch {selected}"
+    phases = _PHASES_WHEN_DONE if summary["state"] == "done" else _PHASES
     rows = {
         "state": f"{summary['state']}{reason}{failed}",
-        "epochs": f"{summary['epochs']} ({summary['steps']:,} steps in {format_duration(summary['seconds'])})",
-        "phase": _PHASES.get(summary.get("phase", "")),
-        "selected": f"the network of epoch {summary['answer_epoch']}" if "answer_epoch" in summary else None,
+        "trained": f"{length} in {format_duration(max(1, summary['seconds']))}",
+        "phase": phases.get(summary.get("phase", "")),
+        "selected": f"the network of {position}" if selected else None,
         "ranks": f"{summary['world_size']}",
         "chosen exchange": summary.get("exchange", {}).get("label"),
         "parameters": f"{summary['parameters']:,}",
-        "FLOPs for one sample": _format_count(summary.get("flops")),
+        "FLOPs for one sample": _format_integer(summary.get("flops")),
         "weights kept": f"{summary['weights_kept']:,} of {summary['weights']:,}" if "weights" in summary else None,
         "valid accuracy": _format_percent(summary["valid_accuracy"]),
         "valid accuracy, top 5": _format_percent(summary.get("valid_top5_accuracy")),
         "test accuracy": _format_percent(summary["test_accuracy"]),
         "test accuracy, top 5": _format_percent(summary.get("test_top5_accuracy")),
-        "of ranks' last networks": _format_rank_accuracies(summary.get("rank_accuracies", [])),
+        "test accuracy by rank": _format_rank_accuracies(summary.get("rank_accuracies", [])),
         "test loss": None if summary["test_loss"] is None else f"{summary['test_loss']:.4f}",
         **{key.replace("_", " ", 1): None if value is None else f"{value:.4g}" for key, value in metrics.items()},
         "record": str(run_dir / RECORD_FILE),
@@ -94,16 +102,16 @@ def build_final_table(summary: dict[str, Any]) -> "Table":
     return table
 
 
-def build_sizes_table(summary: dict[str, Any]) -> "Table":
+def build_sizes_table(summary: dict[str, Any], *, by_steps: bool = False) -> "Table":
     """Return the table of the models of a run with several sizes, without empty columns."""
     from rich import box
     from rich.table import Table
 
     forms: dict[str, tuple[str, Callable[[Any], str | None]]] = {
         "size": ("size", str),
-        "flops": ("FLOPs", _format_count),
-        "parameters": ("parameters", _format_count),
-        "answer_epoch": ("epoch", str),
+        "flops": ("FLOPs", _format_integer),
+        "parameters": ("parameters", _format_integer),
+        "answer_epoch": ("evaluation" if by_steps else "epoch", str),
         "valid_accuracy": ("valid accuracy", _format_percent),
         "test_accuracy": ("test accuracy", _format_percent),
         "test_loss": ("test loss", "{:.4f}".format),
@@ -119,7 +127,7 @@ def build_sizes_table(summary: dict[str, Any]) -> "Table":
     return table
 
 
-def _format_count(count: int | None) -> str | None:
+def _format_integer(count: int | None) -> str | None:
     return None if count is None else f"{count:,}"
 
 
@@ -129,7 +137,8 @@ def _format_rank_accuracies(accuracies: list[float | None]) -> str | None:
     if not known:
         return None
     least, most, mean = (_format_percent(each) for each in (min(known), max(known), sum(known) / len(known)))
-    return f"{least} each" if least == most else f"{least} to {most}, mean {mean}"
+    spread = f"{least} each" if least == most else f"{least} to {most}, mean {mean}"
+    return f"{spread} (own weights at the end)"
 
 
 def _format_percent(fraction: float | None) -> str | None:

@@ -101,9 +101,15 @@ def summarize_run(components: Components, state: RunState, final_state: str) -> 
             epochs=state.length.total_epochs,
             step=progress.step,
             **about,
+            **summarize_length(components, state),
             **summarize_learning(components, state.record),
         )
     return summary
+
+
+def summarize_length(components: Components, state: RunState) -> dict[str, int]:
+    """Return the status entry of a run whose length is given in steps."""
+    return {"total_steps": state.length.total_steps} if components.config.steps else {}
 
 
 def _scores(components: Components, row: Mapping[str, float]) -> dict[str, Any]:

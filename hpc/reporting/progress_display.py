@@ -338,8 +338,8 @@ def format_duration(seconds: float) -> str:
 
 
 def _format_time_left(seconds: float) -> str:
-    """Return the time left as the end of a line; empty if it is unknown."""
-    return "" if math.isnan(seconds) else f"  {format_duration(seconds)} left"
+    """Return the time left as the end of a line; empty if it is unknown or under a second."""
+    return f"  {format_duration(seconds)} left" if seconds >= 1 else ""
 
 
 def wrap_fields(line: str, width: int) -> str:

@@ -5,7 +5,7 @@ import math
 import time
 from typing import Final
 
-from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_metrics
+from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_length, summarize_metrics
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, format_duration
 from structlearn.hpc.reporting.pruning_report import build_pruning_report
 from structlearn.hpc.state.components import Components
@@ -66,6 +66,7 @@ class Reporter:
             epoch=progress.epoch,
             epochs=self.state.length.total_epochs,
             step=progress.step,
+            **summarize_length(self.components, self.state),
             steps_planned=steps,
             seconds=round(now - self._started, 3),
             samples_per_second=round(self.components.samples_per_step / pace, 1) if made else None,
@@ -91,7 +92,9 @@ class Reporter:
         position = f"epoch {progress.epoch}/{self.state.length.total_epochs}"
         if self.components.config.steps:
             position = f"step {progress.step}/{self.state.length.total_steps}"
-        line = "  ".join([position, *scores, format_duration(progress.seconds)])
+        line = "  ".join([position, *scores])
+        if progress.seconds >= 1:
+            line += f"  {format_duration(progress.seconds)} elapsed"
         self.display.epoch(line, progress.epoch, progress.step)
         for text in (*self._early_end_messages(), *self.pruning.epoch_messages(progress.ended_by)):
             self.display.message(text)
@@ -117,12 +120,11 @@ class Reporter:
 
     def _early_end_messages(self) -> list[str]:
         """Return why the run ends before its last epoch, and with which model; empty if it does not."""
-        progress, selected_epoch = self.state.progress, self.state.record.selected_row()["epoch"]
-        ends = (
-            "the run ends"
-            if selected_epoch == progress.epoch
-            else f"the run ends, with the network of epoch {selected_epoch}"
-        )
+        progress, selected = self.state.progress, self.state.record.selected_row()
+        ends = "the run ends"
+        if selected["epoch"] != progress.epoch:
+            unit = "step" if self.components.config.steps else "epoch"
+            ends += f", with the network of {unit} {selected[unit]}"
         match progress.ended_by:
             case "diverged":
                 return [f"the training loss is not finite any more: {ends}"]

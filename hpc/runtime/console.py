@@ -29,6 +29,11 @@ def print_notice(text: str) -> None:
     print_line(f"structlearn: {text}", sys.stderr)
 
 
+def format_count(count: int, noun: str) -> str:
+    """Format a number with its noun: 1 row, 2,000 rows."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
 def format_bytes(count: int) -> str:
     """Format a number of bytes for display."""
     size = float(count)

@@ -13,12 +13,20 @@ from structlearn.hpc.runtime.console import print_notice, redirect_to_devnull
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.cli import analysis_commands, epilogs, run_commands, sweep_commands
 from structlearn.jobs.cli.data_commands import data, data_info, data_pack, data_sets, data_verify
-from structlearn.jobs.cli.shared_options import Cluster, OverrideCommand, PathExpandingTyper, Progress, UsageError
+from structlearn.jobs.cli.shared_options import (
+    Cluster,
+    FlagHelpGroup,
+    OverrideCommand,
+    PathExpandingTyper,
+    Progress,
+    UsageError,
+)
 
 __all__ = ["Cluster", "Progress", "app", "data", "data_info", "data_pack", "data_sets", "data_verify", "main"]
 
 app = PathExpandingTyper(
     name="structlearn",
+    cls=FlagHelpGroup,
     help="Train PyTorch models on MPI ranks and in SLURM sweeps.",
     pretty_exceptions_enable=False,
     context_settings={

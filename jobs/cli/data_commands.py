@@ -7,12 +7,12 @@ import typer
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.cli.epilogs import DATA_PACK
-from structlearn.jobs.cli.shared_options import JsonFlag, PathExpandingTyper
+from structlearn.jobs.cli.shared_options import FlagHelpGroup, JsonFlag, PathExpandingTyper
 
 if TYPE_CHECKING:
     from structlearn.hpc.config.sections.data_images import ImageColumns
 
-data = PathExpandingTyper(invoke_without_command=True)
+data = PathExpandingTyper(cls=FlagHelpGroup, invoke_without_command=True)
 
 _Images = Annotated[
     Path, typer.Argument(help="A folder with one subfolder per class, tar shards, a table of paths, or a packed file.")

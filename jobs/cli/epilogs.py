@@ -179,8 +179,9 @@ gets a leading apostrophe. All records are held in memory.
 
 `differences` needs two shared seeds, or `--baseline`. It subtracts the baseline's test score seed by seed, with
 Student's 95 % interval. `better` and `worse` mean that the interval excludes zero. Exactly equal differences are
-`unclear`, as is the lead of a setting that alone failed to learn at a seed. The interval covers only the variation
-between seeds, assumes that it is roughly normal, and is not corrected for multiple comparisons.
+`unclear`, as is the lead of a setting that alone failed to learn at a seed; only the csv file has that word, and the
+page gives the reason. The interval covers only the variation between seeds, assumes that it is roughly normal, and is
+not corrected for multiple comparisons.
 
 `effects` shows which key matters: the share of the variance of the settings' ranks that a key explains alone (a
 first-order Sobol index). It needs 9 settings, and 2 more for each drawn number. `matters` means that the share exceeds
@@ -190,7 +191,7 @@ a cliff that fewer than two settings have met. Keys that always rise together ar
 
 `pareto_size` and `pareto_flops` need models of different sizes; size counts all parameters in training, with Alrao's
 heads. `pareto_time` and `pareto_batch` need inference times from `evaluate` or `export`. Fronts are chosen by
-validation, so their test scores may step down.
+validation, so their test scores may step down. The page folds `pareto_size` if its front is that by FLOPs.
 
 The other figures appear when the records have their data: `learning_curves`, `sparsity`, `layer_widths` (the 12 best
 settings), `smoothness` (the first 4), `time_profile` (the 16 longest) and `noise` (four measurements under sync).

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
 import typer
-from typer.core import TyperCommand
+from typer.core import TyperCommand, TyperGroup
 
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.runtime.errors import ConfigError
@@ -50,6 +50,18 @@ def override_args(context: typer.Context, words: Sequence[str], *keys: str) -> l
         if near and near[0] in options - known:
             raise ConfigError(f"{name}: no such option; did you mean {near[0]}? (see {context.command_path} --help)")
     return list(words)
+
+
+class FlagHelpGroup(TyperGroup):
+    """A group of commands whose help shows no type beside a flag. Typer's ``<bool>`` suggests that a value follows."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Clear the flags' placeholders before any help is printed."""
+        for command in (self, *self.commands.values()):
+            for option in command.get_params(ctx):
+                if getattr(option, "is_flag", False):
+                    option.metavar = ""
+        return super().parse_args(ctx, args)
 
 
 class OverrideCommand(TyperCommand):

@@ -127,7 +127,7 @@ class _Layout:
             for state in states
         ]
         live, others = ([_SCORE + name for name in names] for names in (self._live, metrics))
-        order = (*_TEXT_COLUMNS, "epoch", "samples/s", "left", *live, "test", *others, "stops")
+        order = (*_TEXT_COLUMNS, "epoch", "step", "samples/s", "left", *live, "test", *others, "stops")
         self._shown = [name for name in order if name == "state" or any(row[name] for row in self.rows)]
         self._label_width = max((cell_len(row["label"]) for row in self.rows), default=0)
         if levels:
@@ -139,7 +139,7 @@ class _Layout:
                 self._shown.remove("left")  # wrapped labels would halve the number of runs on the screen
         else:
             self._drop_columns([*reversed(others[1:]), *(["samples/s"] if live else [])], _LABEL_WIDTH)
-        self._drop_columns([*others, "samples/s", "stops", "left", "test", *live, "epoch"], _MIN_LABEL_WIDTH)
+        self._drop_columns([*others, "samples/s", "stops", "left", "test", *live, "step", "epoch"], _MIN_LABEL_WIDTH)
 
     def widths(self) -> dict[str, int]:
         """Return the width of each column that is shown."""
@@ -211,11 +211,13 @@ def _format_score(state: RunStatus, name: str) -> str:
 
 def _progress_cells(state: RunStatus) -> _Row:
     rate, left, accuracy = state.samples_per_second, state.seconds_left, state.accuracy
+    epoch = f"{state.epoch}/{state.epochs}" if state.epochs else str(state.epoch or "")
     return {
         "run": state.id,
         "label": printable(state.label),
         "state": _FAILURE_LABELS.get(state.failed, state.failed) or displayed_state(state),
-        "epoch": f"{state.epoch}/{state.epochs}" if state.epochs else str(state.epoch or ""),
+        "epoch": "" if state.steps else epoch,
+        "step": f"{state.steps[0]}/{state.steps[1]}" if state.steps else "",
         "samples/s": f"{rate:,.0f}" if rate is not None else "",
         "left": _format_duration(left) if left is not None else "",
         "test": f"{100 * accuracy:.2f} %" if accuracy is not None else "",

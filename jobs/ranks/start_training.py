@@ -132,7 +132,8 @@ def is_done_without_checkpoint(run_dir: Path) -> bool:
 def summary_from_status(run_dir: Path) -> dict[str, Any]:
     """Return the summary of a run from its status file, with the keys of ``structlearn train --json``."""
     status = read_status(run_dir)
-    elsewhere = {"state", "epoch", "epochs", "step", "run_id", "host", "pid", "started", "heartbeat", *LIVE_SCORE_KEYS}
+    elsewhere = {"state", "epoch", "epochs", "step", "total_steps", "run_id", "host", "pid", "started", "heartbeat"}
+    elsewhere.update(LIVE_SCORE_KEYS)
     about = {key: value for key, value in status.items() if key not in elsewhere}
     progress = {"epochs": status.get("epoch"), "steps": status.get("step")}
     return {"run_dir": str(run_dir), "state": status.get("state"), **progress, **about}
@@ -165,7 +166,7 @@ def _report_done(config: Config, *, progress: str, as_json: bool) -> None:
 
     summary = summary_from_status(Path(config.run_dir)) | {"run_dir": config.run_dir}
     if progress != "none":
-        position = f"epoch {summary['epochs']}, step {summary['steps']}"
+        position = f"step {summary['steps']}" if config.steps else f"epoch {summary['epochs']}, step {summary['steps']}"
         print_line(f"{config.run_dir}: the run was done ({summary['ended_by']}) at {position}", message_stream(as_json))
     print_final_report(summary, config, progress=progress, as_json=as_json)
 

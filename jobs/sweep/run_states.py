@@ -57,6 +57,7 @@ class RunStatus:
         latest: the last training loss and then the last value of the monitored metric, by name; None if not finite.
         curves: the course of these two from the run's start, as at most 24 means of equal stretches.
         last_lines: the end of the output of a script that has crashed, as the script wrote it.
+        steps: the steps made and planned; None unless its length is given in steps.
     """
 
     id: str
@@ -80,6 +81,7 @@ class RunStatus:
     latest: Mapping[str, float | None] = field(default_factory=dict, hash=False)
     curves: Mapping[str, Sequence[float | None]] = field(default_factory=dict, hash=False)
     last_lines: tuple[str, ...] = ()
+    steps: tuple[int, int] | None = None
 
 
 def count_states(states: Sequence[RunStatus]) -> dict[str, int]:
@@ -205,6 +207,7 @@ def derive_run_state(
         job=job,
         epoch=int(status.get("epoch", 0)),
         epochs=int(status.get("epochs", 0)),
+        steps=(status.get("step", 0), status["total_steps"]) if "total_steps" in status else None,
         samples_per_second=status.get("samples_per_second") if trains else None,
         seconds_left=status.get("seconds_left") if trains else None,
         accuracy=status.get("test_accuracy") if kind == "done" else None,

@@ -74,7 +74,7 @@ def test_make_demo_shrinks_a_model_on_two_ranks_and_reports(environment: dict[st
     shutil.copy(ROOT / "examples" / "demo.yaml", tmp_path / "examples")
     installed = ("DEMO_INSTALLED=", f"VENV={sys.prefix}")  # use this environment as it is
     output = run("make", "-f", ROOT / "Makefile", "demo", *installed, cwd=tmp_path, env=environment)
-    assert "2 rank(s)" in output
+    assert "2 ranks on" in output
     assert "auto: chose the learning rate" in output
     assert 0.095 <= float(re.search(r"([\d.]+) of the uncut model", output)[1]) <= 0.1
     assert float(re.search(r"test accuracy +([\d.]+) %", output)[1]) > 96

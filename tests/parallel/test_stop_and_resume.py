@@ -198,7 +198,7 @@ def test_another_number_of_ranks_goes_on_and_changes_nothing_of_a_run_that_is_do
     assert train(*options, "--ranks", "2", env={"TROUBLE": "term 1 27"}).returncode == 75
     other = train(*options, "--json")
     assert other.returncode == 0, other.stderr
-    assert "from a checkpoint of 2 rank(s)" in other.stderr
+    assert "from a checkpoint of 2 ranks" in other.stderr
     before = identical.datasets(run_dir / "record.h5")
     again = train(*options, "--json", "--ranks", "2")
     assert again.returncode == 0, again.stderr
@@ -222,7 +222,7 @@ def test_the_best_network_so_far_goes_on_to_another_number_of_ranks(train, tmp_p
     assert stopped.returncode == 75, stopped.stderr
     done = train(*options, "--run_dir", str(broken), "--json")
     assert done.returncode == 0, done.stderr
-    assert "from a checkpoint of 2 rank(s)" in done.stderr
+    assert "from a checkpoint of 2 ranks" in done.stderr
     summary = json.loads(done.stdout.splitlines()[-1])
     assert (summary["epochs"], summary["world_size"], summary["answer_epoch"]) == (3, 1, 1)
     networks = [

@@ -13,6 +13,7 @@ from structlearn.hpc.data.tables.cells import CellError, ColumnCells, DecimalMar
 from structlearn.hpc.data.tables.column_encoding import Column, Rows
 from structlearn.hpc.data.tables.column_roles import UNNAMED, ColumnRoles, format_names
 from structlearn.hpc.data.tables.csv_parquet_reader import Frame
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import RunError
 
 T = TypeVar("T")
@@ -200,11 +201,6 @@ class FrameConverter:
         numbers = (each for each in self._cells.values() if not isinstance(each, TextColumn))
         if _TOTAL.fullmatch(first.uniques[last]) and any(np.isclose(x[-1], np.nansum(x[:-1]), 0.01) for x in numbers):
             self._raise_at_cell(0, len(first.codes) - 1, "begins a row of sums, which is no sample; remove it")
-
-
-def format_count(count: int, noun: str) -> str:
-    """Format a number with its noun: 1 row, 2,000 rows."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def _missing_targets(content: ColumnCells, *, numeric: bool, configured: bool) -> npt.NDArray[np.bool_]:

@@ -22,10 +22,10 @@ from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.tables.cells import fold_spelling, quote_short
 from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
 from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
-from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError, format_count
+from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError
 from structlearn.hpc.data.tables.table_file import Table, read_table
 from structlearn.hpc.data.tables.target_classes import check_classes, class_indices, distinct_classes, spell_as_trained
-from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 MAX_ONE_HOT_BYTES: Final = 8 << 30

@@ -55,12 +55,13 @@ def sweep_page(shared_sweep: Path, tmp_path_factory: pytest.TempPathFactory) -> 
 def test_the_page_needs_nothing_else_and_what_it_links_is_there(sweep_page: Path) -> None:
     file = sweep_page
     page = Page(file)
-    beside = [link for link in page.links if not link.startswith("data:")]
+    beside = [link for link in page.links if not link.startswith(("data:", "#"))]
     assert all(not link.startswith(("http:", "https:", "//", "/")) for link in beside)
     assert all((file.parent / link).is_file() for link in beside)
     assert sum(link.startswith("data:image/png;base64,") for link in page.links) == 3
     assert not {"script", "link", "iframe"} & set(page.tags)
     text = file.read_text(encoding="utf-8")
+    assert [link[1:] for link in page.links if link.startswith("#")] == re.findall(r'<section[^>]* id="(\w+)"', text)
     assert "url(" not in text
     assert "@import" not in text
     for name in ("learning_curves", "time_profile"):

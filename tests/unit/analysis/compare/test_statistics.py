@@ -14,7 +14,7 @@ from structlearn.analysis.compare.importance import (
     key_importance,
     varying_factors,
 )
-from structlearn.analysis.compare.paired_differences import paired_differences
+from structlearn.analysis.compare.paired_differences import format_differences, paired_differences
 from structlearn.analysis.compare.search_results import SearchResults
 from structlearn.analysis.plots.pareto import front
 from structlearn.analysis.seed_statistics import t_critical_value
@@ -68,6 +68,14 @@ def test_a_verdict_needs_an_interval_beside_zero() -> None:
         "unclear",
     ]
     assert paired_differences(runs, "base", "test_accuracy")["verdict"][0] == "better"
+
+
+def test_the_page_says_why_a_difference_is_unclear() -> None:
+    runs = runs_of(base=[0.99, 0.98, 0.99, 0.98], far=[0.88, 0.8], near=[0.98, 0.99] * 2, same_step=[0.89, 0.88])
+    table = paired_differences(runs, "base", "test_accuracy")
+    assert set(table["verdict"]) == {"unclear"}
+    reasons = ["needs more than 2 seeds", "not significant", "same gap at each seed: no interval"]
+    assert format_differences(table)["verdict"].tolist() == reasons
 
 
 def draws(rng, count):

@@ -252,6 +252,14 @@ def test_devices_and_data_sets_are_kept_apart_and_a_regression_has_its_loss(thre
     assert template_context(made.records, made.names)["summary"].count("Best validation") == 3
 
 
+@pytest.mark.parametrize(("power", "figure", "folded"), [(2, (), True), (-1, (), False), (2, "pareto_size", False)])
+def test_the_front_by_size_is_folded_if_flops_give_the_same(three, power, figure, folded) -> None:
+    made = study(three, figure=figure)
+    made.records.runs["flops"] = made.records.runs["parameters"].astype(float) ** power
+    found = build_sections(made)
+    assert found["pareto_size"].repeats == (found["pareto_flops"].title if folded else "")
+
+
 def test_the_survivors_of_a_setting_do_not_win_unsaid(add, tmp_path) -> None:
     for seed in range(3):
         add(0.7, 0.7, 10, seed=seed)
@@ -259,6 +267,7 @@ def test_the_survivors_of_a_setting_do_not_win_unsaid(add, tmp_path) -> None:
     for baseline in ("parameters=10", "parameters=20"):
         made = study(tmp_path / "in", baseline=baseline)
         assert build_sections(made)["differences"].numbers["verdict"].tolist() == ["unclear"]
+        assert build_sections(made)["differences"].shown["verdict"].tolist() == ["the leader failed at another seed"]
     assert "widths 20-5, 1 of 3 failed" in template_context(made.records, made.names)["summary"]
 
 

@@ -301,8 +301,8 @@ def test_a_run_that_cannot_come_to_fine_tuning_says_so_before_and_after(epochs, 
     assert phase == summary["phase"] == ("pruning" if epochs < 5 else "fine_tuning")
     assert (f"{TOO_FEW} {epochs}" in said) == (ADVICE in said) == (epochs < 5)
     assert ("pruning is over" in said) == (epochs == 5)
-    (row,) = [line for line in said.splitlines() if line.split()[:1] == ["phase"]]
-    assert row.split()[1] == phase.replace("_", "-")
+    rows = [" ".join(line.split()) for line in said.splitlines() if line.split()[:1] == ["phase"]]
+    assert rows == (["phase pruning until the end"] if epochs < 5 else [])
     _, again, _, _ = train(tmp_path, capsys, **{**SHORT, "epochs": epochs})
     assert TOO_FEW not in again  # it is done
 

@@ -153,6 +153,7 @@ def test_the_version_is_printed(structlearn: Called) -> None:
 @pytest.mark.parametrize("command", [[], ["train"], ["data"], ["data", "pack"], ["status"]])
 def test_every_command_has_a_short_option_for_help(command: list[str], structlearn: Called) -> None:
     assert structlearn(*command, "-h") == structlearn(*command, "--help")
+    assert "<bool>" not in structlearn(*command, "-h")[1]
 
 
 def test_hyphens_and_underscores_are_alike(structlearn: Called, tmp_path: Path) -> None:
