@@ -138,7 +138,7 @@ def _format_rank_accuracies(accuracies: list[float | None]) -> str | None:
         return None
     least, most, mean = (_format_percent(each) for each in (min(known), max(known), sum(known) / len(known)))
     spread = f"{least} each" if least == most else f"{least} to {most}, mean {mean}"
-    return f"{spread} (own weights at the end)"
+    return f"{spread} (own last weights)"
 
 
 def _format_percent(fraction: float | None) -> str | None:

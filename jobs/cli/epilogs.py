@@ -86,8 +86,8 @@ They assume the default `until_step`, and miss work that is rarer than every 20 
 
 STATUS: Final = unwrap("""
 Columns: `train_loss` is the mean of the last epoch, or a recent step's within a long epoch. The next column is the
-monitor, or else the validation accuracy or loss; for a finished run, that of its selected model. A script shows its
-last logged values. `stops` counts preemptions. A narrow terminal omits some columns.
+monitor, or else the validation accuracy or loss; a finished run's monitor is its selected model's. A script
+shows its last logged values. `stops` counts preemptions. A narrow terminal omits some columns.
 
 Below the table come each distinct error, the runs that failed to learn, the rungs of halving, and the state of a
 search. `--json` has these keys among others: `latest`, `curves`, `last_lines`, `halving`, `search`.
