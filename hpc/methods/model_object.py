@@ -20,6 +20,7 @@ from structlearn.hpc.run_folder import MODEL_OBJECT_FILE
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.rebuild.layer_description import build_layers, describe_layers, named_tensors
 from structlearn.structure.surgery import deep_copy
+from structlearn.torch_utils.fsdp_modules import is_under_fsdp
 from structlearn.torch_utils.restore_state import restore_modes
 from structlearn.training.wrappers import unwrap_model
 
@@ -30,6 +31,8 @@ def check_model_object(model: object) -> nn.Module:
         raise ConfigError(f"model: got {type(model).__name__}; give an ordinary torch.nn.Module, such as Net()")
     if any(map(nn.parameter.is_lazy, model.parameters())):
         raise ConfigError("model: its lazy layers have no weights yet; call it on a batch first")
+    if is_under_fsdp(model):
+        raise ConfigError("model: fully_shard has split it; leave that out, and give compute.shard")
     return unwrap_model(model)
 
 

@@ -59,6 +59,7 @@ from structlearn.shrinknets import Switch
 from structlearn.structure import Example
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.model_traits import model_traits
+from structlearn.torch_utils.shards import check_not_under_fsdp
 from structlearn.torch_utils.train_eval_modes import evaluating
 from structlearn.training import Training
 from structlearn.training.user_loop.given_model import as_one_model
@@ -118,7 +119,7 @@ def save_pruned(
 
     Raises:
         FileExistsError: the folder holds a model, or a config.json of something else where transformers needs its own.
-        ValueError: the model has layers that methods have added.
+        ValueError: the model has layers that methods have added, or is sharded.
 
     Example:
         >>> import structlearn, torch
@@ -136,6 +137,7 @@ def save_pruned(
     folder = Path(folder)
     if not isinstance(model, nn.Module | Training):
         raise TypeError(f"save_pruned takes a model or the result of structlearn.prepare, got a {type(model).__name__}")
+    check_not_under_fsdp(model.model if isinstance(model, Training) else model)
     earlier = sorted(each.name for each in folder.glob("*") if _MODEL_FILES.fullmatch(each.name))
     if has_foreign_config(folder):
         if is_transformers_model(model_traits(model.model).model if isinstance(model, Training) else model):

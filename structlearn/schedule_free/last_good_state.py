@@ -12,7 +12,7 @@ from structlearn.schedule_free.optimizer import ScheduleFreeAverage
 from structlearn.schedule_free.rate_probe import MAX_RATE
 from structlearn.torch_utils.averaging_rules import averaged_buffers, averaged_tensors, real_view
 from structlearn.torch_utils.reductions import accumulation_dtype
-from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard
+from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard, part_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -102,11 +102,11 @@ class LastGoodState(ScheduleFreeAverage):
     def replace_if_diverged(self, model: nn.Module) -> None:
         """Load the last good state into a model in which :meth:`answer` has left NaN; training notices it later."""
         tensors, leads = averaged_tensors(model), self.leads()
-        if not any(tensors[name].isnan().any() for name in leads):
+        if not any(full_tensor(tensors[name].isnan().any()) for name in leads):
             return
-        for name in self.values.keys() & tensors.keys():
+        for name in sorted(self.values.keys() & tensors.keys()):  # all ranks gather in one order
             if self.values[name].shape == tensors[name].shape and (name in leads or not tensors[name].requires_grad):
-                tensors[name].data.copy_(self.values[name])
+                local_shard(tensors[name]).data.copy_(part_for(tensors[name], self.values[name]))
         self.report(logging.WARNING, "auto: training has diverged; evaluation and export use the last good weights")
 
     def absorb(self, shifts: Mapping[str, Tensor]) -> None:

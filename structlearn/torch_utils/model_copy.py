@@ -10,7 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from structlearn.torch_utils.shards import memo_without_shards
+from structlearn.torch_utils.fsdp_modules import without_fsdp
+from structlearn.torch_utils.shards import full_tensor, memo_without_shards
 from structlearn.torch_utils.train_eval_modes import eval_modules, set_train_mode
 
 _IMMUTABLE_TYPES: Final = frozenset({bool, int, float, str, type(None)})
@@ -50,6 +51,15 @@ def copy_model(model: nn.Module, device: str | None = None, *, training: bool = 
         _drop_training_hooks(module._forward_pre_hooks)  # noqa: SLF001  torch has no other list of them
         _drop_training_hooks(module._forward_hooks)  # noqa: SLF001
     return other
+
+
+def gathered_copy(holder: Any, model: nn.Module) -> Any:
+    """Return a deep copy of what holds a model under `fully_shard`, with a plain model on the host. Collective."""
+    memo = copied_option_dicts(model) | {id(buffer): buffer.to("cpu", copy=True) for buffer in model.buffers()}
+    for parameter in model.parameters():
+        memo[id(parameter)] = nn.Parameter(full_tensor(parameter).to("cpu", copy=True), parameter.requires_grad)
+    with without_fsdp(model), DetachedCopies():
+        return copy.deepcopy(holder, memo)
 
 
 def copied_option_dicts(model: nn.Module) -> dict[int, Any]:

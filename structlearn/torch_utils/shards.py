@@ -10,6 +10,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import get_total_norm
 
+from structlearn.torch_utils.fsdp_modules import is_under_fsdp
+
 
 def is_sharded(tensor: object) -> bool:
     """Return whether a value is a DTensor."""
@@ -36,6 +38,11 @@ def full_tensor(tensor: Any) -> Tensor:
     if is_sharded(tensor):
         full = tensor.detach().to(tensor.device_mesh.device_type).full_tensor()  # a copy may be kept on the host
     return full
+
+
+def copy_if_sharded(value: Any) -> Any:
+    """Return a copy of a sharded weight for a state dict, because `eval()` writes the average into its memory."""
+    return value.clone() if is_sharded(value) else value
 
 
 def total_norm(tensors: list[Tensor]) -> Tensor:
@@ -69,8 +76,18 @@ def from_rows(rows: Tensor, shape: torch.Size, mesh: Any) -> Tensor:
     return DTensor.from_local(rows, mesh, [Shard(0)], shape=shape, stride=stride)
 
 
+def check_not_under_fsdp(model: nn.Module) -> None:
+    """Raise ValueError if the user has sharded a model."""
+    if is_under_fsdp(model):
+        raise ValueError(
+            "this needs the whole model, but fully_shard has split it (FSDP); give it unsharded, as "
+            "run.export_model() returns it. A run shards its model itself, with compute.shard"
+        )
+
+
 def memo_without_shards(model: nn.Module) -> dict[int, Any]:
     """Return a memo for `deepcopy` that puts a sharded model on the host, with zeros that take no memory as weights."""
+    check_not_under_fsdp(model)
     if not has_shards(model):
         return {}
     memo: dict[int, Any] = {id(buffer): buffer.to("cpu", copy=True) for buffer in model.buffers()}

@@ -16,8 +16,11 @@ from structlearn.methods.rules import find_problems
 from structlearn.methods.unit_pruning import UnitRemoval
 from structlearn.regularizers import Regularizer, Regularizers
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
+from structlearn.torch_utils.fsdp_modules import fsdp_modules, is_under_fsdp, reshard
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
+from structlearn.torch_utils.shards import is_sharded
+from structlearn.torch_utils.spectral_norm import spectral_norms
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -64,6 +67,23 @@ def check_methods(methods: Sequence[Method], *, criterion: bool) -> None:
             )
             raise TypeError(f"prepare takes a model, then methods of structlearn.methods, got {given}")
     refuse_problems(methods, Context(custom_loss="criterion" if criterion else ""))
+
+
+def check_sharding(model: nn.Module, methods: Sequence[Method]) -> None:
+    """If `fully_shard` has split a model, reshard it, and raise ValueError unless the methods can train it."""
+    if not is_under_fsdp(model):
+        return
+    reshard(model)
+    refuse_problems(methods, Context(sharded_by="fully_shard"))
+    inside = {parameter for module in fsdp_modules(model) for parameter in module.parameters()}
+    for method in methods:
+        with attribute_errors_to(method):
+            if method.removes_units or method.key == "exchange":
+                raise ValueError("fully_shard has split it (FSDP); leave that out, and give a run compute.shard")
+            if method.averages_weights and spectral_norms(model):
+                raise ValueError("it has spectral norm, and fully_shard has split it (FSDP); leave one out")
+            if not inside or not inside.issuperset(filter(is_sharded, model.parameters())):
+                raise ValueError("it is a part of what fully_shard has split; give all of that, and freeze the rest")
 
 
 def refuse_problems(methods: Sequence[Method], context: Context) -> None:
@@ -127,10 +147,14 @@ def check_optimizer(optimizer: Optimizer, model: nn.Module, methods: Sequence[Me
     ]
     if missing:
         advice = "make it by run.optimizer(...)" if has_run else "give it all of them"
+        if is_under_fsdp(model):
+            advice += " after fully_shard"
         raise ValueError(
             f"the optimizer does not train {len(missing)} of the model's parameters ({missing[0]}, ...); {advice}, "
             f"or freeze them before"
         )
+    if is_under_fsdp(model) and any(parameter.is_meta for parameter in model.parameters()):
+        raise ValueError("the sharded model is on the meta device; create the optimizer after model.to_empty(...)")
     if model_traits(model).needs_unit_rates and not optimizer_traits(optimizer).has_unit_rates:
         raise ValueError("alrao needs its own optimizer, with a rate for every unit; call run.optimizer()")
     own = find_optimizer_method(methods)

@@ -12,6 +12,8 @@ from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.scala import Scaled
 from structlearn.shrinknets import Switch
 from structlearn.structure.surgery import deep_copy
+from structlearn.torch_utils.fsdp_modules import is_under_fsdp
+from structlearn.torch_utils.model_copy import gathered_copy
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.training.plain import export_or_warn, plain
 
@@ -75,8 +77,9 @@ class ModelExporter:
         return model
 
     def _copy(self) -> tuple[nn.Module, Regularizers]:
+        copy = gathered_copy if is_under_fsdp(self._model) else deep_copy
         with self._copyable():
-            model, regularizers = deep_copy((self._model, self._regularizers), self._model)
+            model, regularizers = copy((self._model, self._regularizers), self._model)
         if not self._has_forward:  # accelerate has set one on the instance, which would still call the original
             vars(model).pop("forward", None)
             vars(model_traits(model).model).pop("forward", None)

@@ -13,7 +13,7 @@ from structlearn.methods import auto
 from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.optimizer_method import find_optimizer_method
-from structlearn.training.compatibility import check_methods, check_options, regularizers_needing_loss
+from structlearn.training.compatibility import check_methods, check_options, check_sharding, regularizers_needing_loss
 from structlearn.training.optimizer_factory import create_optimizer
 from structlearn.training.training import Training
 from structlearn.training.user_loop.given_model import as_one_model, call_when_initialized
@@ -62,6 +62,8 @@ def optimizer(
     - The model may be wrapped, compiled, moved or cast, before or after this call.
     - When another optimizer takes over, from this function or from torch, it begins at the final weights.
     - In a torch.distributed group, all ranks call this, and train one model.
+    - With FSDP2, call this after `fully_shard`. All ranks then call ``eval()``, `state_dict` and `load_state_dict`
+      together. Save each rank's state dicts: torch's `get_state_dict` leaves out the state of the methods.
     - With `gossip` or `local_sgd`, the ranks hold one model after `steps`; see :class:`DistributedTraining`.
     - Methods that replace layers, change the loss, or need data or validation scores are refused. So are `ema` and
       `swa`: `auto` averages the weights itself. They work with :func:`prepare`.
@@ -103,6 +105,7 @@ def optimizer(
     model = as_one_model(model)
     chosen, given = _split_arguments(methods)
     setting = Setting(steps=None if steps is None else check_count("steps", steps), is_task_assumed=True, has_run=False)
+    check_sharding(model, chosen)
     _check_needs(chosen, setting)
     check_methods(chosen, criterion=False)
     check_options(chosen, model, setting)

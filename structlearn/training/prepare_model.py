@@ -19,10 +19,8 @@ from structlearn.sparse.weight_scores import checked_samples
 from structlearn.structure.surgery import deep_copy
 from structlearn.tasks.batch_tree import split_batch
 from structlearn.tasks.model_call import ModelCall, forward_parameters
-from structlearn.training.compatibility import (
-    check_methods,
-    check_options,
-)
+from structlearn.torch_utils.fsdp_modules import is_under_fsdp
+from structlearn.training.compatibility import check_methods, check_options, check_sharding
 from structlearn.training.task_losses import TASK_LOSSES, Criterion, InferredTaskLoss
 from structlearn.training.training import Training
 
@@ -64,9 +62,10 @@ def prepare(
       and that differs from the model's own on the first batch, it is an error; with a `task`, a warning.
     - Methods that change layers are tested on BERT, GPT-2, Llama, ViT and ``nn.TransformerEncoder``.
     - Each module keeps its training or evaluation mode.
+    - FSDP2's `fully_shard` may split the model, or ``run.model``, before the optimizer is created.
 
     Args:
-        model: The model, on any device. It is not modified, except with `inplace`.
+        model: The model, on any device. It is not modified, except with `inplace` or if it is sharded.
         *methods: The methods, each with its options.
         example: An input batch, or a tuple or dict of the model's arguments. Methods that change or trace the layers
             need one. A dict may have `labels`; a model that takes one dict gets it whole.
@@ -120,6 +119,7 @@ def prepare(
         task or "classification", samples, inputs, trained, batches=given, steps=steps, is_task_assumed=assumed
     )
     check_methods(methods, criterion=criterion is not None)
+    check_sharding(model, methods)
     check_options(methods, model, setting)
     loss = InferredTaskLoss() if task is None and criterion is None else criterion
     create: Callable[..., Training] = Training
@@ -127,6 +127,7 @@ def prepare(
         create = partial(structlearn.DistributedTraining, deadline_s=deadline_s)  # imported on first use
     elif deadline_s is not None:
         raise ValueError("deadline_s is for the ranks of methods.local_sgd(...) or methods.gossip(...); leave it out")
+    inplace = inplace or is_under_fsdp(model)
     run = create(model if inplace else deep_copy(model, model), methods, setting, criterion=loss, seed=seed)
     if run.sparsifier is not None and not resuming:
         run.next_level(batches)

@@ -21,11 +21,10 @@ from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.rules import defaults_to_auto
 from structlearn.pruning import Pruner
 from structlearn.pruning.cut_decision import Decision
+from structlearn.torch_utils.fsdp_modules import reshard
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import override_attribute
-from structlearn.training.compatibility import (
-    check_methods,
-)
+from structlearn.training.compatibility import check_methods, check_sharding
 from structlearn.training.core import TrainingCore
 from structlearn.training.model_export import finish_export
 from structlearn.training.optimizer_factory import create_optimizer, optimizer_decay
@@ -130,6 +129,7 @@ class Training(TrainingCore):
         Raises:
             ValueError: the optimizer is incompatible with the methods, or lacks parameters of the model.
         """
+        reshard(self.model)
         is_left_open = make is None and not options and decay == "all" and self.active_optimizer is None
         # The saved state of an exchange could not follow a change of the optimizer.
         stays_sgd = self._first_setting.trained or self.exchanges_weights
@@ -152,7 +152,6 @@ class Training(TrainingCore):
         self.begin(optimizer)
         if any(method.has_own_optimizer for method in self.methods):
             self._manage_own_optimizer(optimizer, "all")
-        self._optimizer_hooks.is_step_empty = self._loop.lacks_gradients
         Handover(self._loop, optimizer, self.finish)  # its hook on the optimizer keeps it alive
 
     def begin(
@@ -172,10 +171,12 @@ class Training(TrainingCore):
                 methods' state itself.
             warn: Shows a warning about units that cannot be pruned; by default rank 0 logs it.
         """
+        check_sharding(self.model, self.methods)
         super().begin(optimizer, samples, warn=warn)
         optimizer.register_step_post_hook(self._loop.manual_updates.stop)
         if cuts:
             self._optimizer_hooks.before_methods = self._loop.before_methods
+            self._optimizer_hooks.is_step_empty = self._loop.is_step_empty
             self._loop.watch_optimizer(optimizer)
             self._state.watch_optimizer(optimizer)
         return optimizer
@@ -403,6 +404,7 @@ class Training(TrainingCore):
         the configuration of its pruned sizes if there is one. Training can continue afterwards.
 
         If folding would change the outputs, as for a switch behind a layer with a hook, it warns and does not fold.
+        Under `fully_shard`, all ranks call this, and each gets the whole model on the CPU.
 
         Args:
             size: One of the `sizes` of `budget`; by default the current one. An earlier size's model is on the CPU.

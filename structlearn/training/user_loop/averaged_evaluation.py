@@ -13,11 +13,14 @@ import torch
 from torch import nn
 
 from structlearn.interfaces.averaging_optimizer import BATCH_NORM_SAMPLES
+from structlearn.interfaces.replicas import Replicas
 from structlearn.interfaces.step_hook import StepHook
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics, tracking_batch_norms
+from structlearn.torch_utils.fsdp_modules import reshard
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, TrainOverride, hookable_modules
 from structlearn.torch_utils.restore_state import override_attribute
+from structlearn.torch_utils.shards import full_tensor, has_shards, is_sharded
 from structlearn.training.user_loop.recent_inputs import BatchNormInputs
 from structlearn.training.user_loop.weight_swap import WeightSwap
 
@@ -53,6 +56,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
         super().__init__(average.model)
         self._average, self._swap = average, WeightSwap(average, self._refit)
         self._norms = tracking_batch_norms(self._model)
+        self._is_sharded = has_shards(self._model)
         self.inputs = BatchNormInputs(self._model, BATCH_NORM_SAMPLES)
         self._evaluated: nn.Module | None = None
         """The model, or the part of it, whose evaluation mode the average is loaded for."""
@@ -103,7 +107,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
         handles: list[Handle] = []
         for module in modules:
             handles.append(module.register_forward_pre_hook(before, with_kwargs=True, prepend=True))
-            handles.append(module.register_forward_hook(after, always_call=True))
+            handles.append(module.register_forward_hook(after, always_call=True, prepend=self._is_sharded))
         return handles
 
     def _watch_parts(self, *, enabled: bool) -> None:
@@ -157,6 +161,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
     def _refit(self) -> None:
         with self.muted():
             self._fit_statistics(self._model)
+        reshard(self._model)
 
     def restore(self, *_: Any) -> None:
         """Give the model its training weights, until it is evaluated again."""
@@ -230,7 +235,9 @@ class AveragedEvaluation(ModelHooks, StepHook):
         if torch.is_grad_enabled():
             hook = partial(self._before_backward, self._swap.holds_average, self._model.training)
             for output in find_tensors(outputs):
-                if output.grad_fn is not None:
+                if output.grad_fn is not None and self._is_sharded:  # before FSDP's hook gathers the weights
+                    output.register_hook(hook)
+                elif output.grad_fn is not None:
                     output.grad_fn.register_prehook(hook)
 
     def _before_backward(self, used_average: bool, was_training: bool, _gradients: Any) -> None:
@@ -247,7 +254,11 @@ class AveragedEvaluation(ModelHooks, StepHook):
             self._outermost, self._is_saving = module, True
             _SAVING.append(self)
 
-    def _after_saving(self, module: nn.Module, state: dict[str, Any], *_: Any) -> None:
+    def _after_saving(self, module: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
+        if self._is_sharded and self._swap.holds_average and not self._is_saving:
+            for name, parameter in module.named_parameters(prefix[:-1], recurse=False):
+                if is_sharded(state.get(name)) and state[name] is not parameter:
+                    self._swap.lent.append(state[name])
         while self._is_saving and module is self._outermost:
             _SAVING.pop().end_saving(state)
 
@@ -299,12 +310,18 @@ class AveragedEvaluation(ModelHooks, StepHook):
         self._average.replace_if_diverged(model)
         self._fit_statistics(model)
 
+    def _calls_for(self, model: nn.Module) -> list[Any]:
+        calls = self.inputs.calls()
+        if has_shards(model):  # each call is collective, and the ranks' batches may differ in size
+            calls = calls[len(calls) - min(Replicas(model).gather(len(calls))) :]
+        return calls
+
     def _fit_statistics(self, model: nn.Module) -> None:
         if not self._average.steps or self._norms.keys() <= set(self._average.frozen):
             return
-        if self.has_loaded_weights and not any(lead.any() for lead in self._average.leads().values()):
+        if self.has_loaded_weights and not any(full_tensor(lead).any() for lead in self._average.leads().values()):
             return  # they are their own average, and came with their statistics
-        if not (inputs := self.inputs.calls()):
+        if not (inputs := self._calls_for(model)):
             warnings.warn(
                 "the BatchNorm statistics are those of the training weights, not of their average, because no module "
                 "around them was called as a whole in training; train with model(inputs)",

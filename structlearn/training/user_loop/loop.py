@@ -13,8 +13,10 @@ from structlearn.regularizers import Regularizers
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.structure.unit_merging import MERGING_SAMPLES
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+from structlearn.torch_utils.fsdp_modules import fsdp_modules, is_under_fsdp, reshard
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
+from structlearn.torch_utils.shards import total_norm
 from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_until_optimizer
 from structlearn.training.compatibility import methods_needing_optimizer
 from structlearn.training.training_inputs import ScoringData
@@ -91,6 +93,7 @@ class UserLoop:
         self._begun_weights: Fingerprint = {}
         """That of the weights which the optimizer and the step hooks have seen."""
         self._is_data_parallel = False
+        self._fsdp_modules: list[Any] = []
 
     # --- the start -------------------------------------------------------------------------------------
 
@@ -107,6 +110,7 @@ class UserLoop:
     def watch_optimizer(self, optimizer: Optimizer) -> None:
         """Register the other hooks. The core has the optimizer already, and calls :meth:`before_methods`."""
         core = self.core
+        self._fsdp_modules = fsdp_modules(self.model)
         self.late = LateParameters(self.model, optimizer)
         if core.unit_removal is not None:
             self.recorder = InputRecorder(self.model, MERGING_SAMPLES)
@@ -170,6 +174,7 @@ class UserLoop:
         Args:
             detaches: Also take these hooks off, because the block may copy or change the model.
         """
+        reshard(self.model)
         with ExitStack() as stack:
             if self.evaluation is not None:
                 stack.enter_context(self.evaluation.training_weights())
@@ -202,6 +207,7 @@ class UserLoop:
 
     def restore_training_weights(self) -> None:
         """Give the model its training weights, until it is evaluated again."""
+        reshard(self.model)
         if self.evaluation is not None:
             self.evaluation.restore()
 
@@ -234,19 +240,31 @@ class UserLoop:
 
     # --- around each step ------------------------------------------------------------------------------
 
-    def lacks_gradients(self) -> bool:
+    def is_step_empty(self) -> bool:
         """Return whether a step would have nothing to do, even for parameters that were just unfrozen."""
-        assert self.core.active_optimizer is not None
+        optimizer = self.core.active_optimizer
+        assert optimizer is not None
         assert self.late is not None
-        groups = self.core.active_optimizer.param_groups
-        if any(parameter.grad is not None for group in groups for parameter in group["params"]):
+        groups = optimizer.param_groups
+        gradients = (weight.grad for group in groups for weight in group["params"] if weight.grad is not None)
+        if self._fsdp_modules and not optimizer.state and not any(group["lr"] for group in groups):
+            return not total_norm(list(gradients))  # torch.distributed.checkpoint allocates the state by such a step
+        if any(True for _ in gradients):
             return False
-        return all(self.model.get_parameter(name).grad is None for name in self.late.unfrozen())
+        self._check_sharded_first()
+        unfrozen = map(self.model.get_parameter, self.late.unfrozen())
+        return not self.core.setting.has_run and all(parameter.grad is None for parameter in unfrozen)
+
+    def _check_sharded_first(self) -> None:
+        if not self._fsdp_modules and self.core.methods and is_under_fsdp(self.model):
+            raise RuntimeError("fully_shard has replaced the parameters of this optimizer; create it after fully_shard")
 
     def before_methods(self) -> None:
         """Follow the script, once the gradients of a step are ready and before any method sees them."""
         assert self.late is not None
         # First: all that follows needs the training weights.
+        for module in self._fsdp_modules:
+            module.reshard()
         if self.evaluation is not None:
             self.evaluation.before_step()
         if self._sketcher.is_active:
@@ -309,6 +327,7 @@ class UserLoop:
         """Decide again what depends on the initial weights, if the user has replaced them in any way."""
         core = self.core
         assert core.active_optimizer is not None
+        self._check_sharded_first()
         check_factor_on_rates(core.active_optimizer, core.warn)
         if not core.methods:
             return

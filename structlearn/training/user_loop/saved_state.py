@@ -9,6 +9,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from structlearn.torch_utils.restore_state import override_attribute
+from structlearn.torch_utils.shards import copy_if_sharded
 from structlearn.training.earlier_layers import methods_with_attention, restore_init_std
 from structlearn.training.state_check import check_state_fits
 from structlearn.training.user_loop.loop import METHODS_KEY, UserLoop
@@ -39,8 +40,10 @@ class SavedState:
         optimizer = self._core.active_optimizer
         self._loop.pruned.load_now()
         with self._loop.training_weights(detaches=False), override_attribute(self, "_is_optimizer_plain", value=True):
+            weights = self._core.model.state_dict()
+            weights.update({name: copy_if_sharded(value) for name, value in weights.items()})
             return {
-                "model": self._core.model.state_dict(),
+                "model": weights,
                 "optimizer": None if optimizer is None else optimizer.state_dict(),
                 **self._methods_state(),
             }

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, hookable_modules
+from structlearn.torch_utils.shards import copy_if_sharded, full_tensor, is_sharded
 from structlearn.training.user_loop.weight_swap import fitted_buffers, training_weight
 
 if TYPE_CHECKING:
@@ -30,8 +31,9 @@ def take_fingerprint(model: nn.Module) -> Fingerprint:
     """Return a fingerprint of a model's weights, which shows any way of replacing them. This waits for the device."""
     fingerprint = {}
     for name, parameter in model.named_parameters():
-        if type(parameter) is nn.Parameter and parameter.is_floating_point() and not parameter.is_meta:
-            values = parameter.detach().float()
+        is_ordinary = type(parameter) is nn.Parameter or is_sharded(parameter)
+        if is_ordinary and parameter.is_floating_point() and not parameter.is_meta:
+            values = full_tensor(parameter).detach().float()
             fingerprint[name] = torch.stack([values.sum(), values.norm()]).tolist()
     return fingerprint
 
@@ -102,7 +104,7 @@ class WeightLoads(ModelHooks):
             return {}
         parameters = dict(self._model.named_parameters())
         tensors = {name: parameters[name] for name in average.leads()} | fitted_buffers(average)
-        return {name: tensor.detach() for name, tensor in tensors.items()}
+        return {name: copy_if_sharded(tensor.detach()) for name, tensor in tensors.items()}
 
     @property
     def is_resuming(self) -> bool:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+from structlearn.torch_utils.fsdp_modules import reshard
 from structlearn.torch_utils.restore_state import use_buffer_copies
+from structlearn.torch_utils.shards import copy_if_sharded, is_sharded, local_shard
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
 if TYPE_CHECKING:
@@ -42,6 +45,8 @@ def training_weight(average: Tensor, lead: Tensor, earlier: Tensor) -> Tensor:
 class WeightSwap:
     """Lets a model's tensors point to averaged copies. The training weights keep their memory, which others may view.
 
+    FSDP gathers from the memory that it knows. So a sharded parameter is overwritten, and its training weights copied.
+
     Args:
         average: The average of the model's weights.
         refit: Fits the BatchNorm statistics of the model to the weights that it holds.
@@ -59,6 +64,8 @@ class WeightSwap:
         """Address and version counter of each parameter when the buffers were fitted."""
         self._handed_over: dict[Tensor, Tensor] = {}
         """The average of each parameter in the last state dict, until the model is used: the user may edit it."""
+        self.lent: list[Any] = []
+        """Sharded entries of state dicts that view the average. They get a copy before it is overwritten."""
         self.holds_average = False
 
     def forget(self) -> None:
@@ -70,16 +77,17 @@ class WeightSwap:
     def load_average(self) -> None:
         """Give the model the average."""
         self._take_edits()
+        reshard(self._average.model)
         model, leads = self._average.model, self._average.leads()
         parameters, buffers = dict(model.named_parameters()), fitted_buffers(self._average)
         # The user may have moved, cast or edited the weights since the last evaluation.
         versions = [(parameter.data_ptr(), parameter._version) for parameter in parameters.values()]  # noqa: SLF001
         is_fitted = self._fitted.keys() == buffers.keys() and versions == self._versions
-        self._parameters = {parameters[name]: parameters[name].data for name in leads}
+        self._parameters = {parameters[name]: copy_if_sharded(parameters[name].data) for name in leads}
         self._buffers = {name: buffer.data for name, buffer in buffers.items()}
         self.holds_average = True
         try:
-            for parameter in self._parameters:
+            for parameter in filterfalse(is_sharded, self._parameters):
                 parameter.data = parameter.data.clone()
             with use_buffer_copies(model) if buffers else nullcontext():  # a graph may have saved the originals
                 self._average.answer(model)
@@ -97,16 +105,18 @@ class WeightSwap:
     @torch.inference_mode(mode=False)
     def hand_over(self, state: dict[str, Any]) -> None:
         """Leave the average to a state dict that was just filled, and give the model its training weights back."""
-        averages = {parameter: parameter.data for parameter in self._parameters}  # with version counters of their own
-        by_address = {(average.data_ptr(), average.shape): average for average in averages.values()}
+        # These have version counters of their own.
+        averages = {parameter: copy_if_sharded(parameter.data) for parameter in self._parameters}
+        by_address = {_address(parameter): average for parameter, average in averages.items()}
         for key, value in state.items():
-            if type(value) is Tensor and value.layout == torch.strided:
-                state[key] = by_address.get((value.data_ptr(), value.shape), value)
+            if is_sharded(value) or (type(value) is Tensor and value.layout == torch.strided):
+                state[key] = by_address.get(_address(value), value)
         self.restore(keeps_edits=False)
         self._handed_over = averages
 
     def keep_average(self) -> None:
         """Overwrite the training weights with the average that the model holds."""
+        reshard(self._average.model)
         for lead in self._average.leads().values():
             lead.zero_()
         self._buffers = {}
@@ -118,7 +128,7 @@ class WeightSwap:
         while self._handed_over:
             parameter, average = self._handed_over.popitem()
             lead = self._average.lead(parameter)
-            if average._version and lead is not None:  # noqa: SLF001
+            if (average._version or local_shard(average)._version) and lead is not None:  # noqa: SLF001
                 parameter.data.copy_(training_weight(average, lead, parameter.data))
                 self.forget()
 
@@ -131,8 +141,14 @@ class WeightSwap:
     @torch.inference_mode(mode=False)
     @torch.no_grad()
     def _swap_back(self, *, keeps_edits: bool) -> None:
+        reshard(self._average.model)
+        while self.lent:
+            shard = self.lent.pop().to_local()
+            shard.data = shard.clone()
         for parameter, earlier in self._parameters.items():
-            if not keeps_edits:
+            if not keeps_edits and is_sharded(parameter):
+                _assign(parameter, earlier, earlier)
+            elif not keeps_edits:
                 parameter.data = earlier
             elif parameter.shape == earlier.shape:
                 lead = self._average.lead(parameter)
@@ -145,8 +161,15 @@ class WeightSwap:
         torch.clear_autocast_cache()
 
 
+def _address(tensor: Tensor) -> tuple[int, torch.Size]:
+    return local_shard(tensor).data_ptr(), tensor.shape
+
+
 def _assign(parameter: Tensor, values: Tensor, memory: Tensor) -> None:
     """Give a parameter these values; in its earlier memory, unless it has been moved, cast or given another layout."""
+    if is_sharded(parameter):
+        local_shard(parameter).data.copy_(local_shard(values))
+        return
     is_alike = (memory.device, memory.dtype, memory.stride()) == (parameter.device, parameter.dtype, parameter.stride())
     if not is_alike:
         memory = torch.empty_like(parameter.data)  # a state dict may hold the average's
