@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import transformers
 from torch import nn
-from transformers import GPT2Config, GPT2LMHeadModel
 
 import structlearn
 from benchmarks.measure import publish_table, run_on_ranks
@@ -42,7 +42,10 @@ from structlearn.models import build
 
 MODULE = "benchmarks.training.memory"
 SIMULATION = Path(__file__).parents[2] / "tests" / "support" / "cuda"
-GPTS = {"gpt2": GPT2Config(), "small": GPT2Config(vocab_size=8000, n_embd=384, n_head=6, n_layer=4, n_positions=16)}
+GPTS: dict[str, dict[str, Any]] = {
+    "gpt2": {"vocab_size": 50257},
+    "small": {"vocab_size": 8000, "n_embd": 384, "n_head": 6, "n_layer": 4, "n_positions": 16},
+}
 PHASES = {
     "step": "_train_until_pause",
     "cut": "_cut_if_due",
@@ -56,7 +59,11 @@ LIMIT_S = 1800
 
 
 def build_model(kind: str, case: str) -> nn.Module:
-    model = GPT2LMHeadModel(GPTS[kind]) if kind in GPTS else build(kind, (3, 224, 224), 1000)
+    model: nn.Module
+    if kind in GPTS:
+        model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**GPTS[kind]))
+    else:
+        model = build(kind, (3, 224, 224), 1000)
     for parameter in model.parameters():
         parameter.requires_grad_(case != "frozen" or parameter.dim() == 1)
     return model
@@ -65,7 +72,7 @@ def build_model(kind: str, case: str) -> nn.Module:
 def load_data(kind: str) -> dict[str, tuple[torch.Tensor, torch.Tensor]]:
     generator = torch.Generator().manual_seed(0)
     if kind in GPTS:
-        inputs, targets = torch.randint(GPTS[kind].vocab_size, (2, 10, 8), generator=generator)
+        inputs, targets = torch.randint(GPTS[kind]["vocab_size"], (2, 10, 8), generator=generator)
     else:
         inputs, targets = torch.randn(106, 3, 32, 32, generator=generator), torch.arange(106) % 2
     parts = {"train": slice(4), "test": slice(4, 6), "valid": slice(6, None)}
@@ -142,6 +149,8 @@ def measure_stage(stage: str, kind: str, case: str, place: str, folder: str) -> 
     """Return the peaks of what one process does."""
     device = "cpu" if place == "host" else place
     torch.optim.SGD([torch.zeros(1)])  # it imports much
+    with torch.device("meta"):
+        build_model(kind, case)  # so does this
     if stage in {"train", "resume"}:
         keep_freed_memory()  # as a rank does
     peaks = Peaks(place)
@@ -174,6 +183,7 @@ def measure_row(kind: str, case: str, place: str) -> str:
             del ranks["export"]
         for stage, count in ranks.items():
             found |= run_on_ranks(count, [*program, stage], limit_s=LIMIT_S)
+            print(f"bytes after {stage}: {found}", file=sys.stderr)
         files = {path.stat().st_ino: path.stat().st_size for path in Path(folder).glob("checkpoints/step-*/*")}
         found["files"] = sum(files.values()) // STEPS
     if case != "budget":
