@@ -81,7 +81,8 @@ They write into a hidden folder beside `run_dir`, which is kept only after a fai
 
 The expected hours leave out the queue, and what halving, early stopping, `data.grow` and pruning without a size save.
 They assume the default `until_step`, and miss work that is rarer than every 20 steps, such as averaging with a large
-`tau`. The disk space is that of finished runs: a run that prunes has larger checkpoints at first.
+`tau`. The disk space is that of finished runs: a run that prunes has larger checkpoints at first. GPU memory
+counts tensors, without CUDA's context and torch's cache. With `debug`, a peak may be that of an earlier kind.
 """)
 
 STATUS: Final = unwrap("""

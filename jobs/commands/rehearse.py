@@ -74,7 +74,8 @@ def _train(folder: SweepFolder, kinds: Sequence[Kind], cluster: ClusterName) -> 
                     run.freeze()
                     (folder.run_dir(run.id) / REHEARSAL_LOG).touch()
                 submit_runs(folder, [(run.id, run.resources) for run in runs], cluster)
-            print_notice(f"waiting for the jobs of {cluster} in {folder.path} (Ctrl-C cancels them)")
+            if cluster != "debug":
+                print_notice(f"waiting for the jobs of {cluster} in {folder.path} (Ctrl-C cancels them)")
             return _wait(folder)
         except BaseException:
             if folder.submissions() and cluster != "debug":
@@ -141,6 +142,8 @@ def format_report(report: Mapping[str, Any]) -> str:
             f"expected time: {_format_hours(report['hours'])} hours of jobs ({_format_hours(hours)} {unit} hours), "
             f"if every run trains to its end"
         )
+    elif not report["failed"]:
+        lines.append("no expected time: a run counts the epochs of a stream (give steps), or a callback has ended it")
     if "disk_bytes" in report:
         needed, free = format_bytes(report["disk_bytes"]), format_bytes(report["free_bytes"])
         lines.append(f"expected disk space: {needed} in {report['folder']}, where {free} are free")

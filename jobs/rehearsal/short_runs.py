@@ -18,7 +18,7 @@ STEPS: Final = 40
 EVALUATION_BATCHES: Final = 8
 TIME_LIMIT_MIN: Final = 60
 """Most minutes before a job's stop signal: short jobs start sooner, but a node may have to copy the data first."""
-_SHORTENED: Final = {
+_SHORTENED: Final[dict[str, Any]] = {
     "loggers": [],
     "early_stopping": None,
     "data.grow": None,
