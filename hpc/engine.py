@@ -26,7 +26,7 @@ from structlearn.hpc.state.checkpoint_schedule import CheckpointSchedule
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.state.training_state import frozen_tensors
-from structlearn.hpc.task.evaluation import evaluate_model, in_lockstep
+from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.gradient_accumulation import GradientAccumulator
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.tasks.model_call import ForwardFn
@@ -381,15 +381,9 @@ class Engine:
         )
         # The few evaluations between two cuts do not pay for graphs of their own.
         forward = components.model if components.training.cuts.is_above_size else self._forward
-        if components.exchange.shard_comm.size > 1:
-            batches = in_lockstep(
-                batches,
-                components.exchange.shard_comm,
-                lambda: components.task.score_sums(forward, [components.loader.first_batch()]),
-            )
-        if alone:
-            return evaluate_model(forward, batches, components.task, SingleProcess(), part)
-        return evaluate_model(forward, batches, components.task, components.comm, part, components.metrics)
+        comm, metrics = (SingleProcess(), None) if alone else (components.comm, components.metrics)
+        group, dummy = components.exchange.shard_comm, components.loader.first_batch
+        return evaluate_model(forward, batches, components.task, comm, part, metrics, group=group, dummy=dummy)
 
     def _evaluate_each_rank(self) -> None:
         """Evaluate each rank's own final model, in addition to the consensus model."""
@@ -443,6 +437,7 @@ class Engine:
         if self.components.exchange.replicated:
             self._check_replicas_equal(shared["network"]["parameters"])
         if self.components.training.shards is not None:
+            self._check_same_calls(self.components.training.shards.call_order)
             shared, per_rank = split_shards(
                 shared, per_rank, self.components.comm.rank, self.components.config.compute.shard
             )
@@ -454,6 +449,11 @@ class Engine:
         save(*position, shared, per_rank, resized=revision, repeats=repeats)
         state.last_saved = position
         self._timer.enter("")
+
+    def _check_same_calls(self, call_order: int) -> None:
+        """Check that no shards were mixed up. FSDP does not notice that if the layers have the same size."""
+        if len(set(self.components.exchange.shard_comm.all_gather(call_order, "compare the called layers"))) > 1:
+            raise RunError("compute.shard: the ranks of a group have called different layers; change that, or give 1")
 
     def _check_replicas_equal(self, parameters: dict[str, torch.Tensor]) -> None:
         """Check that all ranks hold the same parameters. A difference would silently corrupt all later steps."""

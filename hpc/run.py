@@ -252,6 +252,8 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
         **built._asdict(),
         **of_ranks,
     )
+    if built.training.shards is not None:  # a hook may call the model without a backward pass
+        components.callbacks.after_hook = built.training.shards.reshard
     return components
 
 

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from structlearn.torch_utils.narrow_convolutions import is_narrow_convolution
+from structlearn.torch_utils.shards import is_sharded
 
 
 class NarrowConvolutionGuard:
@@ -24,7 +25,7 @@ class NarrowConvolutionGuard:
         layers = list(filter(is_narrow_convolution, self._model.modules()))
         self.is_needed = bool(layers)
         for layer in layers:
-            for weight in (each for each in layer.parameters() if each.shape[2:] == (1, 1)):
+            for weight in (each for each in layer.parameters() if each.shape[2:] == (1, 1) and not is_sharded(each)):
                 weight.data = weight.data.flatten().view(weight.shape)  # the same memory, with the default strides
             if layer not in self._hooked:
                 layer.register_forward_pre_hook(_contiguous_input)

@@ -53,12 +53,14 @@ class CallbackList:
             + [partial(self.edits.call, each.name, each.hooks[hook]) for each in custom if hook in each.hooks]
             for hook in HOOKS
         }
+        self.after_hook: Callable[[], None] = lambda: None
         self._training = False
         self._started_epoch = 0
 
     def _call(self, hook: str) -> None:
         for each in self._hooks[hook]:
             each(self.context)
+            self.after_hook()
         if self.custom and hook in _OUTSIDE_STEPS:
             self.edits.check_still_frozen()
 

@@ -33,6 +33,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.method import Method, Setting, Task
 from structlearn.methods.swa import UniformAverage
 from structlearn.models.lstm import Recurrent
+from structlearn.sharding.blocks import CannotShardError
 from structlearn.tasks.batch_tree import Batch, describe_tree, iter_tensors, split_batch
 from structlearn.tasks.model_call import ModelCall
 from structlearn.training import IncompatibleMethodError
@@ -108,6 +109,8 @@ def as_config_errors(methods: Mapping[str, Method]) -> Iterator[None]:
     except IncompatibleMethodError as error:
         key = next(key for key, each in methods.items() if each is error.method)
         raise ConfigError(f"{key}: {error}") from error
+    except CannotShardError as error:
+        raise ConfigError(f"compute.shard: FSDP cannot shard this model: {error}; change that, or give 1") from error
 
 
 def _check_model_fits_data(model: ModelConfig, example: Batch, data: DataSizes, task: Task) -> None:

@@ -1,5 +1,6 @@
 """Assemble what a run trains: the model with its methods, the optimizer and the task."""
 
+import operator
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -24,7 +25,6 @@ from structlearn.hpc.methods.optim.parameter_groups import UserParameters
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
-from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -127,7 +127,8 @@ def build_run_model(
         begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, length, notify)
     (probe, call, output, failed, _), about = plain[0], dataset.metadata() | widths
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
-    task = build_task(config, data, model, call, training.regularizers, notify)
+    as_forward = operator.call if training.shards is None else training.shards.call
+    task = build_task(config, data, model, call, training.regularizers, notify, as_forward)
     # A count may be drawn at random, as that of masked tokens.
     task.typical_count = comm.all_gather(task.typical_count, "try the task")[0] if tried else None
     if isinstance(task, SupervisedTask):
@@ -142,7 +143,7 @@ def build_run_model(
     elif config.task is not None:
         about["constant"] = {}  # the loss is not that of the data's targets
     indices = [] if config.sparsity is None else saliency_batch_indices(dataset, config.data.batch_size, config.seed)
-    metrics = prepare_metrics(config, task, model, dataset, loader, comm)
+    metrics = prepare_metrics(config, task, model, dataset, loader, comm, groups.within if groups else None)
     return RunModel(training, model, optimizer, task, metrics, FixedBatches(loader, indices, call.inputs), about, probe)
 
 
@@ -156,8 +157,5 @@ def _place_model(config: Config, training: TrainingCore, device: torch.device, g
         return model
     from structlearn.sharding.model_shards import ModelShards  # FSDP is slow to import
 
-    try:
-        training.shards = ModelShards(training.model, groups.mesh, getattr(torch, config.compute.precision))
-    except ValueError as error:
-        raise ConfigError(f"compute.shard: FSDP cannot shard this model: {error}; change that, or give 1") from error
+    training.shards = ModelShards(training.model, groups.mesh, getattr(torch, config.compute.precision))
     return training.model

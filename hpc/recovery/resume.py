@@ -81,13 +81,21 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
         _restore_schedule_and_callbacks(state, components, loaded, before)
         _restore_pruning(state, components, loaded)
         components.loader.load_state_dict(shared.get("stream", {}), state.steps_since_rewind(state.progress.step))
-        known = shared.get("sources", {})
-        edited = [module for module, checksum in components.sources.items() if known.get(module, checksum) != checksum]
-        changed += [ConfigChange(f"code of {module}", "", "changed") for module in edited]
+        changed += _implicit_changes(components, shared)
     if state.progress.epoch >= state.length.total_epochs and not state.progress.ended_by:
         _end_shortened_run(state, components)
     for change in changed:
         state.record.changes.append(state.progress.epoch + 1, state.progress.step, *change)
+    return changed
+
+
+def _implicit_changes(components: Components, shared: dict[str, Any]) -> list[ConfigChange]:
+    """Return the changes that the configuration does not show: edited code, and a teacher that sharding drops."""
+    known = shared.get("sources", {})
+    edited = [module for module, checksum in components.sources.items() if known.get(module, checksum) != checksum]
+    changed = [ConfigChange(f"code of {module}", "", "changed") for module in edited]
+    if components.training.shards is not None and shared.get("regularizers", {}).get("SelfDistillation"):
+        changed.append(ConfigChange("pruning.distill", "true", "false"))
     return changed
 
 

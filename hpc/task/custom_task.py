@@ -1,7 +1,8 @@
 """Tasks with a loss of their own: the user's (the section ``task``), or the model's, as in transformers."""
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+import operator
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from numbers import Real
 from typing import Any
@@ -107,12 +108,14 @@ class CustomTask(Task):
         call: how the model takes a batch, for predictions where the object has no ``predict``.
         typical_count: the count that has the weight 1; None: ``loss`` returns a mean, without a count.
         metric_keys: the keys of the dict that ``metrics`` returns.
+        as_forward: runs a function that uses the model, for which a sharded model gathers its weights.
     """
 
     name: str
     user: Any
     metric_keys: tuple[str, ...] = ()
     mover: AttributeMover = field(default_factory=AttributeMover)
+    as_forward: Callable[..., Any] = operator.call
 
     def __post_init__(self) -> None:
         if hasattr(self.user, "state_dict") != hasattr(self.user, "load_state_dict"):
@@ -215,7 +218,7 @@ class CustomTask(Task):
     def _call_user(self, method: str, model: ForwardFn, batch: Batch) -> Any:
         try:
             with self.autocast():
-                return self.mover.call(self.user, method, self.device, model, batch)
+                return self.as_forward(lambda: self.mover.call(self.user, method, self.device, model, batch))
         except Exception as error:
             if isinstance(error, RuntimeError) and type(error) not in {RuntimeError, NotImplementedError}:
                 raise  # a device that is full, say

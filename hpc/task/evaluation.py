@@ -23,6 +23,8 @@ def evaluate_model(
     metrics: MetricSet | None = None,
     *,
     strict: bool = False,
+    group: Communicator | None = None,
+    dummy: Callable[[], Batch] = tuple,
 ) -> Score:
     """Evaluate a model on samples that are sharded over the ranks. Collective.
 
@@ -34,12 +36,17 @@ def evaluate_model(
         what: name of the samples, for the message of a timeout.
         metrics: what to compute beside the task's own scores, from ``build_metrics``.
         strict: whether a metric's error is raised even if the loss is not finite.
+        group: the ranks that share the model, if it is sharded.
+        dummy: returns the batch that a rank of the group evaluates while others have batches left.
     """
     is_duplicate = task.is_joint and comm.rank > 0  # each scores all samples, but they may round differently
     observe = None
     if metrics is not None and metrics.entries:
         metrics.reset()  # the last evaluation may have ended with the loss of a rank
         observe = None if is_duplicate else partial(metrics.update, ranks=1 if task.is_joint else comm.size)
+    if group is not None and group.size > 1:
+        ignore = None if observe is None else lambda *_: None  # for an observer, a custom task calls the model again
+        batches = _in_lockstep(batches, group, lambda: task.score_sums(model, [dummy()], ignore))
     with torch.no_grad():
         total = task.score_sums(RecurrentState(model).wrap(model), batches, observe).cpu()
     if is_duplicate:
@@ -49,11 +56,11 @@ def evaluate_model(
     return score if metrics is None else metrics.finish(score, comm, what, strict=strict)
 
 
-def in_lockstep(batches: Iterable[Batch], group: Communicator, evaluate_dummy: Callable[[], object]) -> Iterator[Batch]:
+def _in_lockstep(batches: Iterable[Batch], group: Communicator, score_dummy: Callable[[], object]) -> Iterator[Batch]:
     """Yield a rank's batches. Then evaluate dummies while another rank of the group needs its shards of the model."""
     label = "evaluate a sharded model"
     for batch in batches:
         group.start_max(1, label).wait()
         yield batch
     while group.start_max(0, label).wait():
-        evaluate_dummy()
+        score_dummy()

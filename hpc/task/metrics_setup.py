@@ -27,8 +27,9 @@ _Part = Literal["valid", "test"]
 
 
 def prepare_metrics(
-    config: Config, task: Task, model: nn.Module, dataset: DataSet, loader: BatchLoader, comm: Communicator
-) -> MetricSet:
+    config: Config, task: Task, model: nn.Module, dataset: DataSet, loader: BatchLoader, comm: Communicator,
+    group: Communicator | None = None,
+) -> MetricSet:  # fmt: skip
     """Build a run's metrics, and learn their names and directions from one batch of each rank. Collective.
 
     Raises:
@@ -50,9 +51,10 @@ def prepare_metrics(
     def evaluate(max_batches: int | None) -> Score:
         batches = loader.evaluation_batches(part, whole=task.is_joint, batch_size=config.evaluation.batch_size)
         seen.clear()
+        counted = _counting(islice(batches, max_batches), seen)
         with evaluating(model), preserve_loss_state(_user_object(task), task.device):
             return evaluate_model(
-                model, _counting(islice(batches, max_batches), seen), task, comm, part, metrics, strict=True
+                model, counted, task, comm, part, metrics, strict=True, group=group, dummy=loader.first_batch
             )
 
     try:

@@ -1,6 +1,7 @@
 """Choose the task of a run, and try it on one batch, so that a mismatch is reported before the first step."""
 
 import inspect
+import operator
 from collections.abc import Callable
 from dataclasses import fields, replace
 from typing import Any, NamedTuple
@@ -53,6 +54,7 @@ def build_task(
     call: ModelCall,
     regularizers: Regularizers | None = None,
     notify: Callable[[str], None] = lambda _: None,
+    as_forward: Callable[..., Any] = operator.call,
 ) -> Task:
     """Return the task: the user's, else that of a model that returns its own loss, else a built-in one.
 
@@ -65,6 +67,7 @@ def build_task(
         call: how the model takes a batch.
         regularizers: the model's regularizers.
         notify: called with messages for the user.
+        as_forward: see :class:`CustomTask`.
 
     Raises:
         ConfigError: the model does not take the batch, or does not return what the task needs.
@@ -83,12 +86,12 @@ def build_task(
         criterion=build_custom_loss(config.loss, device, data.kind),
     )
     if data.batch is None:
-        return built_in if config.task is None else _create_custom_task(config.task, built_in)
+        return built_in if config.task is None else _create_custom_task(config.task, built_in, as_forward)
     batch = data.batch()
     try:
         with trial_pass(model):
             if config.task is not None:
-                return _try_custom_task(_create_custom_task(config.task, built_in), model, batch)
+                return _try_custom_task(_create_custom_task(config.task, built_in, as_forward), model, batch)
             built_in.call = built_in.call.on_device(model, batch, device)
             with evaluating(model):
                 return _fit_to_output(config.model.name, built_in, model, batch, notify)
@@ -96,7 +99,7 @@ def build_task(
         raise ConfigError(str(error)) from error
 
 
-def _create_custom_task(section: TaskSection, like: SupervisedTask) -> CustomTask:
+def _create_custom_task(section: TaskSection, like: SupervisedTask, as_forward: Callable[..., Any]) -> CustomTask:
     """Create the user's object. The task can predict, but must be tried before it computes losses."""
     user = call_user_function("task", section, {})
     if not callable(getattr(user, "loss", None)):
@@ -116,7 +119,7 @@ def _create_custom_task(section: TaskSection, like: SupervisedTask) -> CustomTas
             f"regularizers: one of them changes the targets, but {section.name} takes its own from the batch; change "
             f"them in its loss, or leave the regularizer out"
         )
-    return CustomTask(name=section.name, user=user, **_shared_fields(like))
+    return CustomTask(name=section.name, user=user, as_forward=as_forward, **_shared_fields(like))
 
 
 def _shared_fields(task: Task) -> dict[str, Any]:

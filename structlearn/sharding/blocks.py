@@ -1,5 +1,7 @@
 """Choose the modules whose parameters FSDP2 gathers together, from one traced forward pass."""
 
+import re
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any, Final
@@ -17,15 +19,23 @@ MIN_SHARE: Final = 0.001
 """A module with fewer is not worth an all-gather of its own."""
 
 
+class CannotShardError(ValueError):
+    """FSDP2 cannot shard a model. The message says why."""
+
+
 class _ParameterUses(TorchFunctionMode):
     """Finds, for each parameter, the modules that were running whenever its values were used."""
 
     def __init__(self) -> None:
         self.running: list[nn.Module] = []
         self.around: dict[Tensor, set[nn.Module]] = {}
+        self.written: set[int] = set()
+        """The addresses of the tensors that were changed in place, also through `data`."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
+        if re.fullmatch(r".*[^_]_|__set__|__setitem__", getattr(func, "__name__", "")):
+            self.written.update(tensor.data_ptr() for tensor in argument_tensors(args[:1]) if not tensor.is_sparse)
         if argument_tensors((result,)):  # a shard has the right shape, dtype and device
             for tensor in argument_tensors((args, kwargs)):
                 if isinstance(tensor, nn.Parameter):
@@ -51,9 +61,23 @@ def choose_sharded_blocks(model: nn.Module, arguments: tuple[Any, ...]) -> list[
         for module in model.modules():
             stack.enter_context(module.register_forward_pre_hook(uses.enter, prepend=True))
             stack.enter_context(module.register_forward_hook(uses.leave))
-        with uses:
-            call_with_arguments(model, arguments)
+        try:
+            with uses:
+                call_with_arguments(model, arguments)
+        except Exception:  # noqa: BLE001  only a custom task can call it, or only on a GPU
+            uses.around = _guess_uses(model)
+    for name, parameter in model.named_parameters():
+        if parameter.numel() and parameter.data_ptr() in uses.written:
+            raise CannotShardError(f"its forward pass changes {name}, which would be lost with the gathered copy")
     return list(dict.fromkeys(_blocks_in(model, uses, _size(model))))
+
+
+def _guess_uses(model: nn.Module) -> dict[Tensor, set[nn.Module]]:
+    """Take the entries of lists of layers to be self-contained, unless they have tied weights."""
+    lists = [module for module in model.modules() if isinstance(module, nn.ModuleList | nn.Sequential)]
+    layers = {layer for entries in lists for layer in entries.children() if type(layer).forward != nn.Module.forward}
+    counts = Counter(parameter for _, parameter in model.named_parameters(remove_duplicate=False))
+    return {parameter: layers if count == 1 else set() for parameter, count in counts.items()}
 
 
 def _blocks_in(parent: nn.Module, uses: _ParameterUses, total: int) -> Iterator[nn.Module]:

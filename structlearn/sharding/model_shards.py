@@ -11,18 +11,21 @@ import gc
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard, register_fsdp_forward_method
 from torch.distributed.tensor import Shard, distribute_tensor
 from torch.optim import Optimizer
 
-from structlearn.sharding.blocks import choose_sharded_blocks
+from structlearn.sharding.blocks import CannotShardError, choose_sharded_blocks
+from structlearn.torch_utils.example_inputs import argument_tensors
 from structlearn.torch_utils.model_hooks import EagerHook
-from structlearn.torch_utils.shards import full_tensor, shard_like
+from structlearn.torch_utils.restore_state import override_attribute
+from structlearn.torch_utils.shards import full_tensor, is_sharded, shard_like
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
 Owners = dict[nn.Parameter, list[tuple[nn.Module, str]]]
@@ -50,6 +53,9 @@ class _Proxy(nn.Module):
     def register_forward_hook(self, hook: Callable[..., Any], **options: Any) -> Any:
         return self._hooks.enter_context(self._add_hook(EagerHook(hook), **options))
 
+    def call(self, function: Callable[[], Any]) -> Any:
+        return function()
+
     def shard(self, mesh: DeviceMesh, policy: MixedPrecisionPolicy) -> None:
         for name, parameter in self.originals.items():
             self.register_parameter(name, nn.Parameter(full_tensor(parameter), parameter.requires_grad))
@@ -69,14 +75,17 @@ class ModelShards:
             Autocast alone would keep its copies of all of them until the backward pass.
 
     Raises:
-        ValueError: FSDP2 cannot shard the model.
+        CannotShardError: FSDP2 cannot shard the model.
     """
 
     def __init__(self, model: nn.Module, mesh: DeviceMesh, precision: torch.dtype = torch.float32) -> None:
         _check_model(model)
         self.mesh, self._model, self._precision = mesh, model, precision
         self.blocks: list[nn.Module] = []
+        self.call_order = 0
+        """A hash of the order of all calls of blocks. If ranks differ in it, they have mixed up their shards."""
         self._root: Any = None
+        self._is_in_call = False
         self._hooks, self._autocast = ExitStack(), ExitStack()
 
     def apply(self, arguments: tuple[Any, ...], optimizer: Optimizer) -> None:
@@ -98,6 +107,15 @@ class ModelShards:
             state = optimizer.state[moved[old]] = optimizer.state.pop(old)
             state.update({key: shard_like(value, moved[old]) for key, value in state.items() if value.dim()})
         self._shard()
+
+    def call(self, function: Callable[[], Any]) -> Any:
+        """Run a function as if it were the model's `forward`, so that it may call parts of the model."""
+        with override_attribute(self, "_is_in_call", value=True):
+            result = self._root.call(function)
+        self._after_call()
+        if any(map(is_sharded, argument_tensors((result,)))):
+            raise CannotShardError("it computes with sharded weights; do that in the model's forward")
+        return result
 
     def reshard(self) -> None:
         """Free what a forward pass has gathered for a backward pass that will not come."""
@@ -129,11 +147,15 @@ class ModelShards:
                 proxy = _Proxy(block, own, self._hooks)
                 proxy.register_forward_hook(_copy_if_view)
                 proxy.shard(self.mesh, policy)
+                proxy.register_forward_pre_hook(partial(self._note_call, len(proxies)))
                 proxies.append(proxy)
         self._root = _Proxy(self._model, owners, self._hooks)
         self._root.blocks = proxies
         self._root.register_forward_hook(_copy_if_view)
         self._root.shard(self.mesh, MixedPrecisionPolicy())
+        register_fsdp_forward_method(self._root, "call")
+        if hasattr(self._root, "set_reduce_scatter_unused_params"):  # else ranks with other experts mix their gradients
+            self._root.set_reduce_scatter_unused_params(True)
         self._root.register_forward_pre_hook(self._before_call)
         self._root.register_forward_hook(self._after_call, always_call=True)
 
@@ -143,30 +165,37 @@ class ModelShards:
             parameter for parameter in block.parameters() if self._precision == torch.float32 or parameter.dim() > 1
         ]
 
+    def _note_call(self, block: int, *_: Any) -> None:
+        self.call_order = hash((self.call_order, block))
+
     def _before_call(self, *_: Any) -> None:
         if self._precision != torch.float32:
             self._autocast.enter_context(torch.autocast(self.mesh.device_type, self._precision))
 
     def _after_call(self, *_: Any) -> None:
         self._autocast.close()
-        if not torch.is_grad_enabled():
+        if not torch.is_grad_enabled() and not self._is_in_call:
             self.reshard()
 
 
-def _copy_if_view(_module: nn.Module, _arguments: Any, output: Any) -> Any:
-    """Copy an output that is a view, since an in-place activation on it would drop FSDP's backward hook."""
-    is_view = isinstance(output, Tensor) and output.requires_grad and output._base is not None  # noqa: SLF001
+def _copy_if_view(module: nn.Module, arguments: Any, output: Any) -> Any:
+    """Copy outputs that are views. Changing one in place would drop FSDP's backward hook, and weights are freed."""
+    if type(output) in {tuple, list}:
+        return type(output)(_copy_if_view(module, arguments, entry) for entry in output)
+    is_view = isinstance(output, Tensor) and output._base is not None  # noqa: SLF001
     return output.clone() if is_view else output
 
 
 def _check_model(model: nn.Module) -> None:
     if spectral_norms(model):
-        raise ValueError("it has spectral norm")
+        raise CannotShardError("it has spectral norm")
     for name, module in model.named_modules():
         if isinstance(module, nn.RNNBase | torch.jit.ScriptModule):
-            raise ValueError(f"{name or 'it'} is recurrent or scripted")  # noqa: TRY004
+            raise CannotShardError(f"{name or 'it'} is recurrent or scripted")
         if getattr(module, "sparse", False) is True:
-            raise ValueError(f"{name} has sparse gradients")
+            raise CannotShardError(f"{name} has sparse gradients")
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
+            raise CannotShardError(f"{name} has max_norm")
     for name, parameter in model.named_parameters():
         if not parameter.dim() or parameter.is_complex():
-            raise ValueError(f"{name} is a scalar or complex, and only real tensors with an axis can be split")
+            raise CannotShardError(f"{name} is a scalar or complex, and only real tensors with an axis can be split")

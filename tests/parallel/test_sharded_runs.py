@@ -52,6 +52,72 @@ class Habits(nn.Module):
         return nn.functional.linear(hidden.flatten(1), self.head.weight, self.head.bias)
 
 
+class Positions(nn.Embedding):
+    def forward(self, length):
+        return self.weight[:length]
+
+
+class Experts(nn.ModuleList):
+    """The data choose one of two layers. With `uses_both`, they choose their order."""
+
+    def __init__(self, uses_both=False):
+        super().__init__([nn.Linear(8, 8), nn.Linear(8, 8)])
+        self.uses_both = uses_both
+
+    def forward(self, rows):
+        first, second = list(self)[:: 1 if int(1000 * rows.sum()) % 2 else -1]
+        return second(first(rows)) if self.uses_both else first(rows)
+
+
+class Views(nn.Module):
+    """Experts within a block, a view of a frozen weight, and a view in a tuple that is changed in place."""
+
+    def __init__(self):
+        super().__init__()
+        self.experts, self.positions = Experts(), Positions(12, 8).requires_grad_(False)
+        self.attention, self.head = nn.MultiheadAttention(8, 2, batch_first=True), nn.Linear(64, 10)
+
+    def forward(self, images):
+        rows = self.experts(images[:, 0]) + self.positions(8)
+        return self.head(self.attention(rows, rows, rows, need_weights=False)[0].add_(rows).flatten(1))
+
+
+def large_experts():
+    return nn.Sequential(Experts(uses_both=True), nn.Flatten(), nn.AdaptiveAvgPool1d(10))
+
+
+def narrow_convolution():
+    return nn.Sequential(nn.Conv2d(1, 5, 3), nn.ReLU(), nn.Conv2d(5, 7, 1, 2), nn.Flatten(), nn.Linear(63, 10))
+
+
+class Parts(nn.Module):
+    """Only its task can call it."""
+
+    def __init__(self):
+        super().__init__()
+        self.encoder, self.head = nn.Sequential(nn.Flatten(), nn.Linear(64, 9)), nn.Linear(9, 10)
+
+    def forward(self, images, factor):
+        return self.head(self.encoder(images) * factor)
+
+
+class PartsTask:
+    def __init__(self, penalty=False):
+        self.penalty = penalty
+
+    def predict(self, model, batch):
+        return model.head(model.encoder(batch[0])) + model(batch[0], 2) + model.head.bias
+
+    def loss(self, model, batch):
+        loss = nn.functional.cross_entropy(self.predict(model, batch), batch[1])
+        return loss + model.encoder[1].weight.square().sum() if self.penalty else loss
+
+
+class CallsWithGradients:
+    def on_epoch_end(self, context):
+        context.model(torch.ones(2, 1, 8, 8, device=next(context.model.parameters()).device))
+
+
 class Cases:
     """Each method is a case that all four ranks run."""
 
@@ -98,6 +164,48 @@ class Cases:
 
     def habits(self):
         self.equals_unsharded(2, model={"name": "test_sharded_runs:Habits"}, swa={})
+
+    def views_and_experts(self):
+        self.equals_unsharded(2, model={"name": "test_sharded_runs:Views"})
+
+    def different_blocks(self):
+        from structlearn.hpc.runtime.errors import RunError
+
+        with pytest.raises(RunError, match="have called different layers"):
+            self.run("run", 4, model={"name": "test_sharded_runs:large_experts"}).train()
+
+    def channels_last(self):
+        self.equals_unsharded(
+            2, model={"name": "test_sharded_runs:narrow_convolution"}, compute={"channels_last": True}
+        )
+
+    def custom_task(self):
+        """One rank has no validation samples."""
+        from structlearn.hpc.runtime.errors import ConfigError
+
+        model, task = {"name": "test_sharded_runs:Parts"}, {"name": "test_sharded_runs:PartsTask"}
+        sections = {"model": model, "task": task, "ema": {}, "metrics": ["f1"], "evaluation": {"samples": 3}}
+        run, whole = self.run("sharded", 2, **sections).train(), self.run("whole", 1, **sections).train()
+        for column, values in whole.epochs.items():
+            assert run.epochs[column] == pytest.approx(values, abs=2e-5, nan_ok=True), column
+        assert run.parts.training.shards.blocks == [run.parts.model.encoder[1]]
+        with pytest.raises(ConfigError, match="computes with sharded weights"):
+            self.run("penalty", 2, model=model, task=task | {"penalty": True})
+
+    def callback(self):
+        callbacks = [{"name": "test_sharded_runs:CallsWithGradients"}]
+        self.equals_unsharded(2, model={"name": "test_sharded_runs:Habits"}, callbacks=callbacks, ema={})
+
+    def lost_teacher(self):
+        from safetensors.torch import save_model
+
+        first, path = self.run("first", 1), str(self.folder / "weights.safetensors")
+        if self.comm.rank == 0:
+            save_model(first.parts.model, path)
+        self.comm.barrier("save the weights")
+        sections = {"model": BASE["model"] | {"weights": path}, "pruning": BUDGET["pruning"] | {"distill": None}}
+        self.run("run", 1, **sections).train(stop_after=1)
+        assert "pruning.distill" in repr(self.run("run", 2, **sections).train().engine.state.record.state_dict())
 
     def frozen_weights(self):
         model = {"name": "mlp", "widths": [1024], "freeze": ["features"]}
@@ -203,6 +311,7 @@ class Cases:
     [
         pytest.param("auto_and_budget other_shards", id="core"),
         pytest.param("habits frozen_weights optimizers batch_norm_scales removed_blocks bfloat16", id="models"),
+        pytest.param("views_and_experts channels_last custom_task callback lost_teacher different_blocks", id="custom"),
         pytest.param("pretrained_transformer never_whole", id="transformer"),
         pytest.param("local_sgd local_sgd_with_other_shards compressed_local_sgd powersgd divergence", id="groups"),
     ],
@@ -239,6 +348,7 @@ def test_what_cannot_be_sharded_is_refused_before_a_rank_starts(sections, messag
     [
         (nn.LSTM(2, 2), "recurrent"),
         (nn.Embedding(2, 2, sparse=True), "sparse"),
+        (nn.Embedding(2, 2, max_norm=1), "max_norm"),
         (nn.ParameterList([torch.ones(())]), "scalar"),
     ],
 )
@@ -247,6 +357,18 @@ def test_a_model_that_cannot_be_sharded_is_refused(model, message):
 
     with pytest.raises(ValueError, match=message):
         ModelShards(model, None)
+
+
+@pytest.mark.parametrize(
+    "change", [lambda weight: weight.data.clamp_(-9, 9), lambda weight: setattr(weight, "data", weight.data / 2)]
+)
+def test_a_forward_pass_that_changes_weights_is_refused(change):
+    from structlearn.sharding.blocks import choose_sharded_blocks
+
+    model = nn.Linear(2, 2)
+    model.register_forward_hook(lambda *_: change(model.weight))
+    with pytest.raises(ValueError, match="forward pass changes weight"):
+        choose_sharded_blocks(model, (torch.ones(2),))
 
 
 if __name__ == "__main__":

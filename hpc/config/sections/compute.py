@@ -45,10 +45,12 @@ class Compute:
     together by `sync` or `persyn`. It needs torch 2.7, and uses the default process group.
 
     - Each rank builds the whole model on the host first, and rank 0 keeps the selected model there.
-    - All ranks of a group must call the same layers. In a callback, all must call the model or none.
+    - All ranks of a group must call the same layers. With torch 2.13, their experts within a block may differ.
+    - In a callback, all ranks must call the model or none. Its parameters and its `state_dict` are DTensors.
+    - `channels_last` applies only to the images.
     - Under `sync`, gradients go to the other groups after the backward pass, not during it.
     - It may change on resume. Compression then drops its residuals, and DiLoCo its outer momentum. PowerSGD also drops
-      its residuals at each cut.
+      its residuals at each cut. `budget` loses its teacher for good once the run is sharded.
     - The gradient noise is not measured.
     """
     precision: Literal["float32", "bfloat16", "float16"] = "float32"
