@@ -54,7 +54,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     changed = config_changes(before, given)
     if changed and (why := resume_objection(progress.ended_by, progress.epoch, before, given, progress.step)):
         raise ConfigError(why)
-    _restore_regularizers(components, shared)
+    dropped = _restore_regularizers(components, shared)
     saved_choice = shared["record"].get("exchange_choice", {})
     saved_exchange = _checkpoint_exchange(apply_choice(before, saved_choice, loaded.world_size), components)
     state.load_shared_state(shared if before.monitor == components.config.monitor else _without_patience(shared))
@@ -81,7 +81,9 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
         _restore_schedule_and_callbacks(state, components, loaded, before)
         _restore_pruning(state, components, loaded)
         components.loader.load_state_dict(shared.get("stream", {}), state.steps_since_rewind(state.progress.step))
-        changed += _implicit_changes(components, shared)
+        known = shared.get("sources", {})
+        edited = [module for module, checksum in components.sources.items() if known.get(module, checksum) != checksum]
+        changed += [ConfigChange(f"code of {module}", "", "changed") for module in edited] + dropped
     if state.progress.epoch >= state.length.total_epochs and not state.progress.ended_by:
         _end_shortened_run(state, components)
     for change in changed:
@@ -89,22 +91,15 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     return changed
 
 
-def _implicit_changes(components: Components, shared: dict[str, Any]) -> list[ConfigChange]:
-    """Return the changes that the configuration does not show: edited code, and a teacher that sharding drops."""
-    known = shared.get("sources", {})
-    edited = [module for module, checksum in components.sources.items() if known.get(module, checksum) != checksum]
-    changed = [ConfigChange(f"code of {module}", "", "changed") for module in edited]
-    if components.training.shards is not None and shared.get("regularizers", {}).get("SelfDistillation"):
-        changed.append(ConfigChange("pruning.distill", "true", "false"))
-    return changed
-
-
-def _restore_regularizers(components: Components, shared: dict[str, Any]) -> None:
-    """Give the regularizers their state. Raises ConfigError if a teacher has changed."""
+def _restore_regularizers(components: Components, shared: dict[str, Any]) -> list[ConfigChange]:
+    """Load the regularizers, and return what sharding drops of them. Raises ConfigError if a teacher has changed."""
     try:
         components.training.load_regularizers(shared)
     except ValueError as error:
         raise ConfigError(f"regularizers: {components.config.run_dir} cannot be resumed: {error}") from error
+    if components.training.shards is not None and shared.get("regularizers", {}).get("SelfDistillation"):
+        return [ConfigChange("pruning.distill", "true", "false")]
+    return []
 
 
 def _without_patience(shared: dict[str, Any]) -> dict[str, Any]:
