@@ -22,6 +22,7 @@ from structlearn.hpc.files.done_marker import fingerprint_inputs, write_done_mar
 from structlearn.hpc.files.run_lock import lock_run_dir
 from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.recovery.abort import abort_all_ranks, exit_on_device_failure
+from structlearn.hpc.recovery.lost_hosts import watching_hosts
 from structlearn.hpc.recovery.stack_sampler import sampling_stack
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -46,7 +47,11 @@ def run_rank(config: Config, stop: StopRequest, *, progress: str = "auto", as_js
 
     def train(comm: Communicator) -> int:
         nonlocal holding
-        with lock_run_dir(run_dir, comm), sampling_stack(run_dir, comm, config.compute.deadline_s):
+        with (
+            lock_run_dir(run_dir, comm),
+            sampling_stack(run_dir, comm, config.compute.deadline_s),
+            watching_hosts(run_dir, comm, config.compute.deadline_s, lambda error: abort(error, comm)),
+        ):
             holding = True
             set_up_process(optimizer=True)
             from structlearn.hpc.run import EXIT_DONE, train_run

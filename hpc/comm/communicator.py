@@ -216,6 +216,10 @@ class Communicator(ABC):
         """Return whether an error means that another rank, or the connection to it, has failed."""
         return isinstance(error, ConnectionLostError)
 
+    def mark_failed(self, ranks: list[int]) -> bool:
+        """Stop waiting for these ranks; return False if the others cannot continue without them. Local, any thread."""
+        return False
+
     def agree(self, label: str, *, fine: bool) -> bool:
         """Return whether ``fine`` is true on every rank. All ranks get the same result, even if some have failed."""
         self.barrier(label)  # an error on any rank ends all of them, so those that get here are fine

@@ -11,6 +11,7 @@ from __future__ import annotations  # import torch lazily: ranks connect before 
 
 import json
 import os
+import signal
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +39,7 @@ _SLEEP_S, _OVERSUBSCRIBED_SLEEP_S = (
 )  # sleep between polls: after spinning; from the start if ranks share cores
 _MAX_CORES = 4096  # more than any node has
 _OUTPUT_FLUSH_S = 0.2
+_ABORT_DEADLINE_S = 10
 _PROBES_PER_POLL = 4
 """Probe calls per poll. MPICH handles one packet per call and reports a message one call later, so in the second to
 fourth call (MPICH 5.0.2; Open MPI 5.0.11 in the second). A call costs about 0.3 us, a thread wake-up up to 250 us.
@@ -263,6 +265,7 @@ class MpiCommunicator(Communicator):
         MPICH's mpiexec exits without reading this rank's last output, so a short sleep comes first.
         """
         time.sleep(_OUTPUT_FLUSH_S)
+        signal.alarm(_ABORT_DEADLINE_S)  # the call waits for the launcher, whose host may be lost
         self._mpi.COMM_WORLD.Abort(code)
 
     def _wait(self, request: Any, label: str) -> None:

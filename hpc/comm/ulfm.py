@@ -18,7 +18,9 @@ This behavior was measured with Open MPI 5.0.11 and 4 ranks, over shared memory 
 had messages and a sum in flight.
 """
 
+import ctypes
 import os
+import struct
 from typing import Any, Final
 
 import numpy as np
@@ -31,6 +33,13 @@ FT_ENABLE_VARIABLE: Final = "OMPI_MCA_mpi_ft_enable"
 """Environment variable that mpiexec --with-ft ulfm sets to 1 for its ranks."""
 
 _EXIT_DEADLINE_S: Final = 30
+
+# From the PMIx standard.
+_PMIX_PROC: Final = 22
+_PMIX_PROC_LAYOUT: Final = "256sI"  # namespace and rank
+_PMIX_RANGE_PROC_LOCAL: Final = 7
+_PMIX_ERR_PROC_TERM_WO_SYNC: Final = -200
+_PMIX_EVENT_AFFECTED_PROC: Final = b"pmix.evproc"
 
 
 class UlfmCommunicator(MpiCommunicator):
@@ -63,6 +72,25 @@ class UlfmCommunicator(MpiCommunicator):
         return super().is_rank_failure(error) or (
             isinstance(error, self._mpi.Exception) and error.Get_error_class() == self._mpi.ERR_PROC_FAILED_PENDING
         )
+
+    def mark_failed(self, ranks: list[int]) -> bool:
+        """Raise in this process the PMIx event by which mpiexec reports a dead rank. MPI has no call for that.
+
+        Rejected: Open MPI's own detector (``mpi_ft_detector``). Each rank watches only its predecessor, so every
+        further rank of a lost host takes two more timeouts.
+        """
+        pmix = ctypes.CDLL(self._mpi.__file__)  # also finds the symbols of the libraries that it links to
+        if not hasattr(pmix, "PMIx_Info_create"):
+            return False
+        pmix.PMIx_Info_create.restype = ctypes.c_void_p
+        one = ctypes.c_size_t(1)
+        for rank in ranks:
+            process = struct.pack(_PMIX_PROC_LAYOUT, os.environb[b"PMIX_NAMESPACE"], self.original_ranks[rank])
+            info = ctypes.c_void_p(pmix.PMIx_Info_create(one))  # never freed: PMIx reads it later, in its thread
+            pmix.PMIx_Info_load(info, _PMIX_EVENT_AFFECTED_PROC, process, _PMIX_PROC)
+            if pmix.PMIx_Notify_event(_PMIX_ERR_PROC_TERM_WO_SYNC, None, _PMIX_RANGE_PROC_LOCAL, info, one, None, None):
+                return False
+        return True
 
     def revoke(self) -> None:
         """Interrupt all operations on this communicator and its channels, on every rank. Not collective."""

@@ -181,6 +181,12 @@ def read_heartbeats(run_dir: Path) -> list[dict[str, Any]]:
     return [beat for path in sorted((run_dir / LOGS_DIR).glob("rank-*.json")) if (beat := _read_heartbeat(path))]
 
 
+def have_all_ranks_fallen_silent(run_dir: Path) -> bool:
+    """Return whether ranks have written heartbeats, but none has lately written one, or a sample of its stack."""
+    times = [beat["sample"]["time"] if "sample" in beat else beat["heartbeat"] for beat in read_heartbeats(run_dir)]
+    return bool(times) and time.time() - max(times) > 4 * HEARTBEAT_EVERY_S  # the first sample comes within three
+
+
 def describe_heartbeat(beat: dict[str, Any]) -> str:
     """Describe what a rank was doing at a heartbeat, and at which step."""
     position = f"step {beat['step']}" if "step" in beat else "start"

@@ -1,9 +1,13 @@
-"""Lock that allows one run at a time in a folder."""
+"""Lock that allows one run at a time in a folder.
+
+The lock file's first line is the token of the attempt that holds it. A further line, `TOKEN RANK`, excludes a rank that
+the others have given up. Ranks have the numbers that they were started with.
+"""
 
 import os
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -20,23 +24,27 @@ _tokens: Final[dict[Path, str]] = {}
 
 
 @contextmanager
-def lock_run_dir(run_dir: Path, comm: Communicator, *, owns_process: bool = True) -> Iterator[None]:
+def lock_run_dir(
+    run_dir: Path, comm: Communicator, *, owns_process: bool = True, takes_over: bool = False
+) -> Iterator[None]:
     """Lock the run folder: two runs in one folder would overwrite each other's checkpoints.
 
     If the run is suspended and another takes over the folder, each rank exits before its next write. Without
-    `owns_process`, as in a notebook, that write and all later ones raise RunError instead.
+    `owns_process`, as in a notebook, that write and all later ones raise RunError instead. With `takes_over`, these
+    ranks already train in the folder, and have lost the rank that locked it.
     """
     with ExitStack() as stack:
         lease, folder = None, run_dir.absolute()
         if comm.rank == 0:
             run_dir.mkdir(parents=True, exist_ok=True)
             lease = stack.enter_context(Lease(run_dir / LOCK_FILE))
-        token = _acquire_lock(lease, run_dir, comm)
+        token = _acquire_lock(lease, run_dir, comm, takes_over)
         _check_shared_dir(run_dir, token, comm)
         if run_dir not in _tokens:
             _tokens[run_dir] = token
             stack.callback(_tokens.pop, run_dir, None)
-        stack.enter_context(write_fence(lambda: _end_if_replaced(folder, token, lease, owns_process)))
+        rank = None if takes_over else comm.rank  # the first lock's fence stays, and has the number from the start
+        stack.enter_context(write_fence(lambda: _end_if_replaced(folder, token, rank, lease, owns_process)))
         try:
             yield
         except BaseException:
@@ -45,7 +53,15 @@ def lock_run_dir(run_dir: Path, comm: Communicator, *, owns_process: bool = True
             raise
 
 
-def _acquire_lock(lease: Lease | None, run_dir: Path, comm: Communicator, timeout_s: float = 10.0) -> str:
+def exclude_ranks(run_dir: Path, ranks: Iterable[int]) -> None:
+    """Make ranks of this attempt exit before their next write. If they have excluded this rank first, it exits."""
+    lines = {f"{_tokens[run_dir]} {rank}" for rank in ranks} - set(_read_lines(run_dir))
+    confirm_ownership()
+    with (run_dir / LOCK_FILE).open("a") as file:
+        file.write("".join(f"\n{line}" for line in sorted(lines)))
+
+
+def _acquire_lock(lease: Lease | None, run_dir: Path, comm: Communicator, evict: bool, timeout_s: float = 10.0) -> str:
     """Acquire the lock on rank 0, and return this attempt's token on all ranks. Collective.
 
     It retries for a while, because a killed run needs a moment to release its lock. The ranks synchronize after each
@@ -56,7 +72,8 @@ def _acquire_lock(lease: Lease | None, run_dir: Path, comm: Communicator, timeou
     while True:
         problem, token = None, ""
         if lease is not None:
-            taken, now = lease.try_acquire(), time.monotonic()
+            confirm_ownership()  # never evict a later attempt
+            taken, now = lease.try_acquire(evict=evict), time.monotonic()
             if taken:
                 confirm_ownership()
                 token = _tokens.get(run_dir) or _write_new_token(lease.descriptor)
@@ -83,10 +100,10 @@ def _write_new_token(descriptor: int) -> str:
     return token
 
 
-def _end_if_replaced(run_dir: Path, token: str, lease: Lease | None, owns_process: bool) -> None:
+def _end_if_replaced(run_dir: Path, token: str, rank: int | None, lease: Lease | None, owns_process: bool) -> None:
     """End a run that has lost the folder. Exiting is safer than raising, which runs the cleanup code of callbacks."""
-    found = _read_token(run_dir)
-    if found and (found != token or (lease is not None and not lease.is_still_held())):
+    found, *excluded = _read_lines(run_dir)
+    if found and (found != token or f"{token} {rank}" in excluded or (lease is not None and not lease.is_still_held())):
         message = (
             f"{run_dir}: another process has taken this folder while this run was suspended or cut off; "
             f"this one ends and writes nothing more. structlearn status says how the other is doing"
@@ -103,10 +120,10 @@ def _check_shared_dir(run_dir: Path, token: str, comm: Communicator, timeout_s: 
     It compares the token that rank 0 has just written, not the inode number, which a network file system may change.
     """
     until = time.monotonic() + (timeout_s if comm.rank else 0.0)
-    seen = _read_token(run_dir)
+    seen = _read_lines(run_dir)[0]
     while seen != token and time.monotonic() < until:  # a network file system may need a moment
         time.sleep(0.1)
-        seen = _read_token(run_dir)
+        seen = _read_lines(run_dir)[0]
     for rank, theirs in enumerate(comm.all_gather(seen, "look for the run folder")):
         if theirs != token:
             raise ConfigError(
@@ -115,8 +132,8 @@ def _check_shared_dir(run_dir: Path, token: str, comm: Communicator, timeout_s: 
             )
 
 
-def _read_token(run_dir: Path) -> str:
+def _read_lines(run_dir: Path) -> list[str]:
     try:
-        return (run_dir / LOCK_FILE).read_text()
+        return (run_dir / LOCK_FILE).read_text().split("\n")
     except OSError:
-        return ""
+        return [""]

@@ -84,14 +84,16 @@ class Lease:
             time.sleep(POLL_S)
         return True
 
-    def try_acquire(self, *, force: bool = False) -> bool | None:
+    def try_acquire(self, *, force: bool = False, evict: bool = False) -> bool | None:
         """Try once to acquire the lock; return False if its owner is alive, and None if that is not known yet.
 
         Args:
             force: replace an owner that flock does not show, without waiting for its heartbeat.
+            evict: also replace one that flock shows. A file server keeps the flock of a lost host for minutes.
         """
+        force = force or evict
         locks = flock.try_flock(self.descriptor)
-        if locks is False:
+        if locks is False and not evict:
             return False
         self._scope = flock.lock_scope(self.descriptor, locks=bool(locks))
         seen = _observe_tokens(self._folder)

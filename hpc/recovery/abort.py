@@ -15,6 +15,7 @@ from structlearn.hpc.comm.ulfm import UlfmCommunicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.files.heartbeat import describe_last_heartbeats, find_unresponsive_ranks, is_any_process_gone
 from structlearn.hpc.machine.launcher import LaunchInfo, WorldSizeMismatchError, detect_launch
+from structlearn.hpc.recovery.hung_mpiexec import kill_open_mpi_launcher
 from structlearn.hpc.recovery.resource_errors import explain_disk_error, explain_memory_error
 from structlearn.hpc.run_folder import LOGS_DIR, has_results, is_resumable, read_status, write_final_status
 from structlearn.hpc.runtime.console import print_line
@@ -22,6 +23,7 @@ from structlearn.hpc.runtime.errors import (
     EXIT_STOPPED,
     RANK_LOST_MESSAGE,
     ConfigError,
+    HostLostError,
     RankTimeoutError,
     ReadTimeoutError,
     RunError,
@@ -58,7 +60,7 @@ def abort_all_ranks(
     left = isinstance(error, RankTimeoutError) or lost
     if left or hangs:
         code = EXIT_STOPPED if is_resumable(run_dir) else 1
-        message += _describe_other_ranks(config, comm, lost=lost, hangs=hangs, holding=holding)
+        message += _describe_other_ranks(error, config, comm, lost=lost, hangs=hangs, holding=holding)
         message += "\nRun the same command again to resume from the last checkpoint." if code == EXIT_STOPPED else ""
     if isinstance(error, RunError) and rank > 0:
         time.sleep(0.5)  # an error of all ranks is reported by rank 0, which ends this one meanwhile
@@ -78,9 +80,7 @@ def abort_all_ranks(
         if explain_disk_error(original.__cause__ or original, config.run_dir) is None:  # or the message says so
             message += f"\n(and {run_dir} could not be written to: {trouble})"
     finally:
-        if not isinstance(error, WorldSizeMismatchError) or rank == 0:  # all ranks have it: one message is enough
-            print_line(f"structlearn: {prefix}{message}", sys.stderr)
-        comm.abort(code)
+        _print_and_abort(error, f"{prefix}{message}", comm, code)
     return code
 
 
@@ -116,6 +116,14 @@ def exit_on_device_failure(error: BaseException, config: Config, comm: Communica
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+def _print_and_abort(error: BaseException, message: str, comm: Communicator, code: int) -> None:
+    if not isinstance(error, WorldSizeMismatchError) or _rank_number(comm) == 0:  # all have it: one message is enough
+        print_line(f"structlearn: {message}", sys.stderr)
+    if isinstance(error, HostLostError):
+        kill_open_mpi_launcher()
+    comm.abort(code)
+
+
 def _exit_if_reported(comm: Communicator, code: int) -> None:
     """Exit without a message if another rank reports its error."""
     if not comm.claim_error_report():
@@ -135,10 +143,14 @@ def _is_device_error(error: BaseException) -> bool:
     return type(error).__name__ in {"OutOfMemoryError", "AcceleratorError"} or isinstance(error, MemoryError)
 
 
-def _describe_other_ranks(config: Config, comm: Communicator, *, lost: bool, hangs: bool, holding: bool) -> str:
+def _describe_other_ranks(
+    error: BaseException, config: Config, comm: Communicator, *, lost: bool, hangs: bool, holding: bool
+) -> str:
     """Return the end of the message about a rank that is lost or hangs: which one it is, and what each did last."""
     run_dir, deadline_s = Path(config.run_dir), config.compute.deadline_s
     if not holding:  # the files are those of another start
+        return ""
+    if isinstance(error, HostLostError):  # it names the host
         return ""
     if hangs:
         late = [comm.rank]

@@ -5,7 +5,7 @@ The protocol, on each surviving rank:
 1. A rank that notices a loss leaves the training loop with its state and revokes the communicator, so that all others
    notice it too.
 2. ``comm.agree`` tells all survivors whether the attempt succeeded everywhere. If it did, the run is over.
-3. They shrink the communicator, and retake the folder's lock if rank 0 was lost.
+3. They shrink the communicator, exclude the lost ranks from the folder, and take over its lock if rank 0 was lost.
 4. They all-gather their progress, and derive the same step to continue from.
 5. They rebuild the components that depend on the set of ranks.
 6. ``comm.agree`` confirms steps 3 to 5. If another rank was lost meanwhile, they repeat from step 3.
@@ -24,7 +24,7 @@ from typing import Any
 
 from structlearn.hpc.comm.ulfm import UlfmCommunicator
 from structlearn.hpc.engine import Engine
-from structlearn.hpc.files.run_lock import lock_run_dir
+from structlearn.hpc.files.run_lock import exclude_ranks, lock_run_dir
 from structlearn.hpc.recovery.resume import continue_with_survivors
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement, agree_among_survivors
 from structlearn.hpc.reporting.json_summary import summarize_run
@@ -85,11 +85,13 @@ class FaultTolerantRun:
     def _try_to_agree(self, before: UlfmCommunicator) -> tuple[Components, SurvivorAgreement] | None:
         """Return the new components and the survivors' agreement, or None if another rank was lost."""
         engine, comm = self._engine, None
+        run_dir = Path(engine.components.config.run_dir)
         try:
             comm = _shrink_communicator(before)
+            exclude_ranks(run_dir, set(before.original_ranks) - set(comm.original_ranks))
             if comm.original_ranks[0] != 0:  # the rank that had locked the folder is lost
                 self._lock.close()
-                self._lock.enter_context(lock_run_dir(Path(engine.components.config.run_dir), comm))
+                self._lock.enter_context(lock_run_dir(run_dir, comm, takes_over=True))
             state, exchange = engine.state, engine.components.exchange
             agreement = agree_among_survivors(
                 before,

@@ -55,6 +55,10 @@ class RankTimeoutError(RunError):
         return f"{self.message} ({self.deadline_option}: {self.deadline_s:g}; raise it if steps can take that long)"
 
 
+class HostLostError(RankTimeoutError):
+    """All ranks of another host are gone or out of reach. The message names the host."""
+
+
 class ReadTimeoutError(RunError):
     """This rank's data gave no sample in time. Other ranks that wait for it time out at about the same moment."""
 

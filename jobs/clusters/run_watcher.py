@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from structlearn.hpc.config.halving_rung import paused_epoch
+from structlearn.hpc.files.heartbeat import have_all_ranks_fallen_silent
 from structlearn.hpc.run_folder import CONFIG_FILE, is_locked, process_state, read_status
 from structlearn.jobs.clusters.backends import query_pending_reasons, query_schedulers
 from structlearn.jobs.sweep.attempts import read_attempts
@@ -102,6 +103,9 @@ class SingleRunWatcher:
             state = replace(state, kind="paused")
         elif state.kind == "new":  # outside a sweep, only a launch creates a run folder
             state = replace(state, kind="lost")
+        elif state.kind == "running" and not doing and have_all_ranks_fallen_silent(self._run_dir):
+            # A free lock alone is no proof: the survivors of rank 0 may be about to take it.
+            state = replace(state, kind="lost", starting=False, samples_per_second=None, seconds_left=None)
         return Snapshot([state], ended=state.kind != "running" and not doing)
 
     def pending_reasons(self, snapshot: Snapshot) -> dict[str, str]:

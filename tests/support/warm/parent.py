@@ -191,6 +191,10 @@ def become(request):
     # The parent's group is orphaned. When a member of such a group ends, the kernel may send SIGHUP and SIGCONT to all
     # of it, if one is stopped: that would wake a rank that another test has frozen.
     os.setpgid(0, 0)
+    if "LAB_FOLDER" in request["environ"]:
+        _join_namespaces(request["pid"])
+        if "OMPI_COMM_WORLD_RANK" in request["environ"]:  # such a rank looks for mpiexec among its ancestors
+            os.getppid = lambda: request["pid"]
     os.chdir(request["cwd"])
     os.umask(request["umask"])
     with contextlib.suppress(PermissionError):  # only the superuser may ask for more than the parent has
@@ -215,6 +219,15 @@ def become(request):
     watch = sys.modules["structlearn.jobs.ranks.mpi_launch"]
     started_here = watch._is_descendant
     watch._is_descendant = lambda pid: started_here(_started_by(pid))
+
+
+def _join_namespaces(pid):
+    """Move to the host of ``tests/hosts/lab.py`` on which a process runs."""
+    for kind in ("net", "uts", "ipc", "mnt"):
+        theirs = Path(f"/proc/{pid}/ns/{kind}")
+        if theirs.readlink() != Path(f"/proc/self/ns/{kind}").readlink():
+            with theirs.open("rb") as namespace:
+                assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0, f"cannot join {theirs}"
 
 
 def _started_by(pid):

@@ -11,6 +11,8 @@ import pytest
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.files import run_lock
 from structlearn.hpc.files.run_lock import lock_run_dir
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.run_folder import is_locked
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 ROOT = Path(__file__).parents[4]
@@ -170,3 +172,27 @@ def test_a_file_system_without_locks_costs_no_wait(tmp_path, monkeypatch):
     monkeypatch.setattr(run_lock.time, "sleep", wait)
     with lock_run_dir(tmp_path, SingleProcess()):
         assert (tmp_path / ".lock").exists()
+
+
+def test_an_excluded_rank_neither_writes_nor_excludes_the_others(tmp_path):
+    (tmp_path / ".lock").write_text("mark\nearlier 1")
+    with lock_run_dir(tmp_path, Second(None, "mark"), owns_process=False):
+        run_lock.exclude_ranks(tmp_path, [10])
+        write_atomically(tmp_path / "status.json", "before")
+        run_lock.exclude_ranks(tmp_path, [1, 10])  # as the other side does
+        with pytest.raises(RunError, match="cut off"):
+            write_atomically(tmp_path / "status.json", "after")
+        with pytest.raises(RunError, match="cut off"):
+            run_lock.exclude_ranks(tmp_path, [0])
+    assert (tmp_path / "status.json").read_text() == "before"
+    assert (tmp_path / ".lock").read_text() == "mark\nearlier 1\nmark 10\nmark 1"
+
+
+def test_survivors_take_over_although_the_lost_rank_0_keeps_its_flock(tmp_path, holder):
+    with lock_run_dir(tmp_path, Second(None, (tmp_path / ".lock").read_text()), owns_process=False):
+        run_lock.exclude_ranks(tmp_path, [0])
+        with lock_run_dir(tmp_path, SingleProcess(), owns_process=False, takes_over=True):
+            write_atomically(tmp_path / "status.json", "of the survivors")
+            holder.kill()
+            holder.wait()
+            assert is_locked(tmp_path)

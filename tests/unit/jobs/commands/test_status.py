@@ -147,3 +147,14 @@ def test_runs_that_start_are_counted(tmp_path, capsys) -> None:
     with try_lock_folder(tmp_path / "b"):
         assert print_status(tmp_path, everything=False, as_json=False) == 0
     assert "3 runs: 1 starting, 1 new, 1 running" in " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.parametrize(("silent_s", "kind"), [(-600, "running"), (30, "lost")])
+def test_a_run_without_a_lock_is_lost_once_all_ranks_are_silent(silent_s, kind, tmp_path, capsys) -> None:
+    (tmp_path / "config.yaml").write_text("epochs: 3")
+    (tmp_path / "status.json").write_text(json.dumps({"state": "running", "heartbeat": time.time() - 30}))
+    (tmp_path / "logs").mkdir()
+    waiting = {"heartbeat": 0, "sample": {"time": time.time() - silent_s}}
+    (tmp_path / "logs" / "rank-0001.json").write_text(json.dumps(waiting))
+    print_status(tmp_path, everything=False, as_json=True)
+    assert json.loads(capsys.readouterr().out)["runs"][0]["kind"] == kind
