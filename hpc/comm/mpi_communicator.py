@@ -228,6 +228,10 @@ class MpiCommunicator(Communicator):
                 "exchange.progress: thread needs an MPI library that lets any thread call it "
                 "(MPI_THREAD_SERIALIZED); use exchange.progress: inline"
             )
+        if self.local_size < self.size:
+            # Open MPI connects two ranks at their first message, and fails if the link is down for a moment just then.
+            sent, received = np.zeros((2, self.size), np.uint8)
+            self._wait(self._comm.Ialltoall(sent, received), "connect all pairs of ranks")
         return MpiChannel(self._mpi, self._duplicate_comm())
 
     def open_all_to_all(self) -> AllToAll:

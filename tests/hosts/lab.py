@@ -43,13 +43,13 @@ for round in 1 2 3; do
   done
 done
 """
-# As with ssh, a signal does not reach the command, and its end is not heard while the host's link is down.
+# As with ssh, a signal does not reach the command, and its end is not heard while either link is down.
 _SSH = """#!/bin/bash
 while [[ $1 == -* ]]; do shift; done
 host=$1; shift
 setsid --wait nsenter --target $(< "$LAB_FOLDER/$host.pid") --net --uts --ipc --mount bash -c "cd '$PWD'; $*"
 code=$?
-while [[ -e $LAB_FOLDER/$host.down ]]; do sleep 1; done
+while [[ -e $LAB_FOLDER/$host.down || -e $LAB_FOLDER/$(uname -n).down ]]; do sleep 1; done
 exit $code
 """
 

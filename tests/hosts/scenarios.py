@@ -87,16 +87,33 @@ class Step(NamedTuple):
     number: int
 
 
-def start_warm_parents(prefix, cold):
-    """Let the ranks of a Python environment fork from a process that has loaded torch."""
-    program = "import os; from tests.support.warm.start import start; start(dict(os.environ))"
-    subprocess.run([Path(prefix, "bin", "python"), "-c", program], env=cold, check=True, timeout=PATIENCE_S)
+def warm_environment(cold):
+    """Return an environment whose ranks fork from a process that has loaded torch, once these processes are ready."""
+    warm = cold | {"PYTHONPATH": os.pathsep.join(map(str, [ROOT / "tests/support/warm", ROOT / "tests/hosts", ROOT]))}
+    pythons = [prefix / "bin" / "python" for prefix in (Path(sys.prefix), OPEN_MPI) if prefix.exists()]
+    start = "import os; from tests.support.warm.start import start; start(dict(os.environ))"
+    for program, environment in ((start, cold), ("pass", warm)):
+        for python in pythons:
+            subprocess.run([python, "-c", program], env=environment, check=True, timeout=600, start_new_session=True)
+    return warm
+
+
+def mpiexec_python(lab, library, hosts, ranks_per_host, *, tolerant):
+    """Return the command that starts Python as the ranks of MPICH or Open MPI."""
+    if library == "MPICH":
+        prefix, options = Path(sys.prefix), ["-launcher", "ssh", "-launcher-exec", lab.ssh]
+    else:
+        prefix, options = OPEN_MPI, ["--allow-run-as-root", "--bind-to", "none", "--prtemca", "plm_ssh_agent", lab.ssh]
+    if tolerant:
+        options += ["--with-ft", "ulfm", "--prtemca", "oob_tcp_keepalive_time", "0"]
+    places = ["-host", ",".join(f"{host}:{ranks_per_host}" for host in hosts), "-n", ranks_per_host * len(hosts)]
+    path = f"PATH={prefix / 'bin'}{os.pathsep}{lab.environment['PATH']}"
+    return ["env", path, "mpiexec", *options, *places, prefix / "bin" / "python"]
 
 
 def play(scenario, folder, environment):
     """Return the outcome of a scenario. Outside a sweep, a run that ends is launched again on the healthy hosts."""
-    path = os.pathsep.join([environment["PYTHONPATH"], str(Path(__file__).parent)])
-    with Lab(folder, environment | {"PYTHONPATH": path}) as lab:
+    with Lab(folder, environment) as lab:
         return Trial(scenario, lab).play()
 
 
@@ -157,7 +174,6 @@ class Trial:
     def launch(self, hosts):
         lab, local = self.lab, self.scenario.ranks_per_host
         train = ["-m", "structlearn.jobs", "train", "run.yaml", "--run_dir", "run", "--progress", "plain"]
-        places = ["-host", ",".join(f"{host}:{local}" for host in hosts), "-n", local * len(hosts)]
         if self.scenario.launcher == "torchrun":
             # These variables would make the workers load torch anew.
             unset = [f"--unset=TORCHELASTIC_{name}" for name in ("ERROR_FILE", "MAX_RESTARTS", "RESTART_COUNT")]
@@ -167,16 +183,8 @@ class Trial:
                 node = ["--master-addr", hosts[0], "--node-rank", number]
                 self.launchers[host] = lab.start(host, [*torchrun, *node, "env", *unset, sys.executable, *train])
             return
-        if self.scenario.launcher == "MPICH":
-            prefix, options = Path(sys.prefix), ["-launcher", "ssh", "-launcher-exec", lab.ssh]
-        else:
-            prefix = OPEN_MPI
-            options = ["--allow-run-as-root", "--bind-to", "none", "--prtemca", "plm_ssh_agent", lab.ssh]
-            if "shrink" in self.scenario.exchange:
-                options += ["--with-ft", "ulfm", "--prtemca", "oob_tcp_keepalive_time", "0"]
-        path = f"PATH={prefix / 'bin'}{os.pathsep}{lab.environment['PATH']}"
-        command = ["env", path, "mpiexec", *options, *places, prefix / "bin" / "python", *train]
-        self.launchers[hosts[0]] = lab.start(hosts[0], command)
+        python = mpiexec_python(lab, self.scenario.launcher, hosts, local, tolerant="shrink" in self.scenario.exchange)
+        self.launchers[hosts[0]] = lab.start(hosts[0], [*python, *train])
 
     def cause_fault(self):
         fault, host = self.scenario.fault, self.scenario.host

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.hosts import lab
-from tests.hosts.scenarios import OPEN_MPI, STEPS, Scenario, play, start_warm_parents
+from tests.hosts.scenarios import OPEN_MPI, STEPS, Scenario, play, warm_environment
 from tests.slurm import cluster
 
 pytestmark = [pytest.mark.parallel, pytest.mark.slow, pytest.mark.timeout(1300)]  # the lab's own waits say more
@@ -31,12 +31,11 @@ def missing(scenario):
 
 
 @pytest.fixture(scope="module")
-def started(request, tmp_path_factory, cold, environment):
+def started(request, tmp_path_factory, cold):
     """The future outcome of each selected scenario that can run here."""
     selected = [item.callspec.params["scenario"] for item in request.session.items if item.path == request.path]
     possible = [scenario for scenario in selected if not missing(scenario)]
-    if any(scenario.launcher == "Open MPI" for scenario in possible):
-        start_warm_parents(OPEN_MPI, cold)
+    environment = warm_environment(cold) if possible else cold
     pool = ThreadPoolExecutor(AT_ONCE)
     yield {scenario: pool.submit(play, scenario, tmp_path_factory.mktemp("lab"), environment) for scenario in possible}
     pool.shutdown(cancel_futures=True)

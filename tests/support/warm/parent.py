@@ -190,11 +190,10 @@ def become(request):
     """Take the other process's place, as far as a program can tell."""
     # The parent's group is orphaned. When a member of such a group ends, the kernel may send SIGHUP and SIGCONT to all
     # of it, if one is stopped: that would wake a rank that another test has frozen.
-    os.setpgid(0, 0)
     if "LAB_FOLDER" in request["environ"]:
-        _join_namespaces(request["pid"])
-        if "OMPI_COMM_WORLD_RANK" in request["environ"]:  # such a rank looks for mpiexec among its ancestors
-            os.getppid = lambda: request["pid"]
+        _join_host(request["pid"], request["environ"])
+    else:
+        os.setpgid(0, 0)
     os.chdir(request["cwd"])
     os.umask(request["umask"])
     with contextlib.suppress(PermissionError):  # only the superuser may ask for more than the parent has
@@ -221,8 +220,11 @@ def become(request):
     watch._is_descendant = lambda pid: started_here(_started_by(pid))
 
 
-def _join_namespaces(pid):
+def _join_host(pid, environ):
     """Move to the host of ``tests/hosts/lab.py`` on which a process runs."""
+    os.setsid()  # as after a login there; in the parent's session, all hosts would have one share of the cores
+    if "OMPI_COMM_WORLD_RANK" in environ:  # such a rank looks for mpiexec among its ancestors
+        os.getppid = lambda: pid
     for kind in ("net", "uts", "ipc", "mnt"):
         theirs = Path(f"/proc/{pid}/ns/{kind}")
         if theirs.readlink() != Path(f"/proc/self/ns/{kind}").readlink():
