@@ -89,7 +89,7 @@ def main() -> None:
     ]
     warm = tempfile.mkdtemp(prefix=f"warm-{os.getpid()}-")  # its processes remove it
     cold = os.environ | {"OMP_NUM_THREADS": "1", "STRUCTLEARN_SITE": "", "PYTEST_WARM": warm}
-    environment = scenarios.warm_environment(cold)
+    environment = scenarios.warm_environment(cold | {"PYTHONPATH": str(scenarios.ROOT)})
     with ThreadPoolExecutor(arguments.at_once) as pool:
         futures = {case: pool.submit(load_or_play, case, arguments.folder.absolute(), environment) for case in cases}
     header = (
