@@ -78,7 +78,9 @@ class Compute:
     ranks."""
     deadline_s: Annotated[Positive, IN_SECONDS] = 600.0
     """Timeout for waiting on another rank or on a sample, in seconds or as mm:ss. When it expires, the run ends. The
-    message names the late rank, what it was doing, and the line of your code.
+    message names the late rank, what it was doing, and the line of your code. A host that answers no TCP probe for a
+    twentieth of this time, but at least 16 s, is lost. For the probes, each rank of a run on several hosts listens on a
+    free port, from which it reads nothing.
     """
     backend: Literal["auto", "mpi", "nccl", "gloo"] = "auto"
     """Library that sums and averages the ranks' tensors. auto: NCCL on GPUs if it passes a trial on all ranks within
@@ -94,7 +96,9 @@ class Compute:
     fault_tolerance: Literal["none", "shrink"] = "none"
     """What happens when a rank dies. none: the run ends, and resumes from its last checkpoint when it is started again;
     shrink: the other ranks continue without it. That needs gossip under Open MPI (its mpiexec with --with-ft ulfm,
-    which --ranks adds automatically).
+    which --ranks adds automatically), so a sweep on SLURM cannot use it. On several hosts, also give mpiexec
+    `--prtemca oob_tcp_keepalive_time 0`, or it ends the survivors eight minutes after a host is lost. It ends them at
+    once if it sees a host's daemon die. They also depend on mpiexec's own host, so start it on a reliable one.
     """
 
     @property
