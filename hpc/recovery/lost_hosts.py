@@ -138,6 +138,8 @@ class HostWatch:
         with write_fence(self._block_other_threads):  # a heartbeat would replace the final status
             if not reports:
                 time.sleep(HEAD_START_S)
+            elif 0 in lost and OutputLog.unless_captured(self._run_dir) is None:  # by a job on the lost host
+                OutputLog(self._run_dir).write(f"structlearn: {message}\n")
             self._end_run(HostLostError(message))
 
     def _describe(self, host: str) -> str:

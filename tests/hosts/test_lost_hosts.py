@@ -53,11 +53,14 @@ def outcome(scenario, started):
     return outcome
 
 
-@scenarios(Scenario("SLURM sweep", "gossip", "power loss", deadline_s=DEADLINE_S))
-def test_a_sweep_resumes_by_itself_on_another_host(outcome):
-    assert "host h2 is lost" in outcome.output
+@scenarios(
+    Scenario("SLURM sweep", "gossip", "power loss", deadline_s=DEADLINE_S),
+    Scenario("SLURM sweep", "sync", "power loss", "h1", deadline_s=DEADLINE_S),
+)
+def test_a_sweep_resumes_by_itself_on_another_host(scenario, outcome):
+    assert f"host {scenario.host} is lost" in outcome.output
     assert "; resumed at" in outcome.output
-    assert outcome.last_hosts == ["h1", "h3"]
+    assert outcome.last_hosts == [host for host in lab.HOSTS if host != scenario.host]
 
 
 @scenarios(
