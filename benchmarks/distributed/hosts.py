@@ -37,6 +37,8 @@ One run a row, {at_once} at a time, with the default `compute.deadline_s`. A ste
   script. A sweep's job has two of them, under srun with MPICH.
 - **Faults:** in an *outage* the link is down for 10 s. *Cut off*: it stays down, and the host still reaches the run's
   folder. *Power loss*: its processes end too. *Killed*: only its processes end, the launcher's daemon among them.
+- **Host named:** by our message. A launcher may kill the ranks before they can write it. Two hosts cannot tell which
+  of them is cut off, so h1 reports that h2 does not answer it.
 - **Ended:** until no rank is left. **Recovered:** until the next step of the ranks that finish the run; for an outage,
   the longest time without a step. **Steps lost:** those that the furthest rank repeats.
 - **Relaunched:** by this script, on the two healthy hosts, once `structlearn status` shows the end. A sweep gets no

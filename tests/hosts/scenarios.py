@@ -204,10 +204,13 @@ class Trial:
             return [step for step in self.steps() if step.world_size < len(first_ranks)]
 
         lab.wait(lambda: shrunk() or not any(map(_is_alive, first_ranks)), "the ranks to continue or end")
-        if shrunk() and self.scenario.fault != "killed":
+        continues = bool(shrunk())
+        if self.scenario.fault == "killed":  # mpiexec kills the survivors a moment later, but may miss one
+            lab.wait(lambda: not any(map(_is_alive, first_ranks)), "the ranks to end")
+            continues = read_status(self.run_dir)["state"] == "done"
+        if continues:
             outcome.recovered_s = shrunk()[0].time - began
             return
-        lab.wait(lambda: not any(map(_is_alive, first_ranks)), "the ranks to end")
         outcome.ended_s = time.time() - began
         if self.scenario.launcher == "SLURM sweep":
             outcome.interrupted = "requeued"
