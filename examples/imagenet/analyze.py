@@ -46,7 +46,7 @@ def make_table(runs: pd.DataFrame) -> pd.DataFrame:
         "MFLOPs": ("flops", lambda counts: f"{counts.mean() / 1e6:,.1f}"),
         "minutes": ("seconds", lambda seconds: f"{seconds.mean() / 60:,.1f}"),
     }
-    return runs.groupby(["method", "exchange"], observed=True).agg(**columns).reset_index().astype(str)
+    return runs.groupby(["method", "exchange"], observed=True).agg(**columns).reset_index()
 
 
 def make_figure(runs: pd.DataFrame, epochs: pd.DataFrame) -> Figure:

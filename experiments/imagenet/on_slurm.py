@@ -1,6 +1,6 @@
 """Rehearse the ImageNet example on Imagenette, then train it as an array on a local SLURM, and preempt it once.
 
-    python -m experiments.imagenet.on_slurm PACKED_FILE RUN_DIR [--rehearse-only] [--KEY VALUE ...]
+    python -m experiments.imagenet.on_slurm PACKED_FILE RUN_DIR [--rehearse-only] [--set KEY=VALUE]
 
 It needs what tests/slurm needs. The two nodes have one CPU each, so one job runs at a time.
 """
@@ -66,7 +66,6 @@ def train(cluster: Cluster, folder: SweepFolder, overrides: list[str]) -> None:
     while cluster.run("squeue", "--noheader") and time.monotonic() - began < TIMEOUT_S:
         time.sleep(5)
     print(f"the array took {time.monotonic() - began:.0f} s")
-    print(*(line for line in cluster.logs(10_000).splitlines() if "preempted" in line), sep="\n")
 
 
 def compare_times(rehearsal: dict, folder: SweepFolder) -> pd.DataFrame:
@@ -96,7 +95,9 @@ def main() -> None:
     parser.add_argument("images", type=Path)
     parser.add_argument("run_dir", type=Path)
     parser.add_argument("--rehearse-only", action="store_true")
-    given, further = parser.parse_known_args()
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="a further override")
+    given = parser.parse_args()
+    further = [f"--{override}" for override in given.set]
     values = OVERRIDES | {"data.root": given.images.absolute(), "run_dir": given.run_dir.absolute()}
     overrides = [*(f"--{key}={value}" for key, value in values.items()), *further]
     folder = SweepFolder(given.run_dir)

@@ -1,6 +1,6 @@
 """Rehearse the ImageNet example at ImageNet's counts, on two simulated GPUs and a local SLURM.
 
-    python -m experiments.imagenet.true_counts PACKED_FILE RUN_DIR [--KEY VALUE ...]
+    python -m experiments.imagenet.true_counts PACKED_FILE RUN_DIR [--all] [--set KEY=VALUE]
 
 PACKED_FILE holds the images of generate.py. It needs what tests/slurm and ``pytest --device cuda`` need.
 """
@@ -30,6 +30,11 @@ OVERRIDES = {
     "resources.timeout_min": 60,
     "resources.parallel": 1,
 }
+ONE_EXCHANGE_FOR_EACH_METHOD = {
+    "sweep.grid": "{}",
+    "sweep.zip.exchange": "[{name: gossip, rho: 0.125}, {name: local_sgd, tau: 8}, {name: sync}, {name: sync}, "
+    "{name: gossip, rho: 0.125}]",
+}
 
 
 def simulate_devices_in_subprocesses() -> None:
@@ -44,8 +49,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("images", type=Path)
     parser.add_argument("run_dir", type=Path)
-    given, further = parser.parse_known_args()
+    parser.add_argument("--all", action="store_true", help="each method under all three exchanges, not one")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="a further override")
+    given = parser.parse_args()
+    further = [f"--{override}" for override in given.set]
     values = OVERRIDES | {"data.root": given.images.absolute(), "run_dir": given.run_dir.absolute()}
+    if not given.all:
+        values |= ONE_EXCHANGE_FOR_EACH_METHOD
     simulate_devices_in_subprocesses()
     with Cluster() as cluster:
         rehearsal = submit(cluster, "--rehearse", *(f"--{key}={value}" for key, value in values.items()), *further)

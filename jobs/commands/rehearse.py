@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.run_folder import LOGS_DIR, OUTPUT_LOG, REHEARSAL_LOG
-from structlearn.hpc.runtime.console import format_bytes, print_line, print_notice
+from structlearn.hpc.runtime.console import format_bytes, format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import ClusterName
 from structlearn.jobs.clusters.run_watcher import SweepWatcher
@@ -46,7 +46,8 @@ def rehearse_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *
     kinds = group_into_kinds([run for run in sweep.runs if isinstance(run, SweepRun)], folder.path)
     rows: list[dict[str, Any]] = [{"label": kind.label, "runs": len(kind.runs)} for kind in kinds]
     report = {"folder": str(sweep.folder), "cluster": cluster, "runs": len(sweep.runs), "kinds": rows}
-    print_notice(f"{len(sweep.runs)} run(s) of {len(kinds)} kind(s); a rehearsal trains each kind for {STEPS} steps")
+    size = f"{format_count(len(sweep.runs), 'run')} of {format_count(len(kinds), 'kind')}"
+    print_notice(f"{size}; a rehearsal trains each kind for {STEPS} steps")
     if dry_run:
         print_line(json.dumps(report) if as_json else "\n".join(row["label"] for row in rows), sys.stdout)
         return 0
