@@ -9,10 +9,11 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from structlearn.torch_utils.restore_state import override_attribute
-from structlearn.torch_utils.shards import copy_if_sharded
+from structlearn.torch_utils.shards import copy_if_sharded, has_shards
 from structlearn.training.earlier_layers import methods_with_attention, restore_init_std
 from structlearn.training.state_check import check_state_fits
 from structlearn.training.user_loop.loop import METHODS_KEY, UserLoop
+from structlearn.training.user_loop.packed_state import pack_methods_state, unpack_methods_state
 from structlearn.training.user_loop.weight_loads import take_fingerprint
 
 if TYPE_CHECKING:
@@ -143,7 +144,7 @@ class SavedState:
         optimizer.register_load_state_dict_pre_hook(self._before_optimizer_loads, prepend=True)
         optimizer.register_load_state_dict_post_hook(self._after_optimizer_loads)
 
-    def _add_methods_state(self, _optimizer: Optimizer, plain: dict[str, Any]) -> None:
+    def _add_methods_state(self, optimizer: Optimizer, plain: dict[str, Any]) -> None:
         if self._is_optimizer_plain:
             return
         with self._loop.training_weights(detaches=False):
@@ -154,11 +155,14 @@ class SavedState:
                 "fingerprint": take_fingerprint(self._core.model),
                 **self._loop.exchange_state(),
             }
+        if has_shards(self._core.model):
+            pack_methods_state(plain, optimizer)
 
     def _before_optimizer_loads(self, optimizer: Optimizer, saved: dict[str, Any]) -> None:
         self._loading = None
         if self._is_optimizer_plain:
             return
+        unpack_methods_state(saved)
         state = saved.get(METHODS_KEY)
         if state is None and self._is_of_another_optimizer(saved, optimizer):
             self._core.warn(

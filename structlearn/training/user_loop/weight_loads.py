@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, hookable_modules
-from structlearn.torch_utils.shards import copy_if_sharded, full_tensor, is_sharded
+from structlearn.torch_utils.shards import copy_if_sharded, full_tensor, has_shards, is_sharded
 from structlearn.training.user_loop.weight_swap import fitted_buffers, training_weight
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ class WeightLoads(ModelHooks):
     def training_values(self) -> dict[str, Tensor]:
         """Return the tensors for which the model's `state_dict` has averages, by name. Call it with hooks detached."""
         average = self._average
-        if average is None or not average.steps:
+        if average is None or not (average.steps or has_shards(self._model)):  # see packed_state.py
             return {}
         parameters = dict(self._model.named_parameters())
         tensors = {name: parameters[name] for name in average.leads()} | fitted_buffers(average)
@@ -144,13 +144,19 @@ class WeightLoads(ModelHooks):
 
     # --- the model's hooks -----------------------------------------------------------------------------
 
-    def _before_load(self, module: nn.Module, *_: Any) -> None:
+    def _before_load(self, module: nn.Module, state: dict[str, Any], *_: Any) -> None:
         if not self.is_active or (self._outermost is not None and module is not self._model):
             return
         self._outermost = module
+        # Given whole tensors, torch's set_state_dict overwrites the parameters, and then loads these themselves.
+        own = set(map(id, module.parameters())) if has_shards(module) else set()
+        overwritten = {name: value for name, value in state.items() if id(value) in own}
+        state.update({name: value.detach().clone() for name, value in overwritten.items()})
         self._before()
         if self.has_stepped and self._resumed is None:
             self._earlier = {parameter: parameter.detach().clone() for parameter in module.parameters()}
+            for parameter in overwritten.values():
+                self._earlier[parameter].fill_(math.nan)
 
     @torch.no_grad()
     def _after_load(self, module: nn.Module, *_: Any) -> None:

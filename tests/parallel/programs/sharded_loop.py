@@ -15,7 +15,9 @@ from torch import distributed, nn
 from torch.distributed.checkpoint.state_dict import (
     StateDictOptions,
     get_model_state_dict,
+    get_state_dict,
     set_model_state_dict,
+    set_state_dict,
 )
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard, register_fsdp_forward_method
@@ -142,6 +144,25 @@ def by_run(old, new):
     new.load_state_dict(copy.deepcopy(old.state_dict()))
 
 
+def checkpoint(run, options=None):
+    of_model, of_optimizer = get_state_dict(run.model, run.active_optimizer, options=options)
+    return {"model_state_dict": of_model, "optim_state_dict": of_optimizer}
+
+
+def by_checkpoint(old, new):
+    evaluate(old.model)
+    dcp.save(checkpoint(old), checkpoint_id="checkpoint")
+    state = checkpoint(new)
+    dcp.load(state, checkpoint_id="checkpoint")
+    set_state_dict(new.model, new.active_optimizer, **state)
+
+
+def by_whole_tensors(old, new):
+    options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
+    state = copy.deepcopy(checkpoint(old, options))
+    set_state_dict(new.model.eval(), new.active_optimizer, **state, options=options)
+
+
 def check_resume(method, transfers, stop=3):
     def start(seed, steps):
         model = shard(Net(seed, nn.LayerNorm))
@@ -159,13 +180,13 @@ def check_resume(method, transfers, stop=3):
 
 
 def resuming_is_exact():
-    check_resume(methods.auto(), [by_rank])
+    check_resume(methods.auto(), [by_rank, by_checkpoint])
 
 
 def all_ways_resume():
-    check_resume(methods.auto(), [by_run], stop=7)
-    check_resume(methods.auto(), [by_rank], stop=0)
-    check_resume(methods.ema(), [by_rank, by_run])
+    check_resume(methods.auto(), [by_run, by_whole_tensors], stop=7)
+    check_resume(methods.auto(), [by_checkpoint], stop=0)
+    check_resume(methods.ema(), [by_rank, by_run, by_checkpoint, by_whole_tensors])
 
 
 def earlier_weights_are_loaded():
@@ -173,7 +194,8 @@ def earlier_weights_are_loaded():
     dcp.save(model.state_dict(), checkpoint_id="best")
     best = full_tensor(model.state_dict()["head.weight"])
     states = [
-        (options, copy.deepcopy(get_model_state_dict(model, options=options))) for options in [StateDictOptions()]
+        (options, copy.deepcopy(get_model_state_dict(model, options=options)))
+        for options in (StateDictOptions(), StateDictOptions(full_state_dict=True))
     ]
     for mode in (True, False):
         for options, state in states:

@@ -1,0 +1,47 @@
+"""The methods' state of a sharded model, in the entries of an optimizer's state dict that torch's checkpoints keep.
+
+torch.distributed.checkpoint drops all but "state" and "param_groups", and loads only the keys and shapes that a new
+optimizer has. So sharded tensors join the state of one parameter, and the rest is one `bytes` in the first group.
+"""
+
+from io import BytesIO
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from structlearn.torch_utils.shards import is_sharded
+from structlearn.training.user_loop.late_parameters import held_parameters
+from structlearn.training.user_loop.loop import METHODS_KEY
+
+
+def _tensor_tables(state: dict[str, Any]) -> list[dict[str, Any]]:
+    return [state["training_values"], *(hook.get("values", {}) for hook in state["acting"])]
+
+
+def pack_methods_state(saved: dict[str, Any], optimizer: Optimizer) -> None:
+    """Move the methods' entry of a state dict into the other two."""
+    state, file = saved.pop(METHODS_KEY), BytesIO()
+    trained = [index for index, parameter in enumerate(held_parameters(optimizer)) if parameter.requires_grad]
+    for index in trained:  # once one has a state, torch expects that of all
+        saved["state"][index] = dict(saved["state"].get(index, {}))
+    for number, table in enumerate(_tensor_tables(state)):
+        for name in [name for name, tensor in table.items() if is_sharded(tensor)]:
+            saved["state"][trained[0]][f"{METHODS_KEY}/{number}/{name}"] = table.pop(name)
+    torch.save(state, file)
+    saved["param_groups"][0][METHODS_KEY] = file.getvalue()
+
+
+def unpack_methods_state(saved: dict[str, Any]) -> None:
+    """Undo :func:`pack_methods_state`, if it was applied, in a shallow copy of a state dict."""
+    if METHODS_KEY not in saved["param_groups"][0]:
+        return
+    saved["param_groups"] = list(map(dict, saved["param_groups"]))
+    saved["state"] = {index: dict(entries) for index, entries in saved["state"].items()}
+    file = BytesIO(saved["param_groups"][0].pop(METHODS_KEY))
+    saved[METHODS_KEY] = torch.load(file, map_location="cpu", weights_only=True)
+    tables = _tensor_tables(saved[METHODS_KEY])
+    for entries in saved["state"].values():
+        for key in [key for key in entries if key.startswith(METHODS_KEY)]:
+            _, number, name = key.split("/", 2)
+            tables[int(number)][name] = entries.pop(key)
