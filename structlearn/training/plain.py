@@ -13,6 +13,7 @@ from structlearn.scala import Scaled, unscaled
 from structlearn.shrinknets import Switch, fold
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, example_arguments
+from structlearn.torch_utils.model_copy import DetachedCopies
 from structlearn.torch_utils.model_traits import model_traits
 
 if TYPE_CHECKING:
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
 
 def plain(model: nn.Module) -> nn.Module:
     """Return an equivalent copy made of standard torch layers. An Alrao model keeps only its best head."""
-    return fold_residuals(fold(unscaled(model_traits(model).single_model())))
+    with DetachedCopies():
+        return fold_residuals(fold(unscaled(model_traits(model).single_model())))
 
 
 def export_or_warn(model: nn.Module, example: Example | None) -> nn.Module:
