@@ -98,7 +98,7 @@ class Compute:
     shrink: the other ranks continue without it. That needs gossip under Open MPI (its mpiexec with --with-ft ulfm,
     which --ranks adds automatically), so a sweep on SLURM cannot use it. On several hosts, also give mpiexec
     `--prtemca oob_tcp_keepalive_time 0`, or it ends the survivors eight minutes after a host is lost. It ends them at
-    once if it sees a host's daemon die. They also depend on mpiexec's own host, so start it on a reliable one.
+    once if it sees a host's daemon die. If mpiexec's own host is lost, they last about 16 minutes.
     """
 
     @property
