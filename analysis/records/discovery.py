@@ -19,6 +19,7 @@ from structlearn.analysis.records.record_schema import (
     COLLECTED_VERSIONS,
     INFERENCE_FILE,
     RECORD_FILE,
+    REHEARSAL_PREFIX,
     STATUS_FILE,
     RecordError,
 )
@@ -173,7 +174,7 @@ def iter_prefetched(places: Sequence[RunLocation], ahead: int = 128) -> Iterator
 
 
 def _walk_folders(path: Path) -> Iterator[tuple[Path, list[str]]]:
-    """Yield each folder at and below a path once, with its files, skipping the checkpoints and logs of runs.
+    """Yield each folder at and below a path once, with its files, skipping rehearsals and runs' checkpoints and logs.
 
     Symbolic links are followed last, so that a run that is also here directly keeps its name. Cycles are cut.
     """
@@ -189,6 +190,7 @@ def _walk_folders(path: Path) -> Iterator[tuple[Path, list[str]]]:
                 names.clear()
                 continue
             seen.add(real)
+            names[:] = [name for name in names if not name.startswith(REHEARSAL_PREFIX)]
             if RECORD_FILE in files:
                 names[:] = [name for name in names if name not in ("checkpoints", "logs")]
             waiting.extend(

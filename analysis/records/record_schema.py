@@ -19,6 +19,8 @@ ColumnKind = Literal["integer", "float"]
 RECORD_FILE: Final = "record.h5"
 STATUS_FILE: Final = "status.json"
 INFERENCE_FILE: Final = "inference.json"
+REHEARSAL_PREFIX: Final = ".structlearn-rehearsal-"
+"""How the scratch folders of ``submit --rehearse`` are named. Their short runs are not results."""
 SCHEMA_VERSIONS: Final = (1,)
 COLLECTED_ATTRIBUTE: Final = "collected_version"
 """The attribute that identifies a file with the records of many runs; its values are COLLECTED_VERSIONS."""

@@ -78,6 +78,7 @@ changed.
 the result. Runs are of one kind if they differ only in seed, length, rates and strengths; --dry-run lists the kinds.
 The jobs have the file's resources for at most about an hour, on SLURM if there is `sbatch`, and otherwise on `local`.
 They write into a hidden folder beside `run_dir`, which is kept only after a failure (exit code 1). Not for scripts.
+Loggers are off. Your callbacks do run: if they write outside the run's folder, add `--callbacks '[]'`.
 
 The expected hours leave out the queue, and what halving, early stopping, `data.grow` and pruning without a size save.
 They assume the default `until_step`, and miss work that is rarer than every 20 steps, such as averaging with a large

@@ -1,11 +1,13 @@
 """``submit --rehearse``: which short runs stand for a sweep, what they go through, and what is made of their costs."""
 
 import json
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from structlearn import analysis
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.loading import resolve_config
@@ -83,6 +85,10 @@ def test_one_kind_is_cut_and_resumed_while_another_fails_to_resume(rehearsed, tm
     assert [len(costs) for costs in (first.step_s, first.cut_s, second.step_s, second.cut_s)] == [20, 4, 20, 0]
     assert first.steps_per_pass == (1797 - sum(first.split_counts.values())) // 32
     assert first.split_counts["test"] > 8 * 32  # not only those that it has evaluated
+
+    shutil.copytree(run_dir, tmp_path / "runs" / "real")
+    assert len(analysis.load(tmp_path / "runs").runs) == 1  # the kept rehearsal is no result
+    assert len(analysis.load(folder.path).runs) == 2
 
 
 def test_a_run_that_diverges_has_failed(rehearsed):
