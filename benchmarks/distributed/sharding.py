@@ -1,7 +1,7 @@
 """GPT-2 124M under `compute.shard`: its memory on a device, and the time of a step beside plain FSDP2.
 
     python -m benchmarks.distributed.sharding memory
-    python -m benchmarks.distributed.sharding time [--rounds 12]
+    python -m benchmarks.distributed.sharding time [--rounds 9]
 
 `memory` trains with `auto` and half the FLOPs on four ranks, on GPUs or else on the simulated device of the tests. It
 kills a rank after the cut, resumes on two ranks, and exports the result. The state is what a device holds right
@@ -43,7 +43,7 @@ WARMUP = 2
 
 def load_data() -> dict[str, tuple[torch.Tensor, torch.Tensor]]:
     generator = torch.Generator().manual_seed(0)
-    inputs, targets = torch.randint(GPTS["gpt2"].vocab_size, (2, SAMPLES + 4, TOKENS), generator=generator)
+    inputs, targets = torch.randint(GPTS["gpt2"]["vocab_size"], (2, SAMPLES + 4, TOKENS), generator=generator)
     parts = {"test": slice(2), "valid": slice(2, 4), "train": slice(4, None)}
     return {name: (inputs[rows], targets[rows]) for name, rows in parts.items()}
 
@@ -56,7 +56,7 @@ def train(folder: Path, device: str, samples: int, **values: Any) -> None:
         "data": {"name": f"{MODULE}:load_data", "batch_size": samples // comm.size},
         "compute": {"device": device, "shard": comm.size, "deadline_s": LIMIT_S},
     }
-    train_run(resolve_config(values), comm, StopRequest(), progress="none")
+    train_run(resolve_config(values), comm, StopRequest(), progress="plain", as_json=True)
 
 
 class Memory(Callback):
@@ -93,8 +93,8 @@ class Memory(Callback):
 class PlainSteps(Callback):
     """Takes a step of plain FSDP2 before each of the run's, and times both."""
 
-    def __init__(self, rounds: int) -> None:
-        self._rounds, self._start = rounds, 0.0
+    def __init__(self, path: str, rounds: int) -> None:
+        self._path, self._rounds, self._start = Path(path), rounds, 0.0
         self._seconds: dict[str, list[float]] = {"run": [], "plain": []}
         self._model: Any = build_model("gpt2", "all")
         for module in (*self._model.transformer.h, self._model):
@@ -107,23 +107,22 @@ class PlainSteps(Callback):
         self._start = time.perf_counter()
 
     def on_step_start(self, context: CallbackContext) -> None:
-        """Take the plain step. After the last round, print the times and exit."""
+        """Take the plain step. After the last round, write the times and end the run."""
         self._lap("run")
         inputs, targets = context.batch
         nn.functional.cross_entropy(self._model(inputs).logits.flatten(0, 1), targets.flatten()).backward()
         self._optimizer.step()
         self._optimizer.zero_grad()
         self._lap("plain")
-        if context.step == WARMUP + self._rounds:
-            if context.rank == 0:
-                print(json.dumps({side: seconds[WARMUP:] for side, seconds in self._seconds.items()}), flush=True)
-            sys.exit()
+        if context.step == WARMUP + self._rounds and context.rank == 0:
+            self._path.write_text(json.dumps({side: seconds[WARMUP:] for side, seconds in self._seconds.items()}))
+            os.kill(os.getpid(), signal.SIGKILL)  # this saves an evaluation and a checkpoint
 
 
 def run_rank(what: str, folder: Path, number: int) -> None:
     if what == "time":
         pin_rank(structlearn.rank())
-        callback: dict[str, Any] = {"name": f"{MODULE}:PlainSteps", "rounds": number}
+        callback: dict[str, Any] = {"name": f"{MODULE}:PlainSteps", "path": f"{folder}.json", "rounds": number}
         train(folder, "cpu", 8, steps=10_000, optimizer={"name": "adamw"}, callbacks=[callback])
         return
     callback = {"name": f"{MODULE}:Memory", "path": f"{folder}.json", "kill_at": number}
@@ -135,6 +134,15 @@ def run_rank(what: str, folder: Path, number: int) -> None:
     print("{}")
 
 
+def measure(ranks: int, what: str, folder: Path, number: int) -> Any:
+    """Start a run, and return the figures that its callback has written."""
+    figures = folder.with_suffix(".json")
+    figures.unlink(missing_ok=True)
+    with suppress(subprocess.CalledProcessError):  # after another error than the kill, there are no figures
+        run_on_ranks(ranks, ["-m", MODULE, what, str(folder), str(number)], limit_s=LIMIT_S)
+    return json.loads(figures.read_text())
+
+
 def measure_memory(folder: Path) -> None:
     simulate_cuda()
     with torch.device("meta"):
@@ -143,11 +151,7 @@ def measure_memory(folder: Path) -> None:
     lines = [f"| shard | first step | {' | '.join(columns)} |", "|---" * (2 + len(columns)) + "|"]
     states = {}
     for ranks, name, kill_at in ((4, "sharded", 6), (2, "sharded", 0), (1, "whole", 2)):
-        figures = folder / f"{name}.json"
-        figures.unlink(missing_ok=True)
-        with suppress(subprocess.CalledProcessError):  # after another error than the kill, there are no figures
-            run_on_ranks(ranks, ["-m", MODULE, "memory", str(folder / name), str(kill_at)], limit_s=LIMIT_S)
-        found = json.loads(figures.read_text())
+        found = measure(ranks, "memory", folder / name, kill_at)
         cells = [f"{found[column] / parameters:.2f}" if column in found else "" for column in columns]
         lines.append(f"| {ranks} | {found['first step']} | {' | '.join(cells)} |")
         states[ranks] = found["state"]
@@ -160,7 +164,7 @@ def measure_memory(folder: Path) -> None:
 
 
 def measure_time(folder: Path, rounds: int) -> None:
-    seconds = run_on_ranks(2, ["-m", MODULE, "time", str(folder), str(rounds)], limit_s=LIMIT_S)
+    seconds = measure(2, "time", folder / "run", rounds)
     run, plain = seconds["run"], seconds["plain"]
     row = f"| {format_median(run)} | {format_median(plain)} | {format_ratio(run, plain)} |"
     publish_table("sharding-time", "Seconds for a step", ["| run | plain FSDP2 | ratio |", "|---|---|---|", row])
@@ -170,7 +174,7 @@ def main() -> None:
     if is_rank():
         run_rank(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
         return
-    parser = make_parser(__doc__, rounds=12)
+    parser = make_parser(__doc__, rounds=9)
     parser.add_argument("what", choices=["memory", "time"])
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
