@@ -204,7 +204,7 @@ EXPORT: Final = [
             trained=True),
     command("a place that nobody may write to", "export run --format safetensors --out net", "net cannot be written",
             "Permission denied", "choose another --out", code=1, trained=True,
-            patched={"structlearn.hpc.trained.export_formats.write_atomically": refused},
+            patched={"structlearn.hpc.trained.export_formats.save_safetensors": refused},
             given="the folder is read-only"),
     command("a format without its packages", "export run --format onnx --out net.onnx", "needs onnx and onnxscript",
             "pip install 'structlearn[export]'", code=1, trained=True, given="neither onnx nor onnxscript is installed",

@@ -176,6 +176,9 @@ class Feed:
     def training_batches(self, step: int) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         yield torch.full((2, 6), 3.0, device=DEVICE), torch.full((2, 3), 100.0, device=DEVICE)
 
+    def first_batch(self) -> tuple[torch.Tensor, torch.Tensor]:
+        return next(self.training_batches(0))
+
     def evaluation_batches(self, part: str, **_: Any) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         yield from ()
 
