@@ -22,7 +22,7 @@ def denied(path: Path, **_: Any) -> None:
     raise PermissionError(errno.EACCES, "Permission denied", str(path))
 
 
-def refused(path: Path, _: bytes) -> None:
+def refused(path: Path, *_: object) -> None:
     """What writing a file ends with for a user without rights."""
     raise PermissionError(errno.EACCES, "Permission denied", str(path))
 

@@ -108,7 +108,12 @@ def test_advice_suits_the_run():
 
 @pytest.mark.parametrize(
     ("accuracies", "text"),
-    [([0.5, None, 0.75], "50.00 % to 75.00 %, mean 62.50 %"), ([0.5, 0.5], "50.00 % each"), ([None], None), ([], None)],
+    [
+        ([0.5, None, 0.75], "50.00 % to 75.00 %, mean 62.50 % (own last weights)"),
+        ([0.5, 0.5], "50.00 % each (own last weights)"),
+        ([None], None),
+        ([], None),
+    ],
 )
 def test_the_accuracies_of_single_ranks_are_a_range_and_not_the_best_by_test(accuracies, text):
-    assert _format_rank_accuracies(accuracies) == f"{text} (own last weights)"
+    assert _format_rank_accuracies(accuracies) == text
