@@ -37,7 +37,7 @@ from structlearn.hpc.trained.export_model import export_run
 
 MODULE = "benchmarks.distributed.sharding"
 SAMPLES, TOKENS = 16, 32
-"""Of a step, on all ranks together. From 512 tokens on, `auto` has the bases of both axes of each matrix."""
+"""The batch of all ranks together. From 512 tokens on, `auto` has the bases of both axes of each matrix."""
 WARMUP = 2
 
 

@@ -22,7 +22,7 @@ class ShardGroups(NamedTuple):
     across: Communicator
     """The ranks that hold the same shard, one of each group."""
     mesh: Any
-    """Its group, as the `DeviceMesh` that FSDP2 takes."""
+    """The `DeviceMesh` of its group, which FSDP2 takes."""
 
 
 def open_shard_groups(

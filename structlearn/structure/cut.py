@@ -101,7 +101,7 @@ class Cut:
         """Prune `value` like the tensor `name`, whose old shape it has: momentum, a mask, a center variable.
 
         `value` may also broadcast to that shape; its axes of length one are left alone. The result is a new tensor in
-        the same memory format, or `value` itself if nothing changes. A sharded one is gathered, and split anew.
+        the same memory format, or `value` itself if nothing changes. A sharded one is gathered, and split again.
         """
         if is_sharded(value) and name in self._index:
             return shard_like(self.select(name, full_tensor(value)), value)
