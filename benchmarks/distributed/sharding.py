@@ -9,6 +9,7 @@ after an optimizer step, with the gradients. `time` runs on two ranks on the CPU
 alternates with one of a plain loop over `fully_shard`, both with fused AdamW. Weights and tokens are random.
 """
 
+import argparse
 import json
 import os
 import signal
@@ -25,7 +26,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import structlearn
-from benchmarks.measure import format_median, format_ratio, is_rank, make_parser, pin_rank, publish_table, run_on_ranks
+from benchmarks.measure import format_median, format_ratio, make_parser, pin_rank, publish_table, run_on_ranks
 from benchmarks.training.memory import GPTS, LIMIT_S, PHASES, Peaks, build_model, simulate_cuda
 from structlearn.hpc.callbacks.callback import Callback, CallbackContext
 from structlearn.hpc.comm.connect import connect_ranks
@@ -139,7 +140,7 @@ def measure(ranks: int, what: str, folder: Path, number: int) -> Any:
     figures = folder.with_suffix(".json")
     figures.unlink(missing_ok=True)
     with suppress(subprocess.CalledProcessError):  # after another error than the kill, there are no figures
-        run_on_ranks(ranks, ["-m", MODULE, what, str(folder), str(number)], limit_s=LIMIT_S)
+        run_on_ranks(ranks, ["-m", MODULE, what, "--stage", str(folder), str(number)], limit_s=LIMIT_S)
     return json.loads(figures.read_text())
 
 
@@ -171,12 +172,13 @@ def measure_time(folder: Path, rounds: int) -> None:
 
 
 def main() -> None:
-    if is_rank():
-        run_rank(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
-        return
     parser = make_parser(__doc__, rounds=9)
     parser.add_argument("what", choices=["memory", "time"])
+    parser.add_argument("--stage", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.stage:
+        run_rank(options.what, Path(options.stage[0]), int(options.stage[1]))
+        return
     with tempfile.TemporaryDirectory() as folder:
         if options.what == "memory":
             measure_memory(Path(folder))
