@@ -29,6 +29,24 @@ from torch._inductor.codecache import cache_dir
 cache_dir()
 subprocess.run([sys.executable, "-c", "import sys; print('torch' in sys.modules)"])
 """
+KILLED_EARLY = """
+import marshal, os, select, socket, sys, time
+import parent
+server = parent.Parent(sys.argv[1], os.getpid())
+asker = socket.socket(socket.AF_UNIX)
+asker.connect(parent.address(sys.argv[1]))
+text = marshal.dumps({"descriptors": [0]})
+socket.send_fds(asker, [len(text).to_bytes(8, "big") + text], [0])
+parent.suits = lambda request: True
+child = server.fork()
+child or select.select([asker], [], [], 60)
+asker.close()  # with the answer unread, which resets the connection
+if child:
+    time.sleep(60)
+    os._exit(0)
+server.attend(server.selector.select(60)[0][0])
+assert not server.children
+"""
 SETTINGS = "import os; print(os.sched_getaffinity(0), os.nice(0), os.getcwd(), os.umask(0))"
 
 
@@ -60,6 +78,12 @@ def test_a_program_that_starts_with_its_libraries_loaded_cannot_tell(
 
 def test_what_libraries_put_into_the_environment_makes_no_start_cold(environment):
     assert subprocess.check_output([sys.executable, "-c", AFTER_IMPORTS], env=environment, text=True) == "True\n"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="warm processes need Linux")
+def test_a_parent_outlives_a_process_that_is_killed_before_it_reads_the_answer(cold, tmp_path):
+    folder = hanging.ROOT / "tests" / "support" / "warm"
+    subprocess.run([sys.executable, "-c", KILLED_EARLY, tmp_path / "socket"], env=cold, cwd=folder, check=True)
 
 
 @pytest.mark.parallel

@@ -118,7 +118,10 @@ class Parent:
         """A signal for a child, its end, or that of the process that it stands for."""
         pid, descriptor = self.children[key.data]
         if key.fileobj is key.data:
-            said = key.data.recv(1)
+            try:
+                said = key.data.recv(1)
+            except ConnectionResetError:  # it was killed before it read the answer
+                said = b""
             if said:
                 os.kill(pid, said[0])
                 return

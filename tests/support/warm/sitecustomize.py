@@ -58,6 +58,8 @@ def _hand_over(folder):
     parent = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
     rights = b"".join(each.to_bytes(4, sys.byteorder) for each in descriptors)
     name = f"{os.path.basename(sys.prefix)}-{os.environ.get('PYTEST_DEVICE', 'cpu')}"
+    # Tests can see the other process, and signal this one, before it has read the answer.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     try:
         # One of two: in each, sets and dicts have another order, and what depends on it still shows.
         parent.connect(address(f"{folder}/{name}-{os.getpid() % 2}"))
@@ -67,6 +69,7 @@ def _hand_over(folder):
     except OSError:  # the parent has ended
         taken = False
     if not taken:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         os.execve(sys.executable, sys.orig_argv, {key: os.environ[key] for key in os.environ if key != "PYTEST_WARM"})
     for part in (COMMAND, ENVIRONMENT):  # whoever looks for this program must find the other process
         show(part, ())
@@ -74,6 +77,7 @@ def _hand_over(folder):
         os.close(each)
     for number in set(signals) - set(ignored):
         signal.signal(number, lambda number, _: parent.send(bytes([number])))
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     if "STRUCTLEARN_RANKS" in os.environ:  # such a rank asks the kernel to end it with its parent, which is ours
         import ctypes
 
