@@ -80,7 +80,7 @@ class Samples(ABC):
 
     @abstractmethod
     def select(self, index: Tensor, /) -> Self:
-        """Return the samples with these indices, int64 (n,)."""
+        """Return the samples with these indices, int32 or int64 (n,)."""
 
     @abstractmethod
     def fingerprint(self) -> str:

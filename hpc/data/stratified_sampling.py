@@ -1,11 +1,14 @@
 """Stratified sampling, so that every part of a split has the same class proportions."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 Indices = npt.NDArray[np.int64]
+
+BLOCK_SAMPLES: Final = 1 << 16
+"""Samples that are handled at once, where temporary arrays for all of them would set a rank's peak memory."""
 
 
 class Split(NamedTuple):
@@ -27,32 +30,53 @@ class Split(NamedTuple):
         return {key: value for key, value in self._asdict().items() if key != "indices"}
 
 
-def hold_out(strata: Indices, count: int, generator: np.random.Generator) -> tuple[Indices, Indices]:
+def compact_range(count: int) -> Indices:
+    """Return the indices below a count, as int32 if they fit. Convert them before any arithmetic or checksum."""
+    return np.arange(count, dtype=np.int32 if count < 2**31 else np.int64)
+
+
+def hold_out(
+    strata: Indices, count: int, generator: np.random.Generator, index: Indices | None = None
+) -> tuple[Indices, Indices]:
     """Split samples into those that are kept and those that are held out.
 
     Each stratum contributes in proportion to its size, rounded so that the total is exactly ``count``. It keeps at
     least one sample if possible, that is, if at least as many samples remain as there are strata.
 
     Args:
-        strata: (N,) int64, the class of each sample; all equal for an unstratified split.
+        strata: (N,) integers, the class of each sample; all equal for an unstratified split.
         count: number of samples to hold out, 0 to N.
         generator: the random generator.
+        index: (N,), the sorted indices of the samples; None: 0 to N - 1, as int64.
 
     Returns:
-        The kept and the held-out indices, int64, each sorted. They are disjoint and cover all samples.
+        The kept and the held-out indices, each sorted. They are disjoint and cover all samples.
     """
-    samples = len(strata)
-    assert 0 <= count <= samples, f"{count} of {samples} samples"
-    shuffled = generator.permutation(samples)
-    small = strata.astype(np.uint16)  # this type is sorted in linear time
-    codes = small if np.array_equal(small, strata) else np.unique(strata, return_inverse=True)[1]
-    by_stratum = shuffled[np.argsort(codes[shuffled], kind="stable")]
-    sizes = np.bincount(codes)
-    sizes = sizes[sizes > 0]
-    rank = np.arange(samples) - np.repeat(np.cumsum(sizes) - sizes, sizes)  # position within its stratum
-    held = np.zeros(samples, np.bool_)
-    held[by_stratum[rank < np.repeat(stratum_quotas(sizes, count), sizes)]] = True
-    return np.flatnonzero(~held), np.flatnonzero(held)
+    assert 0 <= count <= len(strata), f"{count} of {len(strata)} samples"
+    held = _held_out_mask(strata, count, generator)
+    if index is None:
+        return np.flatnonzero(~held), np.flatnonzero(held)
+    return index[~held], index[held]
+
+
+def _held_out_mask(strata: Indices, count: int, generator: np.random.Generator) -> npt.NDArray[np.bool_]:
+    """Shuffle the samples, and mark the first ones of each stratum until its quota is full."""
+    values, sizes = np.unique(strata, return_counts=True)
+    missing = stratum_quotas(sizes, count)
+    shuffled = compact_range(len(strata))
+    generator.shuffle(shuffled)
+    held = np.zeros(len(strata), np.bool_)
+    for start in range(0, len(strata), BLOCK_SAMPLES):
+        block = shuffled[start : start + BLOCK_SAMPLES]
+        block = block[np.argsort(strata[block], kind="stable")]
+        codes = np.searchsorted(values, strata[block])
+        sizes = np.bincount(codes, minlength=len(values))
+        rank = np.arange(len(block)) - (np.cumsum(sizes) - sizes)[codes]  # position within its stratum
+        held[block[rank < missing[codes]]] = True
+        missing -= sizes
+        if (missing <= 0).all():
+            break
+    return held
 
 
 def stratum_quotas(sizes: Indices, count: int) -> Indices:

@@ -18,7 +18,7 @@ from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples, Task
 from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_hashing import Keys
 from structlearn.hpc.data.sample_history import Roles, SampleHistory, SampleRole, sample_keys
-from structlearn.hpc.data.stratified_sampling import Indices, Split, hold_out
+from structlearn.hpc.data.stratified_sampling import Indices, Split, compact_range, hold_out
 from structlearn.torch_utils.seeding import make_generator
 
 FEW_VALIDATION_SAMPLES: Final = 100
@@ -98,7 +98,10 @@ def _is_continuous(config: DataConfig) -> bool:
 def _strata_of(part: Samples, task: Task) -> Indices:
     """Return the class of each sample; zeros where there are none."""
     classes = part.strata
-    return classes if task == "classification" and classes is not None else np.zeros(len(part), np.int64)
+    if task != "classification" or classes is None:
+        return np.zeros(len(part), np.int16)
+    small = classes.astype(np.int16)  # a quarter of the memory, and sorted in linear time
+    return small if np.array_equal(small, classes) else classes
 
 
 class _Splitter:
@@ -114,16 +117,22 @@ class _Splitter:
         self.published: list[tuple[Samples, int]] = [
             (part, int(end) - len(part)) for part, end in zip(published, ends, strict=True) if part
         ]
-        self.pool = np.arange(ends[0])
         self.valid = None if source.valid is None or config.validation == 0 else np.arange(ends[0], ends[1])
         self.test = None if source.test is None else np.arange(ends[1], ends[2])
         self._strata = _strata_of(source.train, source.task)
         self._overlap = source.overlap
 
+    @property
+    def pool(self) -> Indices:
+        """The published training samples. They are not kept, so that the parts can take their memory."""
+        return compact_range(len(self._strata))
+
     def select(self, index: Indices) -> Samples:
         """Return samples by indices that are all in one published part."""
         part, start = next(each for each in reversed(self.published) if each[1] <= (index[0] if len(index) else 0))
-        return part if len(index) == len(part) else part.select(torch.from_numpy(index - start))
+        if len(index) == len(part):
+            return part
+        return part.select(torch.from_numpy(index - start if start else index))  # lazy rows share the split's array
 
     def by_seed(self, seed: int) -> tuple[Indices, Indices, Indices]:
         """Hold out the test samples, then the validation samples, and draw ``train_size`` from the rest."""
@@ -165,11 +174,11 @@ class _Splitter:
     def _hold_out(self, index: Indices, count: int, seed: int, stream: int) -> tuple[Indices, Indices]:
         if not count:
             return index, index[:0]
-        kept, held = hold_out(self._strata[index], count, make_generator(seed, "split", stream))
-        return index[kept], index[held]
+        return hold_out(self._strata[index], count, make_generator(seed, "split", stream), index)
 
     def _training_subset(self, train: Indices, seed: int) -> Indices:
-        train = train[np.isin(train, self._overlap, invert=True)]
+        if self._overlap:
+            train = train[np.isin(train, self._overlap, invert=True)]
         if self.config.train_size is None:
             return train
         count = min(self.config.train_size, len(train))

@@ -28,6 +28,7 @@ from structlearn.hpc.data.integer_targets import are_mostly_distinct
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.reading.lazy_rows import Rows, row_blocks
+from structlearn.hpc.data.stratified_sampling import BLOCK_SAMPLES
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
 from structlearn.tasks.batch_tree import iter_tensors
@@ -219,14 +220,18 @@ class TargetEncoding:
         if self.class_values is None:
             return to_tensor(checked).long()
         classes = np.searchsorted(self.class_values, checked)
-        is_known = classes < np.searchsorted(self.class_values, checked, side="right")
+        is_known = np.empty(checked.shape, np.bool_)
+        for start in range(0, len(checked), BLOCK_SAMPLES):
+            rows = slice(start, start + BLOCK_SAMPLES)
+            is_known[rows] = classes[rows] < np.searchsorted(self.class_values, checked[rows], side="right")
         unknown = without_ignored(checked[~is_known])
         if len(unknown):
             raise ConfigError(
                 f"{what} have {unknown[0]}, which is none of the model's {len(self.class_values):,} classes; "
                 f"leave its samples out, or number the classes from 0 and list them in the dataset's `classes`"
             )
-        return torch.from_numpy(np.where(is_known, classes, IGNORE_INDEX))
+        classes[~is_known] = IGNORE_INDEX
+        return torch.from_numpy(classes)
 
     def scan(self, checked: Array, largest_token: int = 0) -> TargetScan:
         """Summarize the result of :meth:`check`."""
@@ -318,7 +323,9 @@ def _check_label_counts(scans: Mapping[PartName, TargetScan], name: str) -> None
 
 def without_ignored(targets: Array) -> Array:
     """Return classes without -100."""
-    return targets[targets != IGNORE_INDEX] if targets.dtype.kind == "i" else targets
+    if targets.dtype.kind != "i":
+        return targets
+    return targets[targets != IGNORE_INDEX] if IGNORE_INDEX in targets else targets.ravel()
 
 
 def _class_column(values: Array, what: str) -> Array:

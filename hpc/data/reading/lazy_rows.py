@@ -71,8 +71,8 @@ def select_rows(rows: Rows, index: Tensor) -> Rows:
     if not len(index):
         return rows[:1][:0]
     chosen = index.numpy()
-    checksum = None if rows.checksum is None else zlib.crc32(chosen.tobytes(), rows.checksum)
-    return LazyRows(lambda wanted: rows.read(chosen[wanted]), len(chosen), checksum)
+    checksum = None if rows.checksum is None else zlib.crc32(chosen.astype(np.int64).data, rows.checksum)
+    return LazyRows(lambda wanted: rows.read(chosen[wanted].astype(np.int64)), len(chosen), checksum)
 
 
 def map_rows(function: Callable[[Tensor], Tensor], rows: Rows) -> Rows:

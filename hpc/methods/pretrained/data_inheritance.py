@@ -1,6 +1,5 @@
 """What a run inherits about the data behind ``model.weights``: found at its start, and stored for later resumes."""
 
-import io
 import json
 import zipfile
 from collections.abc import Iterator, Mapping
@@ -19,7 +18,7 @@ from structlearn.hpc.data.dataset import fingerprints_match
 from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.data.standardization import TargetScaler
-from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.locks.atomic_write import open_atomically
 from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights
 from structlearn.hpc.run_folder import INHERITED_FILE, SAMPLES_FILE
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -111,9 +110,13 @@ def _history_from_arrays(arrays: Mapping[str, Any]) -> SampleHistory | None:
 
 
 def _write_npz(path: Path, arrays: Mapping[str, Any]) -> None:
-    file = io.BytesIO()
-    np.savez(file, **arrays)
-    write_atomically(path, file.getvalue())
+    """Write what `numpy.savez` would, without its copy of up to 16 MB of each array."""
+    with open_atomically(path) as file, zipfile.ZipFile(file, "w") as archive:
+        for name, values in arrays.items():
+            array = np.asarray(values, order="C")
+            with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
+                np.lib.format.write_array_header_1_0(member, np.lib.format.header_data_from_array_1_0(array))
+                member.write(array.data)
 
 
 @contextmanager

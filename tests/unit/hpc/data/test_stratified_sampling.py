@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from structlearn.hpc.data.stratified_sampling import Indices, hold_out, stratum_quotas
+from structlearn.hpc.data.stratified_sampling import BLOCK_SAMPLES, Indices, hold_out, stratum_quotas
 from structlearn.torch_utils.seeding import make_generator
 
 classes = st.lists(st.integers(0, 6), min_size=1, max_size=80).map(np.array)
@@ -57,6 +57,17 @@ def test_shares_are_proportional_and_sum_up(sizes: Any, share: float) -> None:
 )
 def test_shares_of_tiny_classes(sizes: Any, count: int, expected: list[int]) -> None:
     assert stratum_quotas(np.array(sizes), count).tolist() == expected
+
+
+@pytest.mark.parametrize("share", [0.2, 0.9])
+def test_the_first_samples_of_each_class_in_one_permutation_are_held_out(share: float) -> None:
+    """Runs that have begun depend on this, whatever the size of the blocks."""
+    labels = np.random.default_rng(0).choice([-100, 3, 70_000], 3 * BLOCK_SAMPLES + 5, p=[0.001, 0.699, 0.3])
+    count, order = int(share * len(labels)), make_generator(0, "split").permutation(len(labels))
+    values, sizes = np.unique(labels, return_counts=True)
+    quotas = zip(values, stratum_quotas(sizes, count), strict=True)
+    expected = np.concatenate([order[labels[order] == value][:quota] for value, quota in quotas])
+    assert np.array_equal(hold_out(labels, count, make_generator(0, "split"))[1], np.sort(expected))
 
 
 def test_another_seed_is_another_split() -> None:

@@ -1,5 +1,6 @@
 """Arrays that stay in their files give what the same arrays give in memory."""
 
+import tracemalloc
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -62,6 +63,20 @@ def test_columns_are_those_of_arrays_in_memory(load_custom: Any, store: Any) -> 
     columns = {"x": ROWS, "ids": TOKENS, "labels": CLASSES}
     stored = load_custom({name: store(name, values) for name, values in columns.items()})
     assert_same_data(load_custom(columns), stored, CustomData(name="mine:load", batch_size=4))
+
+
+@pytest.mark.parametrize("store", ["npy"], indirect=True)
+def test_a_split_takes_few_bytes_a_sample(load_custom: Any, store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lazy_rows, "BLOCK_VALUES", 1 << 16)
+    load_custom((ROWS, CLASSES))  # for its imports
+    samples = 1_000_000
+    pair = store("x", np.zeros((samples, 2), np.uint8)), np.arange(samples) % 10
+    tracemalloc.start()  # it sees numpy's memory
+    try:
+        load_custom(pair)
+        assert tracemalloc.get_traced_memory()[1] < 26 * samples
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_missing_value_is_found_before_training(load_custom: Any, store: Any) -> None:
