@@ -7,9 +7,10 @@ is the bytes of the live tensors, on a GPU or else on the simulated device of th
 tokens or 32 x 32 pixels, so that copies of the state are not hidden by activations.
 
 A run takes two steps, each with an evaluation and a checkpoint. New processes then export it, and resume it on two
-ranks. `budget` is `auto` with half the FLOPs. `frozen` is AdamW on the biases and norms only. `small` is a GPT-2 of
-10 M parameters, for a quick look. `local_sgd` and `gossip` train with AdamW on two ranks, exchange after every step
-with their default compression, and resume on one rank. The figures are those of rank 0.
+ranks. `budget` is `auto` with half the FLOPs. `frozen` is AdamW on the biases and norms only, and `frozen-budget` also
+halves the FLOPs. `lora` adapts all linear layers, and is merged by the export. `small` is a GPT-2 of 10 M parameters,
+for a quick look. `local_sgd` and `gossip` train with AdamW on two ranks, exchange after every step with their default
+compression, and resume on one rank. The figures are those of rank 0.
 """
 
 import argparse
@@ -25,6 +26,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import peft
 import torch
 import transformers
 from torch import nn
@@ -54,6 +56,7 @@ PHASES = {
 }
 COLUMNS = ("plain loop", "start", *PHASES, "resume", "export", "files")
 EXCHANGES = ("local_sgd", "gossip")
+CASES = ("adamw", "budget", "frozen", "frozen-budget", "lora", *EXCHANGES)
 STEPS = 2
 LIMIT_S = 1800
 
@@ -65,7 +68,9 @@ def build_model(kind: str, case: str) -> nn.Module:
     else:
         model = build(kind, (3, 224, 224), 1000)
     for parameter in model.parameters():
-        parameter.requires_grad_(case != "frozen" or parameter.dim() == 1)
+        parameter.requires_grad_("frozen" not in case or parameter.dim() == 1)
+    if case == "lora":
+        model = peft.PeftModel(model, peft.LoraConfig(target_modules="all-linear"))
     return model
 
 
@@ -139,7 +144,7 @@ def train(kind: str, case: str, device: str, folder: str, steps: int) -> None:
         "checkpoint": {"every_epochs": 1},
         "compute": {"device": device, "share_devices": True},
     }
-    if case == "budget":
+    if "budget" in case:
         values["pruning"] = {"name": "budget", "flops": 0.5}
     config = resolve_config(values)
     run.train_run(config, connect_ranks(LIMIT_S), StopRequest(), progress="none")
@@ -186,7 +191,7 @@ def measure_row(kind: str, case: str, place: str) -> str:
             print(f"bytes after {stage}: {found}", file=sys.stderr)
         files = {path.stat().st_ino: path.stat().st_size for path in Path(folder).glob("checkpoints/step-*/*")}
         found["files"] = sum(files.values()) // STEPS
-    if case != "budget":
+    if "budget" not in case:
         del found["cut"]
     with torch.device("meta"):
         parameters = sum(parameter.numel() for parameter in build_model(kind, case).parameters())
@@ -206,7 +211,7 @@ def simulate_cuda() -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--models", nargs="+", choices=[*GPTS, "resnet50"], default=["gpt2", "resnet50"])
-    for name, choices in {"cases": ["adamw", "budget", "frozen", *EXCHANGES], "places": ["host", "cuda"]}.items():
+    for name, choices in {"cases": CASES, "places": ["host", "cuda"]}.items():
         parser.add_argument(f"--{name}", nargs="+", choices=choices, default=choices)
     parser.add_argument("--stage", nargs=5, help=argparse.SUPPRESS)
     options = parser.parse_args()

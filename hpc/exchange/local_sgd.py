@@ -1,6 +1,6 @@
 """Local SGD (``persyn``): the weights are periodically averaged over all ranks (Blot 2018, algorithm 2)."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from fractions import Fraction
 from typing import TYPE_CHECKING, Any
 
@@ -45,13 +45,13 @@ class OuterOptimizer:
         self._velocity = weights.zeros() if options.outer_momentum else None
 
     @classmethod
-    def load(cls, weights: FlatWeights, options: local_sgd, state: dict[str, Any]) -> "OuterOptimizer":
+    def load(cls, weights: FlatWeights, options: local_sgd, state: Mapping[str, Any]) -> "OuterOptimizer":
         """Resume from the :meth:`state_dict` of any number of ranks."""
         outer = cls(weights, weights.zeros(), options)
-        for rows in (bucket.rows for bucket in weights.buckets):  # the padding after them depends on the ranks
-            outer.anchor[rows] = state["anchor"][rows]
-            if outer._velocity is not None and state["velocity"] is not None:
-                outer._velocity[rows] = state["velocity"][rows]
+        used = max((bucket.rows.stop for bucket in weights.buckets), default=0)  # the padding depends on the ranks
+        outer.anchor[:used] = state["anchor"][:used]
+        if outer._velocity is not None and (velocity := state["velocity"]) is not None:
+            outer._velocity[:used] = velocity[:used]
         return outer
 
     def step(self, bucket: Bucket, change: Tensor) -> Tensor:
@@ -156,12 +156,12 @@ class LocalSgdStrategy(SynchronousExchange):
         super().load_state_dict(state)
         self._load_outer_state(state)
 
-    def inherit_states(self, states: Iterator[dict[str, Any]], ranks: int) -> None:
+    def inherit_states(self, states: Iterator[Mapping[str, Any]], ranks: int) -> None:
         """Keep the outer optimizer, which was the same on all ranks."""
         if self._needs_anchor:
             self._load_outer_state(next(states))
 
-    def _load_outer_state(self, state: dict[str, Any]) -> None:
+    def _load_outer_state(self, state: Mapping[str, Any]) -> None:
         if self._needs_anchor and "outer" in state:
             self._outer = OuterOptimizer.load(self._flat_weights(), self._options, state["outer"])
 

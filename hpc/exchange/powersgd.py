@@ -331,7 +331,7 @@ class PowerSgdStrategy(Exchange):
         super().load_state_dict(state)
         self.inherit_states(iter([state]), 1)
 
-    def inherit_states(self, states: Iterator[dict[str, Any]], ranks: int) -> None:
+    def inherit_states(self, states: Iterator[Mapping[str, Any]], ranks: int) -> None:
         """Give every rank the mean of the earlier ranks' residuals, and their warm starts."""
         self.reset_to_model()
         for state in states:

@@ -5,7 +5,7 @@ these were a model of their own.
 """
 
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import chain, islice
 from typing import Any
@@ -72,7 +72,7 @@ class ShardedExchange(Exchange):
         self._inner.load_state_dict(state["of_shard"])
         self.counters = self._inner.counters
 
-    def inherit_states(self, states: Iterator[dict[str, Any]], ranks: int) -> None:
+    def inherit_states(self, states: Iterator[Mapping[str, Any]], ranks: int) -> None:
         """Inherit from the ranks that had this shard. With groups of another size, the strategy starts again."""
         size = self.shard_comm.size
         of_shard = islice(states, self.shard_comm.rank, None, size)

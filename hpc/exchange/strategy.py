@@ -24,7 +24,7 @@ A new collective goes into ``hpc/comm/communicator.py`` and each communicator th
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final
@@ -290,14 +290,14 @@ class Exchange(ABC):
         """Restore the state that :meth:`state_dict` returned."""
         self.counters = ExchangeCounters(**state["counters"])
 
-    def inherit_states(self, states: Iterator[dict[str, Any]], ranks: int) -> None:
+    def inherit_states(self, states: Iterator[Mapping[str, Any]], ranks: int) -> None:
         """Take over what must not be lost when a run resumes with other ranks or another strategy. Not collective.
 
         Called on all ranks in place of :meth:`load_state_dict`, once the model is pruned and holds the consensus.
 
         Args:
-            states: the :meth:`state_dict` of each earlier rank, in rank order, possibly of another strategy. Each is
-                read from disk when it is asked for.
+            states: the :meth:`state_dict` of each earlier rank, in rank order, possibly of another strategy. A
+                tensor is read from disk whenever it is looked up.
             ranks: their number.
         """
 

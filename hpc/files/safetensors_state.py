@@ -13,6 +13,7 @@ from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatte
 
 NESTED_METADATA_KEY: Final = "structlearn.nested"
 """Name of the metadata that describes complex and sparse tensors and extra state, as a checkpoint's skeleton does."""
+_MIN_REUSED_BYTES: Final = 1 << 20
 
 
 def to_flat_state(state: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
@@ -45,13 +46,25 @@ def save_safetensors(path: Path, tensors: dict[str, Tensor], metadata: dict[str,
         os.fsync(file.fileno())
 
 
-def read_safetensors(path: Path | str) -> tuple[dict[str, Any], dict[str, str]]:
-    """Return the `state_dict` in a file, as :func:`to_flat_state` was given it, and the file's metadata."""
+def read_safetensors(path: Path | str, into: Mapping[str, Any] | None = None) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the `state_dict` in a file, as :func:`to_flat_state` was given it, and the file's metadata.
+
+    Args:
+        path: the file.
+        into: the state that was written to it. Its large tensors are overwritten and returned, which saves memory.
+    """
     from safetensors import safe_open
 
+    tensors = {}
     with safe_open(path, "pt") as file:
-        tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118 - not a dict
         metadata = file.metadata() or {}
+        for name in file.keys():  # noqa: SIM118 - not a dict
+            own: Any = None if into is None else into.get(name)
+            if not _is_supported(own) or own.nbytes < _MIN_REUSED_BYTES:
+                tensors[name] = file.get_tensor(name)
+            else:
+                with safe_open(path, "pt") as again:  # what was read stays mapped while a file is open
+                    tensors[name] = own.copy_(again.get_tensor(name))
     if NESTED_METADATA_KEY not in metadata:
         return tensors, metadata
     about = json.loads(metadata[NESTED_METADATA_KEY])

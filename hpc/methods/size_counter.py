@@ -30,7 +30,7 @@ class SizeCounter:
     Args:
         model: the model, on its device.
         example: its inputs for a few samples; None: the FLOPs are unknown.
-        export: returns the model that is counted in its place, if any.
+        export: returns a copy in evaluation mode that is counted in its place, if any.
     """
 
     def __init__(
@@ -70,7 +70,8 @@ class SizeCounter:
     def _count_on_copy(self, model: nn.Module, device: str | None) -> int:
         # A function in the copy may still refer to the original.
         with warnings.catch_warnings(action="ignore"), use_buffer_copies(self._model):
-            copy = copy_model(model, device)
+            is_copy = self._export is not None and device is None
+            copy = model if is_copy else copy_model(model, device)
             _drop_custom_hooks(copy)
             place = next(copy.parameters()).device
             with torch.compiler.set_stance("force_eager"):

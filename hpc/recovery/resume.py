@@ -237,7 +237,7 @@ def _load_merged_state(
     steps = load_consensus(loaded, components.model, components.optimizer, saved_exchange, components.training.average)
     if state.scaler.enabled:  # the last rank is never a dedicated server
         state.scaler.load_state_dict(materialize(loaded.read_rank_state(loaded.world_size - 1).get("scaler", {})))
-    saved_states = (materialize(loaded.read_rank_state(rank)["exchange"]) for rank in range(loaded.world_size))
+    saved_states = (loaded.read_rank_state(rank)["exchange"] for rank in range(loaded.world_size))
     components.exchange.inherit_states(saved_states, loaded.world_size)
     redistribute_steps(state, components, steps, epoch_steps)
     if loaded.world_size != components.comm.size:

@@ -66,6 +66,7 @@ from structlearn.hpc.task.loss_buffer import LossBuffer
 from structlearn.hpc.task.recurrent_state import RecurrentState
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.methods.swa import steps_before_averaging
+from structlearn.rebuild.pruned_shape import tied_names
 from structlearn.structure import Plan
 from structlearn.torch_utils.seeding import seed_for
 
@@ -277,11 +278,14 @@ class RunState:
         """Read the selected weights that :meth:`load_shared_state` has left in a checkpoint's files."""
         if self.selected_weights is None:
             return
-        saved, self.selected_weights = self.selected_weights, {}
-        frozen = self._shareable_weights(components)
-        for name, value in saved.items():
-            is_same = name in frozen and frozen[name].equal(value)
-            self.selected_weights[name] = frozen[name] if is_same else materialize(value)
+        saved, frozen = self.selected_weights, self._shareable_weights(components)
+        # First, so that no tensor that stays splits the memory in which these are compared.
+        same = {name for name, weight in frozen.items() if name in saved and weight.equal(saved[name])}
+        weights = {name: frozen[name] if name in same else materialize(saved[name]) for name in saved}
+        for name, first in tied_names(dict(components.model.named_parameters(remove_duplicate=False))).items():
+            if name in weights and first in weights and weights[name].equal(weights[first]):
+                weights[name] = weights[first]
+        self.selected_weights = weights
 
     def checkpoint_state(self, components: Components) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (the state shared by all ranks, the state of this rank), including that of the components."""

@@ -268,7 +268,7 @@ def write_safetensors(network: ExportableModel, path: Path) -> str:
 
 def load_safetensors(network: ExportableModel, path: Path) -> tuple[RunFile, list[str]]:
     """Load a file's weights into the network."""
-    state, _ = read_safetensors(path)
+    state, _ = read_safetensors(path, into=network.model.state_dict())
     unsaved = resized_buffers(network.model).keys() - network.model.state_dict().keys()
     network.model.load_state_dict({name: each for name, each in state.items() if name not in unsaved})
     return lambda reference: reference.outputs_of(network.model), []

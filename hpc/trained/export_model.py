@@ -19,6 +19,7 @@ from structlearn.folding.output_rescaling import rescale_by_hook, rescale_output
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.sections.data import CustomData, Tabular
 from structlearn.hpc.config.sections.model import CustomModel
+from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.hpc.methods.build_model import describe_model
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
@@ -35,7 +36,7 @@ from structlearn.tasks.batch_tree import describe_tree, iter_tensors, map_tensor
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import use_buffer_copies
-from structlearn.training import plain
+from structlearn.training.plain import needs_folding, plain
 
 _DOMINANT_HEAD_POSTERIOR: Final = 0.999
 """Posterior above which Alrao's best head is considered equivalent to the mixture of all heads."""
@@ -136,22 +137,12 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
                 f"{run_dir}: the network fails on the CPU ({root_cause(error)}), where an export is compared with it; "
                 f"let its forward pass take the device from its inputs"
             ) from error
-        model = trained
-        with suppress(ValueError):  # a switch behind a layer with shared weights
-            model = plain(trained)
-        if scaler is not None:
-            reference.rescale(scaler.std, scaler.mean)
-            if model is not trained:
-                rescale_outputs(model, scaler.std, scaler.mean)
-        if is_plain := model is not trained and reference.matches(model):
+        model, is_plain = _fold(trained, scaler, reference)
+        if is_plain:
             keeps_names = finished.has_trial_batch and isinstance(finished.config.model, CustomModel)
             keeps_names = keeps_names or presents_as_transformer(model) or has_adapters(model)
             if isinstance(example, Tensor) and not keeps_names:
                 merge_batch_norms(model, example, merged)
-        else:
-            model = trained
-            if scaler is not None:
-                rescale_by_hook(model, scaler.std, scaler.mean)
     _name_classes(model, found, finished.data)
     metadata = {
         "version": __version__,
@@ -174,6 +165,24 @@ def make_exportable(finished: FinishedRun, run_dir: Path) -> ExportableModel:
         model, example, metadata, notes, merged, reference, is_plain, signature, axes, uncallable,
         _preprocessor_source(finished), finished.is_earlier_size,
     )  # fmt: skip
+
+
+def _fold(trained: nn.Module, scaler: TargetScaler | None, reference: ReferenceOutputs) -> tuple[nn.Module, bool]:
+    """Return the model with outputs in the targets' units, and whether it is plain. The reference gets these units."""
+    if scaler is None and not needs_folding(trained):
+        return trained, True
+    model = trained
+    with suppress(ValueError):  # a switch behind a layer with shared weights
+        model = plain(trained)
+    if scaler is not None:
+        reference.rescale(scaler.std, scaler.mean)
+        if model is not trained:
+            rescale_outputs(model, scaler.std, scaler.mean)
+    if model is not trained and reference.matches(model):
+        return model, True
+    if scaler is not None:
+        rescale_by_hook(trained, scaler.std, scaler.mean)
+    return trained, False
 
 
 def _single_model(finished: FinishedRun) -> tuple[nn.Module, tuple[str, ...]]:

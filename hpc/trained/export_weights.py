@@ -11,6 +11,7 @@ from torch import nn
 
 from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.trained.disk_weights import move_to_disk
 from structlearn.hpc.trained.export_check import write_checked
 from structlearn.hpc.trained.export_formats import ExportableModel, layer_widths, write_safetensors
 from structlearn.hpc.trained.export_inputs import select_outputs
@@ -117,10 +118,7 @@ def _write_stock(network: ExportableModel, staged: Path, folder: Path) -> Writte
     signature, model = network.signature, network.model
     example = network.example if signature is None else (*signature.positional, KeywordArguments(signature.keywords))
     stock = stock_model(model, example)
-    before, after = model.state_dict(), stock.state_dict()
-    is_same = stock is model or (
-        before.keys() == after.keys() and all(tensor.equal(after[name]) for name, tensor in before.items())
-    )
+    is_same = stock is model or _have_same_state(model, stock)
     check_loaded(
         _write_folder(network._replace(is_reconfigured=not is_same), stock, staged.parent), model, network.reference
     )
@@ -131,6 +129,11 @@ def _write_stock(network: ExportableModel, staged: Path, folder: Path) -> Writte
     return WrittenWeights(stock, notes, is_folder=True)
 
 
+def _have_same_state(model: nn.Module, other: nn.Module) -> bool:
+    before, after = model.state_dict(), other.state_dict()
+    return before.keys() == after.keys() and all(tensor.equal(after[name]) for name, tensor in before.items())
+
+
 def _write_folder(network: ExportableModel, model: Any, folder: Path) -> nn.Module:
     """Write a model and its configurations into a folder, and return it as it is loaded from there."""
     folder.mkdir(exist_ok=True)
@@ -138,6 +141,7 @@ def _write_folder(network: ExportableModel, model: Any, folder: Path) -> nn.Modu
     write_safetensors(network._replace(model=model, metadata=metadata), folder / STOCK_FILE)
     if is_transformers_model(model):
         write_configs(model, folder)
+        move_to_disk(model)
         return load_like(model, folder)
     model.load_state_dict(load_file(folder / STOCK_FILE))
     plain: nn.Module = model

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from torch import nn
 
+from structlearn.hpc.trained.disk_weights import move_to_disk
 from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.structure.surgery import deep_copy
 
@@ -52,7 +53,9 @@ def without_adapters(model: Any, *, merge: bool) -> nn.Module:
     is_prompt = is_peft_model(model) and model.active_peft_config.is_prompt_learning
     if merge and is_prompt:
         raise ValueError("a learned prompt cannot be merged into the weights")
-    other = deep_copy(model, model)
+    memo: dict[int, nn.Parameter] = {}
+    move_to_disk(model, memo)
+    other = deep_copy(model, model, memo)
     base: nn.Module
     try:
         if is_peft_model(other) and not is_prompt:
@@ -115,6 +118,7 @@ def write_adapter(
             config.base_model_name_or_path = str(Path(source).resolve())
             config.save_pretrained(staging)
         loader = _AUTO_CLASSES.get(config.task_type, "AutoPeftModel")
+        move_to_disk(model)
         with suppress(Exception):  # the errors of peft and of the hub have no common class
             check(getattr(peft, loader).from_pretrained(str(staging)))
             return (

@@ -100,13 +100,13 @@ def replace_data(parameter: nn.Parameter, value: Tensor) -> None:
     parameter.data = value
 
 
-def deep_copy(holder: T, model: nn.Module) -> T:
+def deep_copy(holder: T, model: nn.Module, memo: dict[int, Any] | None = None) -> T:
     """Return a deep copy of a model, or of an object that holds it. Non-leaf tensors are detached.
 
-    The copy of a sharded model has only its shapes.
+    The copy of a sharded model has only its shapes. `memo` has copies that exist already, as for `deepcopy`.
     """
     with DetachedCopies():
-        return deepcopy(holder, copied_option_dicts(model) | memo_without_shards(model))
+        return deepcopy(holder, copied_option_dicts(model) | memo_without_shards(model) | (memo or {}))
 
 
 @torch.no_grad()

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from structlearn.folding.output_equivalence import ReferenceOutputs
 from structlearn.initialisation import fold_residuals
+from structlearn.models.base import Block
 from structlearn.scala import Scaled, unscaled
 from structlearn.shrinknets import Switch, fold
 from structlearn.torch_utils.backend_precision import full_precision
@@ -24,6 +25,14 @@ def plain(model: nn.Module) -> nn.Module:
     """Return an equivalent copy made of standard torch layers. An Alrao model keeps only its best head."""
     with DetachedCopies():
         return fold_residuals(fold(unscaled(model_traits(model).single_model())))
+
+
+def needs_folding(model: nn.Module) -> bool:
+    """Return whether a model has scales, switches or residual factors, without which :func:`plain` only copies it."""
+    return any(
+        isinstance(module, Switch | Scaled) or (isinstance(module, Block) and module.factor != 1)
+        for module in model.modules()
+    )
 
 
 def export_or_warn(model: nn.Module, example: Example | None) -> nn.Module:

@@ -6,7 +6,7 @@ or at a pause, results would depend on timing and on checkpoints.
 The mean of the compressed blocks is non-blocking, with error feedback.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -287,22 +287,26 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
             self._round = _Round(own["step"], own["summands"].to(self._weights.device, copy=True))
             self._change.copy_(own["change"])
 
-    def inherit_states(self, states: Iterator[dict[str, Any]], ranks: int) -> None:
+    def inherit_states(self, states: Iterator[Mapping[str, Any]], ranks: int) -> None:
         """Add to the weights what the earlier ranks had not applied: their mean residual, and the pending round."""
         weights = self._flat_weights()
         for rank, state in enumerate(states):
             if rank == 0:
                 self._load_outer_state(state)
-            if (own := state.get("compressed")) is None:
+            if "compressed" not in state:
                 return
-            for bucket in weights.buckets:
-                rest = own["residual"][bucket.rows]
-                if "step" in own:
-                    mean = decode_mean(CODECS[own["codec"]], own["summands"][:, bucket.rows], ranks)
-                    rest = rest + mean - own["change"][bucket.rows]
-                weights.add_(bucket, rest / ranks)
+            _add_unapplied(weights, dict(state["compressed"]), ranks)
 
     def close(self) -> None:
         """Shut down, and remove the hooks from the model. Collective."""
         self._complete_transfer()
         super().close()
+
+
+def _add_unapplied(weights: FlatWeights, saved: dict[str, Any], ranks: int) -> None:
+    for bucket in weights.buckets:
+        rest = saved["residual"][bucket.rows]
+        if "step" in saved:
+            mean = decode_mean(CODECS[saved["codec"]], saved["summands"][:, bucket.rows], ranks)
+            rest = rest + mean - saved["change"][bucket.rows]
+        weights.add_(bucket, rest / ranks)

@@ -55,6 +55,27 @@ def test_the_best_model_shares_frozen_weights_and_survives_their_change(resumes,
     torch.testing.assert_close(dict(load_finished_run(tmp_path).model.state_dict()), best, rtol=0, atol=0)
 
 
+def tied_model():
+    model = torch.nn.Sequential(torch.nn.Flatten(), *(torch.nn.Linear(64, width) for width in (64, 64, 10)))
+    model[2].weight = model[1].weight
+    return model
+
+
+def test_a_resumed_best_model_holds_tied_weights_once(tmp_path, monkeypatch):
+    model, train_epoch, best = {"name": f"{__name__}:tied_model"}, Engine._train_epoch, {}
+
+    def note_and_train(engine):
+        best.update(engine.state.selected_weights)
+        return train_epoch(engine)
+
+    train_steps(tmp_path, 2, model=model)
+    saved = dict(load_finished_run(tmp_path).model.state_dict())
+    monkeypatch.setattr(Engine, "_train_epoch", note_and_train)
+    train_steps(tmp_path, 4, model=model)
+    assert best["2.weight"] is best["1.weight"]
+    torch.testing.assert_close(best, saved, rtol=0, atol=0)
+
+
 @pytest.mark.gpu
 def test_auto_trains_cuts_and_resumes_alike_with_its_last_good_state_on_the_host(tmp_path, monkeypatch):
     monkeypatch.setattr("structlearn.schedule_free.auto_rate.SNAPSHOT_EVERY", 2)
