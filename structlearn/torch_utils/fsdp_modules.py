@@ -1,4 +1,13 @@
-"""Models on which the user has called `fully_shard`. Those of a run keep their classes, and need none of this."""
+"""Models on which the user has called `fully_shard`. Those of a run keep their classes, and need none of this.
+
+Two things rely on torch's private names, because it has no public interface for them:
+
+- Recognizing a layer that was sharded with its parent. While gathered, it differs from a plain one only in its hooks
+  and private marks.
+- Undoing `fully_shard`. It refuses `deepcopy`, returns no handles of its hooks, and keeps its state in attributes.
+
+tests/parallel/test_sharded_loop.py checks both.
+"""
 
 from collections import OrderedDict
 from collections.abc import Iterator
@@ -15,6 +24,8 @@ def fsdp_modules(model: nn.Module) -> list[Any]:
 
 def is_under_fsdp(model: nn.Module) -> bool:
     """Return whether `fully_shard` has split parameters of a model, even from outside it, or if they are gathered."""
+    if fsdp_modules(model):
+        return True
     tables = (module._load_state_dict_post_hooks for module in model.modules())  # noqa: SLF001  no other list of them
     return any(_is_defined_in("torch.distributed.fsdp", hook) for table in tables for hook in table.values())
 
@@ -27,7 +38,7 @@ def reshard(model: nn.Module) -> None:
 
 @contextmanager
 def without_fsdp(model: nn.Module) -> Iterator[None]:
-    """Take FSDP's classes, hooks and attributes off a model within the block, for a copy. Torch has no such call."""
+    """Take FSDP's classes, hooks and attributes off a model within the block, for a copy."""
     with ExitStack() as stack:
         for module in fsdp_modules(model):
             stack.callback(setattr, module, "__class__", type(module))

@@ -29,6 +29,10 @@ class OptimizerTraits:
     def init_state(self) -> None:
         """Allocate that state now, also for the parameters that have had no gradient on this rank."""
 
+    def new_state(self, parameter: Tensor) -> dict[str, Tensor]:
+        """Return the initial state of a parameter; nothing if only a step creates it."""
+        return {}
+
     def gradient_unit(self) -> float:
         """Return what the gradients are divided by before they enter the state. This may wait for the device."""
         return 1.0

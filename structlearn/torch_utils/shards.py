@@ -36,7 +36,8 @@ def full_tensor(tensor: Any) -> Tensor:
     """Return all of a tensor, or the total of a sum over one. Collective over the ranks that share it."""
     full: Tensor = tensor
     if is_sharded(tensor):
-        full = tensor.detach().to(tensor.device_mesh.device_type).full_tensor()  # a copy may be kept on the host
+        # The shards may be on the host: those of a kept copy, or all with FSDP's CPUOffloadPolicy.
+        full = tensor.detach().to(tensor.device_mesh.device_type).full_tensor().to(tensor.device)
     return full
 
 
@@ -49,8 +50,15 @@ def total_norm(tensors: list[Tensor]) -> Tensor:
     """Return the 2-norm of all tensors together, of which some may be sharded. Collective in that case."""
     sharded = [tensor for tensor in tensors if is_sharded(tensor)]
     if sharded:
-        tensors = [full_tensor(get_total_norm(sharded)), *(tensor for tensor in tensors if not is_sharded(tensor))]
+        tensors = [_sharded_norm(sharded), *(tensor for tensor in tensors if not is_sharded(tensor))]
     return get_total_norm(tensors)
+
+
+def _sharded_norm(tensors: list[Any]) -> Tensor:
+    device, mesh_device = tensors[0].device, tensors[0].device_mesh.device_type
+    if device.type != mesh_device:  # they are offloaded, and NCCL cannot add the ranks' norms on the host
+        tensors = [torch.linalg.vector_norm(tensor.to(mesh_device)) for tensor in tensors]
+    return full_tensor(get_total_norm(tensors)).to(device)
 
 
 def shard_like(full: Tensor, like: Any) -> Tensor:

@@ -9,7 +9,7 @@ PROGRAM = Path(__file__).parent / "programs" / "sharded_loop.py"
 
 
 def run_cases(folder, ranks, *cases):
-    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
+    environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
     command = [sys.executable, str(PROGRAM), str(folder), str(ranks), *cases]
     result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=280, check=False)
     assert result.returncode == 0, result.stderr
@@ -32,6 +32,10 @@ def test_other_methods_and_loops_work_too(tmp_path):
         "options_of_fsdp_work",
         "later_sharding_and_runs_are_refused",
     )
+
+
+def test_other_places_of_the_state_work_too(tmp_path):
+    run_cases(tmp_path, 2, "large_and_unused_layers_resume", "offloading_changes_nothing")
 
 
 def test_other_meshes_work_too(tmp_path):

@@ -308,6 +308,7 @@ class UserLoop:
                 f"{', '.join(method.name for method in core.methods)} cannot continue where they were, and auto may "
                 f"choose too low a rate; save the whole of optimizer.state_dict()"
                 f"{', or run.state_dict()' if core.setting.has_run else ''}"
+                f"{'. flatten_optimizer_state_dict drops that entry' if self._fsdp_modules else ''}"
             )
         self.lacks_state = False
         if not self.loads.has_stepped:

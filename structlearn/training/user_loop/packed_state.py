@@ -2,6 +2,7 @@
 
 torch.distributed.checkpoint drops all but "state" and "param_groups", and loads only the keys and shapes that a new
 optimizer has. So sharded tensors join the state of one parameter, and the rest is one `bytes` in the first group.
+Its option `flatten_optimizer_state_dict` drops these too, and the next step warns.
 """
 
 from io import BytesIO
@@ -10,6 +11,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.torch_utils.shards import is_sharded
 from structlearn.training.user_loop.late_parameters import held_parameters
 from structlearn.training.user_loop.loop import METHODS_KEY
@@ -22,12 +24,15 @@ def _tensor_tables(state: dict[str, Any]) -> list[dict[str, Any]]:
 def pack_methods_state(saved: dict[str, Any], optimizer: Optimizer) -> None:
     """Move the methods' entry of a state dict into the other two."""
     state, file = saved.pop(METHODS_KEY), BytesIO()
-    trained = [index for index, parameter in enumerate(held_parameters(optimizer)) if parameter.requires_grad]
-    for index in trained:  # once one has a state, torch expects that of all
-        saved["state"][index] = dict(saved["state"].get(index, {}))
+    parameters, traits = held_parameters(optimizer), optimizer_traits(optimizer)
+    trained = [index for index, parameter in enumerate(parameters) if parameter.requires_grad]
+    # Once one has a state, torch expects that of all. It would silently skip the keys that a new optimizer lacks.
+    for index in trained:
+        saved["state"][index] = dict(saved["state"].get(index) or traits.new_state(parameters[index]))
+    device = parameters[0].device  # torch loads whole tensors only if all are on one device
     for number, table in enumerate(_tensor_tables(state)):
         for name in [name for name, tensor in table.items() if is_sharded(tensor)]:
-            saved["state"][trained[0]][f"{METHODS_KEY}/{number}/{name}"] = table.pop(name)
+            saved["state"][trained[0]][f"{METHODS_KEY}/{number}/{name}"] = table.pop(name).to(device)
     torch.save(state, file)
     saved["param_groups"][0][METHODS_KEY] = file.getvalue()
 

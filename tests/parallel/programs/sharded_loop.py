@@ -7,6 +7,7 @@ import sys
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -20,7 +21,7 @@ from torch.distributed.checkpoint.state_dict import (
     set_state_dict,
 )
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard, register_fsdp_forward_method
+from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard, register_fsdp_forward_method
 from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
@@ -28,9 +29,10 @@ import structlearn
 from structlearn import methods, prepare
 from structlearn.torch_utils.shards import full_tensor
 
+DEVICE = os.environ.get("PYTEST_DEVICE", "cpu")
 INPUTS = torch.linspace(-2, 2, 24).reshape(4, 6)
-EXACT = {"rtol": 0, "atol": 0}
-ROUNDING = {"rtol": 1e-3, "atol": 1e-4}
+EXACT = {"rtol": 0, "atol": 0, "check_device": False}
+ROUNDING = {"rtol": 1e-3, "atol": 1e-4, "check_device": False}
 
 
 class Net(nn.Module):
@@ -52,8 +54,8 @@ class Net(nn.Module):
 @cache
 def mesh():
     if distributed.get_world_size() == 4:
-        return init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
-    return init_device_mesh("cpu", (2,))
+        return init_device_mesh(DEVICE, (2, 2), mesh_dim_names=("replicate", "shard"))
+    return init_device_mesh(DEVICE, (2,))
 
 
 def shard(model, **options):
@@ -61,9 +63,14 @@ def shard(model, **options):
     return fully_shard(model, mesh=mesh(), **options)
 
 
+def ddp(model):
+    return DistributedDataParallel(model.to(DEVICE))
+
+
 def train(model, optimizer, steps, *, size=64, scale=1, loss=nn.functional.mse_loss, between=lambda: None):
     for step in steps:
         inputs = torch.randn(size, 6, generator=torch.Generator().manual_seed(4 * step + distributed.get_rank()))
+        inputs = inputs.to(DEVICE)
         value = loss(model.train()(inputs).float(), inputs[:, :1] * inputs[:, 1:2])
         between()
         (scale * value).backward()
@@ -77,7 +84,7 @@ def whole(state):
 
 @torch.no_grad()
 def evaluate(model):
-    return model.eval()(INPUTS)
+    return model.eval()(INPUTS.to(next(model.parameters()).device)).cpu()
 
 
 def trained(wrap=shard, steps=3, **options):
@@ -89,7 +96,7 @@ def trained(wrap=shard, steps=3, **options):
 
 
 def auto_equals_ddp():
-    (expected, _), (model, _) = trained(DistributedDataParallel, 9), trained(shard, 9)
+    (expected, _), (model, _) = trained(ddp, 9), trained(shard, 9)
     saved = whole(model.state_dict())
     assert_close(saved, expected.state_dict(), **ROUNDING)
     assert_close(evaluate(model), evaluate(expected), **ROUNDING)
@@ -101,7 +108,7 @@ def auto_equals_ddp():
 
 def check_export(*chosen, norm=nn.BatchNorm1d):
     expected = prepare(Net(norm=norm), *chosen, task="regression", batches=[(INPUTS, INPUTS[:, :1])])
-    train(DistributedDataParallel(expected.model), expected.optimizer(), range(3), loss=expected.loss)
+    train(ddp(expected.model), expected.optimizer(), range(3), loss=expected.loss)
     for is_sharded_first in (False, True):
         given = shard(Net(norm=norm)) if is_sharded_first else Net(norm=norm)
         run = prepare(given, *chosen, task="regression", batches=[(INPUTS, INPUTS[:, :1])])
@@ -117,7 +124,7 @@ def check_export(*chosen, norm=nn.BatchNorm1d):
         assert type(exported) is Net
         assert not any(word in pickle.dumps(exported) for word in (b"fsdp", b"distributed", b"structlearn."))
         assert_close(exported.state_dict(), expected.export_model().state_dict(), **ROUNDING)
-        assert_close(exported.predict(INPUTS), expected.export_model()(INPUTS), **ROUNDING)
+        assert_close(exported.predict(INPUTS), expected.export_model().cpu()(INPUTS), **ROUNDING)
 
 
 def export_is_plain():
@@ -157,15 +164,23 @@ def by_checkpoint(old, new):
     set_state_dict(new.model, new.active_optimizer, **state)
 
 
+def by_objects(old, new):
+    dcp.save({"model": old.model, "optimizer": old.active_optimizer}, checkpoint_id="objects")
+    dcp.load({"model": new.model, "optimizer": new.active_optimizer}, checkpoint_id="objects")
+
+
 def by_whole_tensors(old, new):
     options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
     state = copy.deepcopy(checkpoint(old, options))
     set_state_dict(new.model.eval(), new.active_optimizer, **state, options=options)
 
 
-def check_resume(method, transfers, stop=3):
+def check_resume(method, transfers, stop=3, *, has_unused_layer=False):
     def start(seed, steps):
-        model = shard(Net(seed, nn.LayerNorm))
+        model = Net(seed, nn.LayerNorm)
+        if has_unused_layer:
+            model.unused = nn.Linear(3, 3)
+        shard(model)
         model.first.requires_grad_(requires_grad=False)
         run = prepare(model, method)
         train(model, run.optimizer(), range(steps))
@@ -187,6 +202,12 @@ def all_ways_resume():
     check_resume(methods.auto(), [by_run, by_whole_tensors], stop=7)
     check_resume(methods.auto(), [by_checkpoint], stop=0)
     check_resume(methods.ema(), [by_rank, by_run, by_checkpoint, by_whole_tensors])
+
+
+def large_and_unused_layers_resume():
+    """On a GPU, the last good state of a large layer is on the host."""
+    with mock.patch("structlearn.schedule_free.last_good_state.MIN_OFFLOADED", 100):
+        check_resume(methods.auto(), [by_objects, by_rank, by_checkpoint, by_whole_tensors], has_unused_layer=True)
 
 
 def earlier_weights_are_loaded():
@@ -241,11 +262,20 @@ def options_of_fsdp_work():
         model = shard(run.model, **options(run.model))
         with pytest.raises(ValueError, match="to_empty"):
             run.optimizer()
-        model.to_empty(device="cpu")
+        model.to_empty(device=DEVICE)
         set_model_state_dict(model, Net(norm=nn.LayerNorm).state_dict(), options=StateDictOptions(full_state_dict=True))
         train(model, run.optimizer(), range(5))
         assert_close(evaluate(model).float(), evaluate(run.export_model()), atol=0.02, rtol=0)
         assert_close(whole(model.state_dict()), run.export_model().state_dict(), **EXACT)
+
+
+def offloading_changes_nothing():
+    states = []
+    for options in ({}, {"offload_policy": CPUOffloadPolicy(pin_memory=False)}):
+        run = prepare(shard(Net(), **options), methods.auto(), methods.clip(norm=0.5))
+        train(run.model, run.optimizer(), range(9))
+        states.append(run.export_model().state_dict())
+    assert_close(*states, **ROUNDING)
 
 
 def misuse_is_refused():
@@ -284,11 +314,17 @@ def later_sharding_and_runs_are_refused():
 if __name__ == "__main__":
     os.chdir(sys.argv[1])
     size, rank = int(sys.argv[2]), 0
-    structlearn.optimizer(Net())  # the ranks share these imports
+    if DEVICE == "cpu":  # CUDA does not survive a fork
+        structlearn.optimizer(Net())  # the ranks share these imports
     while rank + 1 < size and os.fork() == 0:
         rank += 1
     store = Path("store").absolute().as_uri()
-    distributed.init_process_group("gloo", store, timedelta(seconds=90), size, rank)
+    backend = "gloo"
+    if DEVICE == "cuda":
+        torch.cuda.set_device(rank % torch.cuda.device_count())
+        if torch.cuda.device_count() >= size:  # NCCL needs a device for each rank
+            backend = "nccl"
+    distributed.init_process_group(backend, store, timedelta(seconds=90), size, rank)
     for case in sys.argv[3:]:
         globals()[case]()
     distributed.barrier()
