@@ -17,7 +17,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.local_queue import LocalQueue, remove_stale_queues
 from structlearn.jobs.clusters.local_runner import LocalSubmission, heartbeat_path
@@ -92,15 +92,15 @@ def check_resources(resources: Resources, capacity: SlotCount) -> None:
     """
     if resources.cpus_per_rank > capacity.cpus:
         raise ConfigError(
-            f"resources.cpus_per_rank: got {resources.cpus_per_rank}, but this machine has {capacity.cpus} CPU "
-            f"core(s); give --resources.cpus_per_rank {capacity.cpus} or fewer"
+            f"resources.cpus_per_rank: got {resources.cpus_per_rank}, but this machine has "
+            f"{format_count(capacity.cpus, 'CPU core')}; give --resources.cpus_per_rank {capacity.cpus} or fewer"
         )
     if resources.ranks * resources.gpus_per_rank > capacity.gpus:
         fewer = capacity.gpus // resources.ranks
         raise ConfigError(
-            f"resources.gpus_per_rank: {resources.ranks} rank(s) with {resources.gpus_per_rank} each need "
-            f"{resources.ranks * resources.gpus_per_rank} GPU(s), but {capacity.gpus} can be used on this machine; "
-            f"give --resources.gpus_per_rank {fewer}, or fewer ranks"
+            f"resources.gpus_per_rank: {format_count(resources.ranks, 'rank')} with {resources.gpus_per_rank} each "
+            f"would need {format_count(resources.ranks * resources.gpus_per_rank, 'GPU')}, but {capacity.gpus} can be "
+            f"used on this machine; give --resources.gpus_per_rank {fewer}, or fewer ranks"
         )
 
 
@@ -115,13 +115,13 @@ def resource_warnings(resources: Resources, capacity: SlotCount) -> list[str]:
         )
     if (wanted := resources.ranks * resources.cpus_per_rank) > capacity.cpus:
         found.append(
-            f"resources: a run asks for {wanted} CPU core(s), and this machine has {capacity.cpus}: runs train one "
-            f"after the other, and their ranks share the cores"
+            f"resources: a run asks for {format_count(wanted, 'CPU core')}, and this machine has {capacity.cpus}: runs "
+            f"train one after the other, and their ranks share the cores"
         )
     if capacity.gpus and not resources.gpus_per_rank:
         found.append(
-            f"resources.gpus_per_rank: 0, so these runs do not see the {capacity.gpus} GPU(s) of this machine; "
-            f"--resources.gpus_per_rank 1 gives one to each rank"
+            f"resources.gpus_per_rank: 0, so these runs do not see the {format_count(capacity.gpus, 'GPU')} of this "
+            f"machine; --resources.gpus_per_rank 1 gives one to each rank"
         )
     return found
 
@@ -141,8 +141,8 @@ def preview_jobs(resources: Resources, count: int) -> str:
     capacity = machine_capacity()
     check_resources(resources, capacity)
     need = LocalSubmission("", 0.0, [], resources).slots_per_job
-    cards = f" and {need.gpus} GPU(s)" if need.gpus else ""
-    takes = f"each job takes {need.cpus} CPU core(s){cards} of this machine"
+    cards = f" and {format_count(need.gpus, 'GPU')}" if need.gpus else ""
+    takes = f"each job takes {format_count(need.cpus, 'CPU core')}{cards} of this machine"
     concurrency = (
         f"at most {min(jobs_that_fit(resources), count, resources.parallel)} run at the same time, without a time limit"
     )

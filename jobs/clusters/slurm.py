@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.locks.atomic_write import replacing_atomically
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters import slurm_cli
 from structlearn.jobs.clusters.slurm_cli import require_command, run_slurm_command
@@ -140,7 +141,9 @@ def preview_scripts(resources: Resources, logs: Path, name: str, count: int) -> 
     sizes = [min(limit, count - start) for start in range(0, count, limit)]
     texts = {size: _batch_script(resources, logs, name, size) for size in dict.fromkeys(sizes)}
     return "\n".join(
-        f"{sizes.count(size)} array(s) of {size} job(s):\n{text}" if len(sizes) > 1 else text
+        f"{format_count(sizes.count(size), 'array')} of {format_count(size, 'job')}:\n{text}"
+        if len(sizes) > 1
+        else text
         for size, text in texts.items()
     )
 

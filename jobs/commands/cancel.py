@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from structlearn.hpc.run_folder import process_state, read_status
-from structlearn.hpc.runtime.console import print_line, print_notice
+from structlearn.hpc.runtime.console import format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
 from structlearn.jobs.clusters.run_watcher import SLURM_POLL_S
@@ -54,7 +54,10 @@ def cancel_sweep(path: Path, runs: Sequence[str]) -> int:
         count = _cancel_runs(folder, states, named or states)
     else:
         count = _cancel_trials(folder, [states[run] for run in named]) if named else _halt_sweep(folder, states)
-    print_line(f"cancelled {count} run(s)" if count else "nothing to cancel: no run is pending or running", sys.stdout)
+    print_line(
+        f"cancelled {format_count(count, 'run')}" if count else "nothing to cancel: no run is pending or running",
+        sys.stdout,
+    )
     return 0
 
 
@@ -135,14 +138,14 @@ def _wait_for_runs(folder: SweepFolder, jobs: Mapping[str, str]) -> None:
     planned = folder.runs()
     timeout = max(planned[run].resources.signal_s for run in jobs) + MARK_DELAY_S
     print_notice(
-        f"waiting for {len(jobs)} run(s) to stop at a checkpoint, at most {timeout:.0f} s "
+        f"waiting for {format_count(len(jobs), 'run')} to stop at a checkpoint, at most {timeout:.0f} s "
         f"(after Ctrl-C they still stop)"
     )
     began = asked = time.monotonic()
     while jobs := {run: job for run, job in jobs.items() if not _has_stopped(folder.run_dir(run))}:
         if time.monotonic() - began > timeout:
             print_notice(
-                f"{len(jobs)} run(s) did not stop in time ({', '.join(list(jobs)[:3])}), and may lose "
+                f"{format_count(len(jobs), 'run')} did not stop in time ({', '.join(list(jobs)[:3])}), and may lose "
                 f"their progress since the last checkpoint; resources.signal_s gives runs more time"
             )
             return

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import cast
 
 from structlearn.hpc.run_folder import CONFIG_FILE
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import ClusterName, query_run_states
 from structlearn.jobs.commands.submit import SUBMITTABLE_STATES, continue_search, submit_runs
@@ -41,8 +41,8 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
             return 0
         if lacking := [state.id for state in chosen if not (folder.run_dir(state.id) / CONFIG_FILE).exists()]:
             raise ConfigError(
-                f"{path}: the folders of {len(lacking)} run(s) are gone ({', '.join(lacking[:3])}); submit the sweep's "
-                f"file again to recreate them"
+                f"{path}: no folder is left of {format_count(len(lacking), 'run')} ({', '.join(lacking[:3])}); submit "
+                f"the sweep's file again to recreate them"
             )
         last = folder.submissions()[-1:]
         if not last and cluster is None:
@@ -62,7 +62,7 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
             halving.save()
         with _in_submission_directory(last):
             jobs = submit_runs(folder, [(run, known[run].resources) for run in runs], where)
-    submitted = f"submitted {len(runs)} run(s) in {len(jobs)} job(s) to {where}"
+    submitted = f"submitted {format_count(len(runs), 'run')} in {format_count(len(jobs), 'job')} to {where}"
     print_line(
         submitted if runs or chosen else "nothing to retry: the search waits for its unfinished runs", sys.stdout
     )

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
-from structlearn.hpc.runtime.console import print_line, print_notice
+from structlearn.hpc.runtime.console import format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
 from structlearn.jobs.clusters.launchers import launcher_named
@@ -97,9 +97,15 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
 
 
 def prepare_for_cluster(expanded: ExpandedSweep, cluster: ClusterName) -> ExpandedSweep:
-    """Check that SLURM can log into the sweep's folder, and name the clusters that the environment selects."""
+    """Check that SLURM can start and log the runs, and name the clusters that the environment selects."""
     if cluster != "slurm":
         return expanded
+    if any(run.survives_lost_ranks for run in expanded.runs):
+        # Rejected: mpiexec inside the job. SLURM's stop signals kill its daemons, and so the ranks while they save.
+        raise ConfigError(
+            "compute.fault_tolerance: got shrink, but srun ends all ranks when one is lost; set it to none: a sweep "
+            "on SLURM resumes from the last checkpoint by itself"
+        )
     check_log_folder(expanded.folder)
     return replace(expanded, runs=tuple(run.with_resources(pin_clusters(run.resources)) for run in expanded.runs))
 
@@ -117,7 +123,7 @@ def _save_halving_state(folder: SweepFolder, halving: HalvingState | None, *, pr
     else:
         folder.halving_file.unlink(missing_ok=True)
     if promote and halving and (aside := sum(trial.aside for trial in halving.trials.values())):
-        print_notice(f"{aside:,} earlier run(s) are not in this file: they no longer compete")
+        print_notice(f"not in this file, and so no longer competing: {format_count(aside, 'earlier run')}")
     if promote or not halving:
         folder.halted_file.unlink(missing_ok=True)
 
@@ -168,10 +174,11 @@ def submit_runs(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], clus
                     del left[run]
         except QueueFullError as error:
             raise RunError(
-                f"{error}: {len(submitted)} job(s) were accepted; {_queue_full_advice(folder, left)}"
+                f"{error}: accepted {format_count(len(submitted), 'job')}; {_queue_full_advice(folder, left)}"
             ) from None
         except RunError as error:
-            before = f"; {len(submitted)} job(s) were already accepted: submit again for the rest" if submitted else ""
+            accepted = format_count(len(submitted), "job")
+            before = f"; {accepted} already accepted: submit again for the rest" if submitted else ""
             raise RunError(f"{error}{before}") from None
     return submitted
 
@@ -181,7 +188,7 @@ def _queue_full_advice(folder: SweepFolder, left: Collection[str]) -> str:
     name, states, planned = shlex.quote(str(folder.path)), query_run_states(folder), folder.runs()
     failed = any(state.kind == "failed" for state in states if state.id in left)
     again = f"structlearn retry {name} --cluster slurm{' --failed' if failed else ''}"
-    later = f"{len(left)} run(s) are left. When jobs have ended, {again} submits more"
+    later = f"{format_count(len(left), 'run')} left. When jobs have ended, {again} submits more"
     jobs = {state.id: state.job for state in states if state.kind in {"pending", "running"}}
     sizes = [len(group) for _, group in group_by_resources([(run, planned[run].resources) for run in {*jobs, *left}])]
     room = len(set(jobs.values()))
@@ -270,16 +277,16 @@ def _print_summary(about: dict[str, Any], *, as_json: bool) -> None:
         return
     before = about["before"]
     kept = ", ".join(f"{count} {kind}" for kind, count in before.items() if kind not in SUBMITTABLE_STATES)
-    _print_line(f"{about['folder']}: {about['runs']} run(s)" + (f" ({kept})" if kept else ""))
+    _print_line(f"{about['folder']}: {format_count(about['runs'], 'run')}" + (f" ({kept})" if kept else ""))
     if about["repeated"]:
-        _print_line(f"{about['repeated']} combination(s) of the sweep duplicate other runs")
+        _print_line(f"left out as duplicates of other runs: {format_count(about['repeated'], 'combination')}")
     if "rungs" in about:
         rungs = ", ".join(map(str, about["rungs"])) + ("" if about["epochs"] else ", ...")
-        _print_line(f"halving: runs pause after {rungs} epoch(s), and the best are promoted")
+        _print_line(f"halving: runs pause after these epochs, and the best are promoted: {rungs}")
     if (search := about.get("search")) and search["remaining"]:
         _print_line(
-            f"tpe by {search['objective']}: {search['remaining']:,} more setting(s) are drawn as runs end, by "
-            f"{search['workers']:,} job(s)"
+            f"tpe by {search['objective']}: {format_count(search['remaining'], 'more setting')} will be drawn as runs "
+            f"end, by {format_count(search['workers'], 'job')}"
         )
     if not about["submitted"]:
         _print_line(
@@ -287,17 +294,17 @@ def _print_summary(about: dict[str, Any], *, as_json: bool) -> None:
             + ("; structlearn retry --failed restarts the failed runs" if "failed" in before else "")
         )
         return
-    needs = f"{about['ranks']} rank(s)"
+    needs = format_count(about["ranks"], "rank")
     needs += f", at most {about['core_hours']:g} core hours" if about["core_hours"] else ""
     needs += f" and {about['gpu_hours']:g} GPU hours" if about["gpu_hours"] else ""
     if "jobs" in about:
         first, last = about["jobs"][0], about["jobs"][-1]
         names = first if first == last else f"{first} to {last}"
-        count = len(about["jobs"])
-        _print_line(f"submitted {about['submitted']} run(s), {needs}: {count} job(s) of {about['cluster']}, {names}")
+        runs, jobs = format_count(about["submitted"], "run"), format_count(len(about["jobs"]), "job")
+        _print_line(f"submitted {runs}, {needs}: {jobs} of {about['cluster']}, {names}")
         _print_line(f"structlearn status {about['folder']}   shows their progress")
     else:
-        _print_line(f"to be submitted: {about['submitted']} run(s), {needs}")
+        _print_line(f"to be submitted: {format_count(about['submitted'], 'run')}, {needs}")
 
 
 def _preview_lines(
@@ -310,7 +317,8 @@ def _preview_lines(
             yield f"      {detail}"
     for resources, group in group_by_resources([(run.id, run.resources) for run in missing]):
         count = -(-len(group) // resources.pack)
-        yield f"\n--- {count} job(s) of {min(resources.pack, len(group))} run(s), {resources.ranks} rank(s) each"
+        packed = format_count(min(resources.pack, len(group)), "run")
+        yield f"\n--- {format_count(count, 'job')} of {packed}, {format_count(resources.ranks, 'rank')} each"
         yield BACKENDS[cluster].preview(resources, folder.logs.absolute(), folder.path.name, count)
 
 
@@ -330,9 +338,7 @@ def _draw_first_settings(search: SearchState) -> ExpandedSweep:
     """Return the runs that a search has after this submission. Nothing is written. Raises ConfigError."""
     expanded, dropped = plan_search(search)
     if dropped:
-        print_notice(
-            f"{dropped:,} earlier setting(s) do not fit this file: the search neither counts nor learns from them"
-        )
+        print_notice(f"the search ignores what does not fit this file: {format_count(dropped, 'earlier setting')}")
     return expanded
 
 

@@ -25,6 +25,7 @@ from structlearn.jobs.sweep.key_spelling import (
     check_distinct_keys,
     normalize_exclude_rule,
     normalize_section_names,
+    restore_aliases,
 )
 from structlearn.jobs.sweep.random_search import flatten_space, iter_leaves, sample_settings
 from structlearn.jobs.sweep.resources import Resources, apply_site_preset
@@ -364,6 +365,7 @@ def _expand_runs(source: SweepSource, combinations: Sequence[dict[str, Any]], de
         check_trial_count(len(combinations))
     varied = [*file.sweep.grid, *file.sweep.zip, *file.sweep.random]
     labels = make_labels(combinations, complete=file.sweep.sampler == "random")
+    labels = restore_aliases(labels, sections.get("sweep"))
     for combination, label in zip(combinations, labels, strict=True):
         chosen = combination | {key: None for key in varied if key not in combination}
         own = {key: value for key, value in chosen.items() if not key.startswith("resources.")}

@@ -14,6 +14,7 @@ from pydantic import Field
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import CustomMetric, Mode, recorded_name
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.options import Count, Text, section
 from structlearn.methods.sparsity import ticket
@@ -114,8 +115,8 @@ class Halving:
     def no_pause_message(self, epochs: int) -> str:
         """Return the error message for runs of at most `epochs` epochs, which end before the first rung."""
         return (
-            f"sweep.halving.from_epochs: got {self.from_epochs}, but no run has more than {epochs} epoch(s), so none "
-            f"would pause; make it smaller than epochs"
+            f"sweep.halving.from_epochs: got {self.from_epochs}, but no run has more than "
+            f"{format_count(epochs, 'epoch')}, so none would pause; make it smaller than epochs"
         )
 
     def _interval_problems(self, configs: Sequence[Config]) -> Iterator[str]:

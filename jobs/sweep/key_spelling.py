@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from typing import Any, Final
 
+from structlearn.arguments.spellings import ALIASES, ValueAlias
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.user_input import (
@@ -68,6 +69,15 @@ def _resolve_nested_aliases(key: str, value: Any) -> Any:
         }
     alias = find_value_alias(key.lower(), value)
     return value if alias is None or alias.implies else alias.released
+
+
+def restore_aliases(labels: Sequence[str], typed_sweep: Any) -> list[str]:
+    """Return labels with the values that the `sweep` section has, such as local_sgd, and not the released ones."""
+    typed = {fold_spelling(word) for word in re.findall(r"[\w-]+", repr(typed_sweep))}
+    for alias in ALIASES:
+        if isinstance(alias, ValueAlias) and fold_spelling(alias.alias) in typed and alias.released not in typed:
+            labels = [re.sub(rf"={alias.released}(?![\w-])", f"={alias.alias}", label) for label in labels]
+    return list(labels)
 
 
 def check_distinct_keys(varied: Mapping[str, Any], values: Mapping[str, Any]) -> None:

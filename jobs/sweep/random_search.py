@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from structlearn.hpc.config.dotted_keys import iter_dotted_items
 from structlearn.hpc.config.user_input import fold_spelling, match_spelling, normalize_input
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
 DIGITS: Final = 4
@@ -99,8 +100,8 @@ def sample_settings(space: Mapping[str, Any], runs: int, seed: int) -> list[dict
         if len(found) == runs:
             return list(found.values())
     raise ConfigError(
-        f"sweep.runs: got {runs:,}, but sweep.random gives only {len(found):,} different setting(s); ask for fewer, "
-        f"widen the space, or repeat each with sweep.seeds"
+        f"sweep.runs: got {runs:,}, but sweep.random gives only {format_count(len(found), 'different setting')}; ask "
+        f"for fewer, widen the space, or repeat each with sweep.seeds"
     )
 
 

@@ -16,6 +16,7 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import validate_section
 from structlearn.hpc.config.sections.durations import IN_MINUTES, IN_SECONDS
 from structlearn.hpc.config.user_input import normalize_input
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.options import Count, Natural, PathText, Positive, Text, section
 
@@ -125,7 +126,8 @@ class Resources:
         found = []
         if self.ranks % self.nodes:
             found.append(
-                f"resources.nodes: got {self.nodes}, but {self.ranks} rank(s) cannot be spread evenly over them"
+                f"resources.nodes: got {self.nodes}, but {format_count(self.ranks, 'rank')} cannot be spread evenly "
+                f"over them"
             )
         if self.signal_s > _LONGEST_SIGNAL_S:
             found.append(

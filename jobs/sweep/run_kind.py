@@ -36,6 +36,10 @@ class Run(Protocol):
         """The `launcher` of a script; empty for our own ranks."""
 
     @property
+    def survives_lost_ranks(self) -> bool:
+        """Whether the other ranks are to continue when one dies."""
+
+    @property
     def logger_names(self) -> list[str]:
         """The names of its `loggers`."""
 

@@ -23,6 +23,7 @@ from structlearn.hpc.config.source_checksums import source_checksum
 from structlearn.hpc.config.user_input import match_spelling, normalize_input
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, LOGS_DIR, read_status
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.scripts.command_template import Argument, CommandTemplate
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
@@ -177,6 +178,11 @@ class ScriptRun:
         return self.launch.launcher
 
     @property
+    def survives_lost_ranks(self) -> bool:
+        """False: a script ends with any of its ranks."""
+        return False
+
+    @property
     def logger_names(self) -> list[str]:
         """The names of its loggers."""
         return [logger["name"] for logger in self.launch.loggers]
@@ -317,8 +323,9 @@ class ScriptKind:
         if stale:
             run, begun = stale[0]
             found.append(
-                f"{len(stale)} run(s) may have trained with other values than they record: {run.id} began as "
-                f"{begun.command_line()}, and would now be {run.describe()}. To train them again, use a new run_dir"
+                f"{format_count(len(stale), 'run')} may have trained with other values than they record: {run.id} "
+                f"began as {begun.command_line()}, and would now be {run.describe()}. To train them again, use a new "
+                f"run_dir"
             )
         return found
 

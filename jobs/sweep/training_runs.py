@@ -48,6 +48,11 @@ class SweepRun:
         return self.config.epochs
 
     @property
+    def survives_lost_ranks(self) -> bool:
+        """Whether it has several ranks and `fault_tolerance: shrink`."""
+        return self.resources.ranks > 1 and self.config.compute.fault_tolerance == "shrink"
+
+    @property
     def logger_names(self) -> list[str]:
         """The names of its loggers."""
         return [logger.name for logger in self.config.loggers]

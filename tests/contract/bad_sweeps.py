@@ -99,7 +99,7 @@ SWEEPS: Final = [
     sweep(
         "ranks that do not fill the nodes",
         "resources: {ranks: 3, nodes: 2}",
-        "resources.nodes: got 2, but 3 rank(s) cannot be spread evenly",
+        "resources.nodes: got 2, but 3 ranks cannot be spread evenly",
     ),
     sweep("memory with a unit", "resources: {mem_gb: 8G}", "resources.mem_gb: got '8G'", "number"),
     sweep(

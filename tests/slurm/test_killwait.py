@@ -31,7 +31,7 @@ def test_ranks_write_their_checkpoint_before_their_job_ends(cluster, environment
 
         training, _ = json.loads(structlearn("submit", "sweep.yaml", "--cluster", "slurm", "--json"))["jobs"]
         slurm.wait((tmp_path / "stepping").exists, "the run does not train", 240)
-        assert structlearn("cancel", "sweep") == b"cancelled 2 run(s)\n"
+        assert structlearn("cancel", "sweep") == b"cancelled 2 runs\n"
         ended = slurm.wait_for(training.partition("_")[0], "COMPLETED", "CANCELLED")
     assert {each["Restarts"] for each in ended} == {"0"}
     folder = SweepFolder(tmp_path / "sweep")

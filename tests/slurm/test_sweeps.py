@@ -71,7 +71,7 @@ def all_done(found: list[dict]) -> bool:
 
 def test_a_sweep_is_made_once(structlearn, sweep, differences):
     folder = sweep()
-    assert "2 run(s)" in structlearn("submit", "sweep.yaml", "--cluster", "slurm", "--dry-run")
+    assert "2 runs" in structlearn("submit", "sweep.yaml", "--cluster", "slurm", "--dry-run")
     assert not folder.exists()
     said = json.loads(structlearn("submit", "sweep.yaml", "--cluster", "slurm", "--json"))
     assert (said["submitted"], len(said["jobs"])) == (2, 2)
@@ -90,8 +90,8 @@ def test_cancelled_runs_go_on_when_they_are_retried(structlearn, sweep):
     folder = sweep(epochs=200, sweep={"seeds": 1})
     structlearn("submit", "sweep.yaml", "--cluster", "slurm")
     wait(structlearn, folder, lambda found: found[0]["epoch"] >= 2)
-    assert "cancelled 1 run(s)" in structlearn("cancel", str(folder))
+    assert "cancelled 1 run" in structlearn("cancel", str(folder))
     wait(structlearn, folder, lambda found: found[0]["kind"] in {"stopped", "lost"})
-    assert "submitted 1 run(s) in 1 job(s) to slurm" in structlearn("retry", str(folder))
+    assert "submitted 1 run in 1 job to slurm" in structlearn("retry", str(folder))
     wait(structlearn, folder, lambda found: found[0]["kind"] == "running" and found[0]["starts"] >= 2)
     structlearn("cancel", str(folder))

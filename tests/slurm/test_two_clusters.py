@@ -113,7 +113,7 @@ def test_a_job_and_the_job_that_it_makes_go_where_sbatch_chooses(
 def test_the_room_of_all_clusters_is_used_and_the_advice_fits(home, other, send, folder) -> None:
     both = (*HELD, "--resources.sbatch.clusters", "all")
     with limits.few_jobs(other, "MaxSubmitJobsPerUser", 2):
-        with pytest.raises(RunError, match=r"QOSMaxSubmitJobPerUserLimit.*4 job.*5 run\(s\) are left.*pack 3$"):
+        with pytest.raises(RunError, match=r"QOSMaxSubmitJobPerUserLimit.*4 job.*5 runs left.*pack 3$"):
             send(9, *both)
         assert (len(queue(home)), len(queue(other))) == (2, 2)
         cancel_sweep(folder.path, [])

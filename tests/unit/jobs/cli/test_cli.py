@@ -100,7 +100,7 @@ def test_options_may_stand_anywhere(structlearn: Called, tmp_path: Path) -> None
 def test_overrides_may_precede_the_file_of_every_command(structlearn: Called, tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text("run_dir: s")
     code, out, _ = structlearn("submit", "--sweep.seeds", "3", "--cluster", "local", "--dry-run", "s.yaml")
-    assert (code, "3 run(s)" in out) == (0, True)
+    assert (code, "3 runs" in out) == (0, True)
     assert "missing.yaml" in structlearn("signal", "--seed", "1", "missing.yaml")[2]
     assert "nowhere" in structlearn("evaluate", "--data.batch_size", "8", "nowhere")[2]
     assert "did you mean --dry-run?" in structlearn("submit", "--dry-rn", "s.yaml", "--cluster", "local")[2]

@@ -404,10 +404,10 @@ def test_a_runner_waits_for_a_lock_that_another_holds(machine, monkeypatch) -> N
             {"cpus_per_rank": 5},
             "cpus_per_rank: got 5, but this machine has 4 CPU core.*give --resources.cpus_per_rank 4",
         ),
-        ({"ranks": 3, "gpus_per_rank": 1}, r"3 rank\(s\) with 1 each need 3 GPU\(s\), but 2 can be used.*_rank 0, or"),
+        ({"ranks": 3, "gpus_per_rank": 1}, r"3 ranks with 1 each would need 3 GPUs, but 2 can be used.*_rank 0, or"),
         (
             {"gpus_per_rank": 3},
-            r"1 rank\(s\) with 3 each need 3 GPU\(s\), but 2 can .*give --resources.gpus_per_rank 2, or",
+            r"1 rank with 3 each would need 3 GPUs, but 2 can .*give --resources.gpus_per_rank 2, or",
         ),
     ],
 )
@@ -441,17 +441,17 @@ def test_nothing_that_was_asked_for_is_passed_over_silently(machine, capsys) -> 
     asked = Resources(ranks=6, nodes=2, partition="main", setup=("module load x",))
     slurm, cores, gpus = resource_warnings(asked, SlotCount(4, 2))
     assert slurm.startswith("resources: nodes, partition, setup: SLURM only, ignored here: all ranks are on this")
-    assert "asks for 6 CPU core(s), and this machine has 4: runs train one after the other" in cores
-    assert "do not see the 2 GPU(s) of this machine; --resources.gpus_per_rank 1 gives one to each rank" in gpus
+    assert "asks for 6 CPU cores, and this machine has 4: runs train one after the other" in cores
+    assert "do not see the 2 GPUs of this machine; --resources.gpus_per_rank 1 gives one to each rank" in gpus
     here = machine(cores=4, gpus=2)
     here.submit(0, nodes=2, ranks=2, gpus_per_rank=1)
     assert "resources: nodes: SLURM only" in capsys.readouterr().err
     shown = preview_jobs(Resources(ranks=2, nodes=2), 9)
     assert "resources: nodes: SLURM only" in shown
-    assert "each job takes 2 CPU core(s) of this machine; at most 2 run at the same time, without a time limit" in shown
+    assert "each job takes 2 CPU cores of this machine; at most 2 run at the same time, without a time limit" in shown
     command = TrainingLauncher().describe(Resources(ranks=2), slurm=False)
     assert command.endswith(" train RUN/config.yaml --run_dir RUN --progress plain --ranks 2\n")
-    assert "takes 2 CPU core(s) and 2 GPU(s) of this machine; at most 1 run at" in preview_jobs(
+    assert "takes 2 CPU cores and 2 GPUs of this machine; at most 1 run at" in preview_jobs(
         Resources(ranks=2, gpus_per_rank=1), 9
     )
 
@@ -480,7 +480,7 @@ def test_a_sweep_on_this_machine(sweep, tmp_path, capsys) -> None:
     assert "each job takes" in capsys.readouterr().out
     assert not folder.path.exists()
     submit_command(sweep, ["--resources.parallel", "1"], "local", dry_run=False, as_json=False)
-    assert "submitted 2 run(s), 4 rank(s)" in capsys.readouterr().out
+    assert "submitted 2 runs, 4 ranks" in capsys.readouterr().out
     assert "done" not in kinds(folder)
     until(lambda: all(read_attempts(folder.run_dir(run)) for run in folder.runs()))
     assert kinds(folder) == ["done", "done"]

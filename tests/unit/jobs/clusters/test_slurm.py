@@ -48,7 +48,7 @@ def test_as_many_arrays_as_the_limit_asks_for(fake, pair, tmp_path, limit, sizes
     shown = preview_scripts(Resources(parallel=2), pair.logs, "n", 7)
     assert shown.count("#!/bin/bash") == len(set(sizes))
     assert ("--array=0-2%2" in shown) == (limit == 3)
-    assert ("2 array(s) of 3 job(s)" in shown) == (limit == 3)
+    assert ("2 arrays of 3 jobs" in shown) == (limit == 3)
 
 
 def test_what_sbatch_would_get_is_shown_where_there_is_no_slurm(tmp_path, monkeypatch) -> None:

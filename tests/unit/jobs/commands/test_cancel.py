@@ -67,7 +67,7 @@ def test_a_pending_job_ends_at_once_and_one_that_trains_after_its_ranks(scene) -
 def test_ranks_that_do_not_stop_are_ended_and_named(scene, capfd) -> None:
     assert cancel_sweep(scene.folder.path, ["a"]) == 0
     assert scene.ended == [(161, ["7_0"])]
-    assert "1 run(s) did not stop in time (a)" in capfd.readouterr().err
+    assert "1 run did not stop in time (a)" in capfd.readouterr().err
 
 
 def test_a_job_that_is_gone_is_not_waited_for(scene) -> None:

@@ -120,7 +120,7 @@ def test_the_lines_that_are_commented_out_work_too(kind, capsys):
     init(DATA[kind][0]())
     OUT.write_text(re.sub(r"(?m)^# (?=regularizers:|pruning:|sweep:|resources:)", "", OUT.read_text()))
     assert submit_sweep(OUT, ["--resources.gpus_per_rank", "0"], "local", dry_run=True, as_json=False) == 0
-    assert "9 run(s)" in capsys.readouterr().out
+    assert "9 runs" in capsys.readouterr().out
 
 
 def test_of_a_large_table_only_the_start_is_read(monkeypatch, capsys):

@@ -53,6 +53,14 @@ def seen(folder: Path, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
     return found
 
 
+def test_shrink_is_refused_before_a_slurm_job_waits_in_the_queue(sweep) -> None:
+    changes = ["--exchange.name", "gossip", "--exchange.rho", "0.5", "--compute.fault_tolerance", "shrink"]
+    changes += ["--resources.ranks", "2"]
+    with pytest.raises(ConfigError, match="got shrink, but srun ends all ranks"):
+        submit_sweep(sweep, changes, "slurm", dry_run=True, as_json=False)
+    assert submit_sweep(sweep, changes, "debug", dry_run=True, as_json=False) == 0
+
+
 def test_what_fails_in_this_process_is_the_commands_failure(sweep, tmp_path, capfd) -> None:
     changes = ["--compute.device", "cuda"]
     if torch_finds_cuda():
@@ -69,11 +77,11 @@ def test_what_fails_in_this_process_is_the_commands_failure(sweep, tmp_path, cap
 def test_a_sweep_in_this_process(sweep, tmp_path, capsys) -> None:
     folder = tmp_path / "s"
     submit_sweep(sweep, [], "debug", dry_run=True, as_json=False)
-    assert "to be submitted: 2 run(s)" in capsys.readouterr().out
+    assert "to be submitted: 2 runs" in capsys.readouterr().out
     assert not folder.exists()
     submit_sweep(sweep, [], "debug", dry_run=False, as_json=False)
     said = capsys.readouterr().out
-    assert "submitted 2 run(s), 2 rank(s): 2 job(s) of debug" in said
+    assert "submitted 2 runs, 2 ranks: 2 jobs of debug" in said
     found = seen(folder, capsys)
     assert found["counts"] == {"done": 2}
     first = found["runs"][0]["id"]
@@ -142,7 +150,7 @@ def test_runs_go_on_where_the_sweep_was_submitted(two, tmp_path, monkeypatch) ->
 
 def test_a_run_whose_folder_is_gone_is_told(two, capsys) -> None:
     shutil.rmtree(two.run_dir("ac"))
-    with pytest.raises(ConfigError, match=r"the folders of 1 run\(s\) are gone \(ac\); submit the sweep's file again"):
+    with pytest.raises(ConfigError, match=r"no folder is left of 1 run \(ac\); submit the sweep's file again"):
         retry_runs(two.path, "debug", failed=False)
     assert read_attempts(two.run_dir("ab")) == []
     assert cancel_sweep(two.path, []) == 0
@@ -167,7 +175,7 @@ def test_what_a_cluster_took_before_it_refused_is_told(two, monkeypatch) -> None
             raise RunError("QOSMaxSubmitJobPerUserLimit")
 
     monkeypatch.setitem(BACKENDS, "slurm", Full())
-    with pytest.raises(RunError, match=r"QOSMax\w+; 1 job\(s\) were already accepted"):
+    with pytest.raises(RunError, match=r"QOSMax\w+; 1 job already accepted"):
         submit_runs(two, [("ab", Resources()), ("ac", Resources())], "slurm")
     assert [each.jobs for each in two.submissions()] == [{"7": ["ab"]}]
 

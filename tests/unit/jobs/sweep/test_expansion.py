@@ -51,6 +51,12 @@ def test_zip_goes_together_and_null_leaves_what_the_file_has(tmp_path) -> None:
     assert [run.label for run in found.runs] == ["ranks=1", "exchange=persyn tau=4 ranks=2"]
 
 
+@pytest.mark.parametrize("name", ["local_sgd", "persyn"])
+def test_a_label_spells_a_value_as_the_file_does(tmp_path, name) -> None:
+    found = sweep(tmp_path, sweep={"grid": {"exchange": [{"name": "sync"}, {"name": name, "tau": 8}]}})
+    assert [run.label for run in found.runs] == ["exchange=sync", f"exchange={name}"]
+
+
 def test_what_is_excluded_is_left_out(tmp_path) -> None:
     grid = {"optimizer.lr": [0.1, 0.2, 0.3], "epochs": [1, 2]}
     rules = [{"optimizer.lr": 0.1, "epochs": 1}, {"optimizer.lr": 0.3}]
@@ -153,7 +159,7 @@ def test_combinations_are_those_of_the_product(grid, rows, seeds, rule) -> None:
         ({"sweep": {"gird": {"epochs": [1]}}}, "sweep.gird: unknown key; did you mean grid?"),
         ({"resources": {"rank": 2}}, "resources.rank: unknown key; did you mean ranks?"),
         ({"resources": {"ranks": 0}}, "resources.ranks: got 0"),
-        ({"resources": {"ranks": 3, "nodes": 2}}, "resources.nodes: got 2, but 3 rank(s) cannot be spread evenly"),
+        ({"resources": {"ranks": 3, "nodes": 2}}, "resources.nodes: got 2, but 3 ranks cannot be spread evenly"),
         ({"resources": {"mem_gb": "8G"}}, "resources.mem_gb: got '8G'"),
         ({"sweep": [1]}, "sweep: got [1], but it is a section"),
         ({"run_dir": None}, "run_dir"),

@@ -186,7 +186,7 @@ def test_runs_that_the_file_no_longer_has_neither_compete_nor_go_on(lab, capsys,
     if cancelled:
         cancel_sweep(lab.folder.path, [])
     lab.send(rates=RATES[3:6])
-    assert "3 earlier run(s)" in capsys.readouterr().err
+    assert "3 earlier runs" in capsys.readouterr().err
     assert lab.finish() == [1, 1, 0 if cancelled else 1, 9, 1, 1]
     retry_runs(lab.folder.path, None, failed=False)
     assert lab.finish() == [1, 1, 1, 9, 1, 1]

@@ -157,7 +157,7 @@ def test_it_starts_with_ten_settings_and_moves_towards_the_best(lab, capsys, ove
     lab.outcome = lambda _: outcome
     lab.send(*overrides, runs=20, concurrent=1)
     assert len(lab.jobs) == 10
-    assert "10 more setting(s)" in capsys.readouterr().out
+    assert "10 more settings" in capsys.readouterr().out
     assert lab.finish() == {"done": 20}
     assert abs(statistics.median(lab.rates[10:]) - best) < 0.25
     about = lab.status(capsys, as_json=True)["search"]
@@ -353,7 +353,7 @@ def test_a_narrower_space_keeps_its_settings_and_a_wider_one_regains_the_others(
     rates = lab.rates
     lab.send(random={"optimizer.lr": {"uniform": [0.5, 1]}}, runs=12)
     kept = [rate for rate in rates if rate >= 0.5]
-    assert f"{12 - len(kept)} earlier setting(s) do not fit" in capsys.readouterr().err
+    assert f"does not fit this file: {12 - len(kept)} earlier settings" in capsys.readouterr().err
     lab.finish()
     assert (lab.rates[: len(kept)], len(lab.rates)) == (kept, 12)
     lab.send(runs=12)
