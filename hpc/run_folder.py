@@ -22,6 +22,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `attempts.jsonl` | in a sweep: [each launch of the run](#attempts) |
 | `logs/output.log` | what the run has printed; each logger also has a file in `logs/` |
 | `logs/rank-0000.json`, `logs/rank-0000.err` | a rank's last heartbeat; its traceback if it crashed |
+| `logs/hosts/` | on several hosts: an empty file for each rank that runs, or was lost with its host |
 | `logs/seal` | of a finished run: a checksum of the sizes and times of its files and data; safe to delete |
 | `.lock`, `.lock.owner/` | the lock of the process that trains here; its heartbeat, for other machines |
 """
@@ -56,6 +57,7 @@ EXCHANGE_FILE: Final = "exchange.json"
 REHEARSAL_LOG: Final = "rehearsal.jsonl"
 MASKS_DIR: Final = "masks"
 LOGS_DIR: Final = "logs"
+HOST_MARKERS_DIR: Final = f"{LOGS_DIR}/hosts"
 METRICS_LOG: Final = f"{LOGS_DIR}/metrics.jsonl"
 STOP_FILE: Final = f"{LOGS_DIR}/stop"
 MESSAGES_DIR: Final = f"{LOGS_DIR}/messages"

@@ -181,10 +181,19 @@ def read_heartbeats(run_dir: Path) -> list[dict[str, Any]]:
     return [beat for path in sorted((run_dir / LOGS_DIR).glob("rank-*.json")) if (beat := _read_heartbeat(path))]
 
 
+def read_hosts(run_dir: Path, active_within_s: float = math.inf) -> set[str]:
+    """Return the hosts of the last attempt, or only those with a recent heartbeat or stack sample."""
+    return {beat["host"] for beat in read_heartbeats(run_dir) if _seconds_silent(beat) <= active_within_s}
+
+
 def have_all_ranks_fallen_silent(run_dir: Path) -> bool:
     """Return whether ranks have written heartbeats, but none has lately written one, or a sample of its stack."""
-    times = [beat["sample"]["time"] if "sample" in beat else beat["heartbeat"] for beat in read_heartbeats(run_dir)]
-    return bool(times) and time.time() - max(times) > 4 * HEARTBEAT_EVERY_S  # the first sample comes within three
+    shortest = min(map(_seconds_silent, read_heartbeats(run_dir)), default=0.0)
+    return shortest > 4 * HEARTBEAT_EVERY_S  # the first sample comes within three
+
+
+def _seconds_silent(beat: dict[str, Any]) -> float:
+    return time.time() - float(beat["sample"]["time"] if "sample" in beat else beat["heartbeat"])
 
 
 def describe_heartbeat(beat: dict[str, Any]) -> str:

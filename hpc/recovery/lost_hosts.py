@@ -23,6 +23,8 @@ from typing import Final
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.host_links import PROBE_EVERY_S, HostLinks
+from structlearn.hpc.files.heartbeat import read_hosts
+from structlearn.hpc.files.host_markers import clear_host_markers, describe_killed_host, marked_hosts, marking_host
 from structlearn.hpc.files.run_lock import exclude_ranks
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.recovery.hung_mpiexec import kill_open_mpi_launcher
@@ -45,13 +47,16 @@ def watching_hosts(
     run_dir: Path, comm: Communicator, deadline_s: float, end_run: Callable[[Exception], object]
 ) -> Iterator[None]:
     """Watch the other hosts, if there are any. Collective. `end_run` reports an error from any thread, and exits."""
+    if comm.rank == 0:  # before the collective, after which the ranks create theirs
+        clear_host_markers(run_dir)
     hosts = comm.all_gather(socket.gethostname(), "list the hosts")
     if len(set(hosts)) == 1 or sys.platform != "linux":
         yield
         return
     with closing(HostWatch(run_dir, comm, hosts, deadline_s, end_run)) as watch:
         try:
-            yield
+            with marking_host(run_dir):  # it ends first, or the others would take the closed links for a lost host
+                yield
         except Exception as error:
             if comm.is_rank_failure(error):  # the library's error names no host, so let the thread report first
                 watch.wait_for_report()
@@ -128,7 +133,7 @@ class HostWatch:
         with suppress(OSError):  # ranks that continue exclude them again, and fail if they cannot
             exclude_ranks(self._run_dir, lost)
         lost_hosts = {self._remaining.pop(rank) for rank in lost}
-        message = "; ".join(self._describe(host) for host in sorted(lost_hosts))
+        message = self._describe(lost_hosts)
         reports = self._comm.rank == min(self._remaining)
         if self._comm.mark_failed(lost):
             if reports:
@@ -142,10 +147,24 @@ class HostWatch:
                 OutputLog(self._run_dir).write(f"structlearn: {message}\n")
             self._end_run(HostLostError(message))
 
-    def _describe(self, host: str) -> str:
-        if host in self._links.silent:
-            return f"host {host} is lost: it has not answered {socket.gethostname()} for {self._silence_s:g} s"
-        return f"host {host} is lost: all its ranks have ended"
+    def _describe(self, hosts: set[str]) -> str:
+        """Say what is known of the hosts that were given up. One that may be healthy is not called lost."""
+        if self._links.ended:
+            time.sleep(_POLL_S)  # a healthy host removes its markers just after its ranks have ended
+        here, marked = socket.gethostname(), marked_hosts(self._run_dir)
+        in_majority = len(set(self._remaining.values())) > len(hosts)
+        writing = read_hosts(self._run_dir, active_within_s=self._silence_s)
+        findings = []
+        for host in sorted(hosts):
+            if host in self._links.silent and host in writing and not in_majority:
+                findings.append(f"hosts {here} and {host} both run, but have had no link for {self._silence_s:g} s")
+            elif host in self._links.silent:
+                findings.append(f"host {host} is lost: it has not answered {here} for {self._silence_s:g} s")
+            elif host in marked:
+                findings.append(describe_killed_host(host))
+            else:
+                findings.append(f"all ranks on host {host} have ended")
+        return "; ".join(findings)
 
     def _block_other_threads(self) -> None:
         if threading.current_thread() is not self._thread:

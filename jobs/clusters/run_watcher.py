@@ -10,6 +10,7 @@ from typing import Final, Protocol
 
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.files.heartbeat import have_all_ranks_fallen_silent
+from structlearn.hpc.files.host_markers import describe_lost_hosts, marked_hosts
 from structlearn.hpc.run_folder import CONFIG_FILE, is_locked, process_state, read_status
 from structlearn.jobs.clusters.backends import query_pending_reasons, query_schedulers
 from structlearn.jobs.sweep.attempts import read_attempts
@@ -106,6 +107,10 @@ class SingleRunWatcher:
         elif state.kind == "running" and not doing and have_all_ranks_fallen_silent(self._run_dir):
             # A free lock alone is no proof: the survivors of rank 0 may be about to take it.
             state = replace(state, kind="lost", starting=False, samples_per_second=None, seconds_left=None)
+        # Survivors may have stopped in order, between mpiexec's SIGTERM and its SIGKILL.
+        broke_off = state.kind == "lost" or (state.kind == "stopped" and marked_hosts(self._run_dir))
+        if broke_off and not state.error and have_all_ranks_fallen_silent(self._run_dir):
+            state = replace(state, error=describe_lost_hosts(self._run_dir))
         return Snapshot([state], ended=state.kind != "running" and not doing)
 
     def pending_reasons(self, snapshot: Snapshot) -> dict[str, str]:

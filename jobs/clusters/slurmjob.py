@@ -1,7 +1,8 @@
 """What runs inside a SLURM job: each run is an srun step, and the job requeues itself with the remaining runs.
 
 A thousand jobs may start together, and squeue's manual warns against polling. So a job whose runs succeed sends SLURM's
-controller no requests except those of srun. After a failure or a stop, it queries only its own state.
+controller no requests except those of srun. After a failure or a stop, it queries only its own state, and that of
+the nodes if a run on several has failed.
 
 The job finds out how much time is left, and whether a user has cancelled it.
 SLURM sends the ``--signal`` signal once, up to 60 s early, and only to the steps running at that moment (sbatch's
@@ -25,6 +26,7 @@ from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.jobs.clusters.launchers import launcher_of
+from structlearn.jobs.clusters.lost_nodes import describe_lost_nodes
 from structlearn.jobs.clusters.slurm import submit_job
 from structlearn.jobs.clusters.slurm_cli import SlurmCommandError, run_slurm_command
 from structlearn.jobs.ranks import probes
@@ -95,7 +97,7 @@ class SlurmJob:
             run_queue=RunQueue(run_dirs, "slurm", name, self.resources, owned),
             owns_run=owned, is_healthy=lambda: wait_for_steps(name),
             seconds=seconds_to_train(self.resources), extension=lambda: extra_seconds(self.resources),
-            reached_time_limit=lambda: has_reached_time_limit(self.resources),
+            reached_time_limit=lambda: has_reached_time_limit(self.resources), lost_nodes=describe_lost_nodes,
         )()  # fmt: skip
         if code == EXIT_STOPPED and self.remaining_runs(name) and not is_job_cancelled():
             self.requeue_or_resubmit(name)

@@ -17,10 +17,12 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE, paused_epoch
+from structlearn.hpc.files.heartbeat import read_hosts
 from structlearn.hpc.run_folder import (
     CAPTURED_VARIABLE,
     LOGS_DIR,
     OUTPUT_LOG,
+    OutputLog,
     complete_checkpoints,
     is_locked,
     is_resumable,
@@ -95,6 +97,7 @@ class JobController:
         run_queue: yields the runs to train, each with the rung at which it pauses; None trains `run_dirs` to the end.
         reached_time_limit: returns whether a stop was due to the job's time limit. None: the job has no limit and is
             never requeued, so it restarts a script that asks to be requeued itself.
+        lost_nodes: returns a message that names the lost nodes of a run that broke off; empty if there are none.
     """
 
     def __init__(
@@ -111,8 +114,9 @@ class JobController:
         outage: Callable[[str], bool] = lambda _: False,
         run_queue: RunQueue | None = None,
         reached_time_limit: Callable[[], bool] | None = None,
+        lost_nodes: Callable[[Path], str] = lambda _: "",
     ) -> None:
-        self._reached_time_limit = reached_time_limit
+        self._reached_time_limit, self._lost_nodes = reached_time_limit, lost_nodes
         self._run_queue = run_queue or (lambda _: iter([(run_dir, 0) for run_dir in run_dirs]))
         self._command, self._job, self._env = command, job, env
         self._owns_run, self._is_healthy, self._code_version = owns_run, is_healthy, code_version()
@@ -173,6 +177,8 @@ class JobController:
     def _start_attempt(self, run_dir: Path, rung: int, stop: StopRequest) -> Attempt | None:
         """Launch a run once, and return the outcome; None if the scheduler was down and started no ranks."""
         began, output = time.time(), run_dir / LOGS_DIR / OUTPUT_LOG
+        if _broke_off(run_dir) and (lost := self._lost_nodes(run_dir)):  # that job may have ended with its node
+            OutputLog(run_dir).write(f"structlearn: restarting, because {lost}\n")
         before = output.stat().st_size if output.exists() else 0
         env = {
             **(os.environ if self._env is None else self._env),
@@ -185,6 +191,8 @@ class JobController:
         silent = read_status(run_dir).get("heartbeat", 0) < began
         if silent and not stop_requested and code not in _STOP_SIGNAL_CODES and self._outage(last_output):
             return None
+        if not silent and _broke_off(run_dir) and (lost := self._lost_nodes(run_dir)) and not is_locked(run_dir):
+            write_final_status(run_dir, "stopped" if is_resumable(run_dir) else "failed", lost, code or FAILED)
         how, reason = classify_attempt(run_dir, began, code, stop_requested=stop_requested, last_output=last_output)
         return Attempt(
             self._job,
@@ -290,7 +298,9 @@ def classify_attempt(
         if not taken:
             write_final_status(run_dir, "stopped", "stopped while the ranks were starting", EXIT_STOPPED)
         return "stopped", ""
-    reason = f"the ranks ended with code {code}: {last_output or 'they were killed, or ran out of memory'}"
+    hosts = sorted(read_hosts(run_dir)) if fresh else []
+    where = f" on {', '.join(hosts)}" if len(hosts) > 1 else ""
+    reason = f"the ranks{where} ended with code {code}: {last_output or 'they were killed, or ran out of memory'}"
     if is_script_run(run_dir):
         reason = f"the script's supervisor ended with code {code}: {'it was killed' if code > 128 else last_output}"
     elif code == 128 + signal.SIGKILL or re.search(r"oom.kill|out.of.memory", last_output, re.IGNORECASE):
@@ -298,6 +308,12 @@ def classify_attempt(
     if not taken:
         write_final_status(run_dir, "stopped" if is_resumable(run_dir) else "failed", reason, code or FAILED)
     return "failed", reason
+
+
+def _broke_off(run_dir: Path) -> bool:
+    """Return whether a run's last attempt ended with an error, or without a final status."""
+    status = read_status(run_dir)
+    return status.get("state") == "running" or "exit_code" in status
 
 
 def has_local_rank(run_dir: Path) -> bool:

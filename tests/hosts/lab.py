@@ -141,14 +141,14 @@ class Lab:
         self._ip("login", f"link set {host} up")
         (self.folder / f"{host}.down").unlink()
 
+    def freeze(self, host):
+        """Suspend all processes of a host."""
+        self._signal(host, signal.SIGSTOP)
+
     def kill(self, host):
-        """Kill all processes of a host. They are stopped first, so that none reports the end of another."""
-        keeper = self._keepers[host].pid
-        for number in (signal.SIGSTOP, signal.SIGKILL):
-            for process in Path("/proc").glob("[0-9]*"):
-                with suppress(OSError):
-                    if int(process.name) != keeper and (process / "ns/net").samefile(f"/proc/{keeper}/ns/net"):
-                        os.kill(int(process.name), number)
+        """Kill all processes of a host. They are suspended first, so that none reports the end of another."""
+        self.freeze(host)
+        self._signal(host, signal.SIGKILL)
 
     def start_slurm(self):
         """Start a SLURM whose controller is on ``login``, and whose nodes are the other hosts."""
@@ -160,7 +160,8 @@ class Lab:
         template = (Path(__file__).parents[1] / "slurm" / "slurm.conf").read_text().replace("(127.0.0.1)", "")
         lines = template.format_map(defaultdict(str, values)).splitlines()
         lines = [line for line in lines if not line.startswith(("NodeName", "SlurmdSpoolDir"))]
-        lines += [f"NodeName={','.join(HOSTS)} CPUs=2 RealMemory=4000", "SlurmdSpoolDir=/run/spool", ""]
+        lines += [f"NodeName={','.join(HOSTS)} CPUs=2 RealMemory=4000", "SlurmdSpoolDir=/run/spool"]
+        lines += ["TmpFS=/dev/shm", ""]  # the PMIx plugin creates a folder of the same name on every node
         (self.folder / "slurm.conf").write_text("\n".join(lines))
         self.environment["SLURM_CONF"] = str(self.folder / "slurm.conf")
         (self.folder / "key").touch(mode=0o600)
@@ -171,6 +172,13 @@ class Lab:
             self.start(host, ["slurmctld" if host == "login" else "slurmd", "-D"], f"slurm-{host}.log")
         ask = ["sh", "-c", "sinfo --noheader --partition main --format %T || true"]
         self.wait(lambda: self.run("login", ask).split() == ["idle"], "SLURM's nodes")
+
+    def _signal(self, host, number):
+        keeper = self._keepers[host].pid
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if int(process.name) != keeper and (process / "ns/net").samefile(f"/proc/{keeper}/ns/net"):
+                    os.kill(int(process.name), number)
 
     def _on(self, host, command):
         enter = ["nsenter", "--target", str(self._keepers[host].pid), *_UNSHARE[1:]]

@@ -2,12 +2,13 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import dropwhile, pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,7 +36,8 @@ class Scenario:
     """One fault in one run.
 
     Attributes:
-        launcher: MPICH, Open MPI or torchrun, on three hosts; or a SLURM sweep, on two of them.
+        launcher: MPICH, Open MPI or torchrun, on three hosts; or a SLURM sweep, on two of them. With ", elastic"
+            torchrun restarts the ranks. With ", Open MPI" the sweep has that library instead of MPICH.
         exchange: of EXCHANGES.
         fault: outage: the link is down for ten seconds. cut off: it stays down. power loss: the host's processes end
             too. killed: only they end, including the launcher's daemon.
@@ -50,6 +52,14 @@ class Scenario:
     host: str = "h2"
     ranks_per_host: int = 1
     deadline_s: float = 600
+
+    @property
+    def in_sweep(self):
+        return self.launcher.startswith("SLURM sweep")
+
+    @property
+    def elastic(self):
+        return self.launcher == "torchrun, elastic"
 
 
 @dataclass
@@ -77,6 +87,11 @@ class Outcome:
     last_hosts: list = field(default_factory=list)
     status: dict = field(default_factory=dict)
     output: str = ""
+
+    @property
+    def lost_hosts(self):
+        """The hosts that one of our messages calls lost."""
+        return sorted(set(re.findall(r"host (\w+) is lost", f"{self.error}\n{self.output}")))
 
 
 class Step(NamedTuple):
@@ -139,7 +154,7 @@ class Trial:
         if self.scenario.fault == "outage":
             times = [step.time for step in self.steps() if step.time > began - 1]
             outcome.recovered_s = max(later - earlier for earlier, later in pairwise(times))
-        if self.scenario.launcher == "SLURM sweep":
+        if self.scenario.in_sweep:
             lab.wait(lambda: not lab.run("login", ["squeue", "--noheader"]), "the end of the job")
         outcome.last_hosts = sorted({step.host for step in self.steps()[-STEPS:]})
         outcome.status = read_status(self.run_dir)
@@ -161,26 +176,33 @@ class Trial:
             "callbacks": ["paced:Pace"],
             "compute": {"deadline_s": scenario.deadline_s, "fault_tolerance": tolerance},
         }
-        if scenario.launcher != "SLURM sweep":
+        if not scenario.in_sweep:
             (lab.folder / "run.yaml").write_text(json.dumps(config))
             self.launch(HOSTS)
             return
         resources = {"ranks": 2, "nodes": 2, "timeout_min": 30}
         (lab.folder / "run.yaml").write_text(json.dumps(config | {"resources": resources, "run_dir": "sweep"}))
         lab.start_slurm()
-        lab.run("login", [sys.executable, "-m", "structlearn.jobs", "submit", "run.yaml", "--cluster", "slurm"])
+        python = OPEN_MPI / "bin" / "python" if "Open MPI" in scenario.launcher else sys.executable
+        lab.run("login", [python, "-m", "structlearn.jobs", "submit", "run.yaml", "--cluster", "slurm"])
         (self.run_dir,) = (path.parent for path in lab.folder.glob("sweep/*/config.yaml"))
 
     def launch(self, hosts):
         lab, local = self.lab, self.scenario.ranks_per_host
         train = ["-m", "structlearn.jobs", "train", "run.yaml", "--run_dir", "run", "--progress", "plain"]
-        if self.scenario.launcher == "torchrun":
+        if self.scenario.launcher.startswith("torchrun"):
             # These variables would make the workers load torch anew.
             unset = [f"--unset=TORCHELASTIC_{name}" for name in ("ERROR_FILE", "MAX_RESTARTS", "RESTART_COUNT")]
             unset += ["--unset=TORCHELASTIC_SIGNALS_TO_HANDLE", "--unset=TORCH_NCCL_ASYNC_ERROR_HANDLING"]
-            torchrun = [sys.executable, "-m", "torch.distributed.run", "--nnodes", len(hosts), "--no-python"]
+            torchrun = [sys.executable, "-m", "torch.distributed.run", "--no-python"]
+            if self.scenario.elastic:  # with a shared store, torchrun fails when a host joins late
+                torchrun = ["env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1", *torchrun]
             for number, host in enumerate(hosts):
-                node = ["--master-addr", hosts[0], "--node-rank", number]
+                if self.scenario.elastic:
+                    node = ["--nnodes", f"2:{len(hosts)}", "--max-restarts", 3]
+                    node += ["--rdzv-backend", "c10d", "--rdzv-endpoint", hosts[0]]
+                else:
+                    node = ["--nnodes", len(hosts), "--master-addr", hosts[0], "--node-rank", number]
                 self.launchers[host] = lab.start(host, [*torchrun, *node, "env", *unset, sys.executable, *train])
             return
         python = mpiexec_python(lab, self.scenario.launcher, hosts, local, tolerant="shrink" in self.scenario.exchange)
@@ -188,6 +210,8 @@ class Trial:
 
     def cause_fault(self):
         fault, host = self.scenario.fault, self.scenario.host
+        if fault == "power loss":  # or it could still write a heartbeat while its link is down
+            self.lab.freeze(host)
         if fault != "killed":
             self.lab.cut(host)
         if fault in {"killed", "power loss"}:
@@ -201,7 +225,7 @@ class Trial:
         lab, outcome = self.lab, self.outcome
 
         def shrunk():
-            return [step for step in self.steps() if step.world_size < len(first_ranks)]
+            return [step for step in self.steps() if step.pid in first_ranks and step.world_size < len(first_ranks)]
 
         lab.wait(lambda: shrunk() or not any(map(_is_alive, first_ranks)), "the ranks to continue or end")
         continues = bool(shrunk())
@@ -212,7 +236,7 @@ class Trial:
             outcome.recovered_s = shrunk()[0].time - began
             return
         outcome.ended_s = time.time() - began
-        if self.scenario.launcher == "SLURM sweep":
+        if self.scenario.in_sweep or self.scenario.elastic:
             outcome.interrupted = "requeued"
         else:
             self.wait_for_launchers()
@@ -237,7 +261,10 @@ class Trial:
     def steps(self):
         path = self.lab.folder / "steps"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
-        return [Step(float(at), host, *map(int, numbers)) for at, host, *numbers in map(str.split, lines)]
+        steps = [Step(float(at), host, *map(int, numbers)) for at, host, *numbers in map(str.split, lines)]
+        if self.scenario.elastic:  # it may begin without the last host
+            return list(dropwhile(lambda step: step.world_size < len(HOSTS), steps))
+        return steps
 
 
 def _is_alive(pid):

@@ -101,6 +101,8 @@ def test_a_run_that_cannot_continue_names_the_host_and_resumes(scenario, outcome
     assert "from a checkpoint of 3 ranks" in outcome.output
 
 
-@scenarios(Scenario("Open MPI", "gossip", "killed"))
+@scenarios(Scenario("Open MPI", "gossip", "killed"), Scenario("MPICH", "sync", "killed"))
 def test_a_run_that_its_launcher_has_killed_looks_neither_alive_nor_done(outcome):
     assert outcome.interrupted in {"lost", "stopped"}  # now and then, a rank outlives mpiexec and writes the status
+    assert "host h2 is lost" in outcome.error
+    assert outcome.lost_hosts == ["h2"]

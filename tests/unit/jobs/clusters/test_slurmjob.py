@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 import subprocess
 import sys
 import time
@@ -14,6 +15,7 @@ import pytest
 from slurm_commands import slurm_config
 from waiting import SimulatedClock, is_sleep_command, start_timeouts_when
 
+from structlearn.hpc.files.heartbeat import heartbeat_path
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters import slurmjob
 from structlearn.jobs.clusters.launchers import srun_prefix
@@ -66,6 +68,24 @@ def test_a_run_that_stopped_goes_back_into_the_queue(fake, pair) -> None:
     with pytest.raises(SystemExit, match="75"):
         SlurmJob([pair.run_dir("a")], Resources(), "pmi2")()
     assert fake.called("scontrol") == ["scontrol --oneliner show job 12", "scontrol requeue 12"]
+
+
+@pytest.mark.usefixtures("inside")
+@pytest.mark.parametrize(("hosts", "down", "lost"), [("ab", "b c", ["b"]), ("ab", "c", []), ("aa", "a", [])])
+def test_the_attempt_and_the_next_start_name_a_node_that_slurm_has_lost(fake, pair, monkeypatch, hosts, down, lost):
+    monkeypatch.setattr(slurmjob, "wait_for_steps", lambda _: False)
+    run_dir = pair.run_dir("a")
+    (run_dir / "logs").mkdir()
+    for rank, host in enumerate(hosts):
+        heartbeat_path(run_dir, rank).write_text(json.dumps({"host": f"{host}.site", "heartbeat": 0}))
+    pair.append_submission(Submission(0, "slurm", {"12": ["a"]}))
+    for srun, code in ((DONE.replace('"done"', '"running"') + "; exit 139", "75"), (DONE, "0")):
+        fake(srun=srun, scontrol="", squeue="", sinfo=f"echo {down}")
+        with pytest.raises(SystemExit, match=code):
+            SlurmJob([run_dir], Resources(), "pmi2")()
+    assert re.findall(r"host (\w+) is lost", read_attempts(run_dir)[0].reason) == lost
+    assert ("the ranks on a.site, b.site ended" in read_attempts(run_dir)[0].reason) == (down == "c")
+    assert re.findall(r"restarting, because host (\w+) is lost", (run_dir / "logs/output.log").read_text()) == lost
 
 
 @pytest.mark.usefixtures("inside")

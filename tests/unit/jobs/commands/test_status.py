@@ -154,7 +154,7 @@ def test_a_run_without_a_lock_is_lost_once_all_ranks_are_silent(silent_s, kind, 
     (tmp_path / "config.yaml").write_text("epochs: 3")
     (tmp_path / "status.json").write_text(json.dumps({"state": "running", "heartbeat": time.time() - 30}))
     (tmp_path / "logs").mkdir()
-    waiting = {"heartbeat": 0, "sample": {"time": time.time() - silent_s}}
+    waiting = {"host": "a", "heartbeat": 0, "sample": {"time": time.time() - silent_s}}
     (tmp_path / "logs" / "rank-0001.json").write_text(json.dumps(waiting))
     print_status(tmp_path, everything=False, as_json=True)
     assert json.loads(capsys.readouterr().out)["runs"][0]["kind"] == kind
