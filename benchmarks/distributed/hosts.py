@@ -2,8 +2,9 @@
 
 python -m benchmarks.distributed.hosts runs/hosts
 
-It needs root, SLURM, and the Open MPI environment that `make test` creates. The hosts are network namespaces of this
-machine (tests/hosts/lab.py). Each outcome is kept in the folder, so the same command resumes.
+It needs root, SLURM with PMIx (Debian's libpmix-dev), and the Open MPI environment that `make test` creates. The hosts
+are network namespaces of this machine (tests/hosts/lab.py). Each outcome is kept in the folder, so the same command
+resumes.
 """
 
 import argparse
@@ -25,20 +26,24 @@ from tests.slurm import cluster
 EXCHANGES = {
     "Open MPI": ("gossip, shrink", "sync", "local SGD", "gossip"),
     "SLURM sweep": ("sync", "local SGD", "gossip"),
+    "SLURM sweep, Open MPI": ("gossip",),
     "MPICH": ("sync", "local SGD", "gossip"),
     "torchrun": ("sync", "local SGD"),  # it has no MPI, which gossip needs
+    "torchrun, elastic": ("sync",),
 }
 FAULTS = (("outage", "h2"), ("power loss", "h2"), ("power loss", "h1"), ("cut off", "h1"), ("killed", "h2"))
 METHOD = """\
-One run a row, {at_once} at a time, with the default `compute.deadline_s`. A step takes 0.25 s, a checkpoint comes every
-20 steps, and the fault soon after step 30. Ranks start with torch already loaded. Seconds count from the fault.
+One run a row, up to {at_once} at a time, with the default `compute.deadline_s`. A step takes 0.25 s, a checkpoint
+comes every 20 steps, and the fault soon after step 30. Ranks start with torch already loaded, except under elastic
+torchrun. Seconds count from the fault.
 
 - **Hosts:** three network namespaces with one rank each. h1 has rank 0, and mpiexec, torchrun's store or the batch
-  script. A sweep's job has two of them, under srun with MPICH.
+  script. A sweep's job has two of them, under srun with MPICH unless Open MPI is named. *Elastic* is
+  `--nnodes 2:3 --max-restarts 3 --rdzv-backend c10d --rdzv-endpoint h1`, with `TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1`.
+  It has no rows for h1: the ranks stop and name it, but torchrun cannot restart them without its store, and waits.
 - **Faults:** in an *outage* the link is down for 10 s. *Cut off*: it stays down, and the host still reaches the run's
   folder. *Power loss*: its processes end too. *Killed*: only its processes end, the launcher's daemon among them.
-- **Host named:** by our message. A launcher may kill the ranks before they can write it. Two hosts cannot tell which
-  of them is cut off, so h1 reports that h2 does not answer it.
+- **Host named:** as lost, in the run's log or by `structlearn status`.
 - **Ended:** until no rank is left. **Recovered:** until the next step of the ranks that finish the run; for an outage,
   the longest time without a step. **Steps lost:** those that the furthest rank repeats.
 - **Relaunched:** by this script, on the two healthy hosts, once `structlearn status` shows the end. A sweep gets no
@@ -67,7 +72,7 @@ def format_row(scenario: Scenario, outcome: Outcome) -> str:
         course = f"`{outcome.interrupted}`, relaunched"
     if not outcome.launcher_ended:
         course += "; the launcher hangs"
-    named = sorted(set(re.findall(r"host (\w+) is lost", outcome.output)))
+    named = outcome.lost_hosts or re.findall(r"hosts (\w+ and \w+) both run", outcome.output)[:1]
     cells = (
         scenario.launcher, scenario.exchange, f"{scenario.host} {scenario.fault}", course, ", ".join(named),
         f"{outcome.ended_s:.0f}" if outcome.interrupted else "", f"{outcome.recovered_s:.0f}", outcome.steps_lost,
@@ -89,6 +94,7 @@ def main() -> None:
         for exchange in exchanges
         for fault in FAULTS
     ]
+    cases = [case for case in cases if not (case.elastic and case.host == "h1")]
     warm = tempfile.mkdtemp(prefix=f"warm-{os.getpid()}-")  # its processes remove it
     cold = os.environ | {"OMP_NUM_THREADS": "1", "STRUCTLEARN_SITE": "", "PYTEST_WARM": warm}
     environment = scenarios.warm_environment(cold | {"PYTHONPATH": str(scenarios.ROOT)})
