@@ -100,7 +100,7 @@ def _strata_of(part: Samples, task: Task) -> Indices:
     classes = part.strata
     if task != "classification" or classes is None:
         return np.zeros(len(part), np.int16)
-    small = classes.astype(np.int16)  # a quarter of the memory, and sorted in linear time
+    small: Indices = classes.astype(np.int16)  # a quarter of the memory, and sorted in linear time
     return small if np.array_equal(small, classes) else classes
 
 
