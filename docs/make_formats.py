@@ -23,7 +23,7 @@ SOURCES: Final = (
     "hpc/files/heartbeat.py",
     "hpc/reporting/json_summary.py",
     "hpc/files/checkpoints/__init__.py",
-    "hpc/files/checkpoints/state_tree.py",
+    "structlearn/torch_utils/state_tree.py",
     "hpc/files/checkpoints/repeats.py",
     "hpc/files/checkpoints/sharded_tensors.py",
     "hpc/state/run_state.py",

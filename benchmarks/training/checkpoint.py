@@ -21,9 +21,9 @@ import torch
 from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state
 from structlearn.hpc.locks.atomic_write import sync_folder
 from structlearn.models import build
+from structlearn.torch_utils.state_tree import flatten_state
 
 
 def state() -> dict[str, Any]:

@@ -13,8 +13,8 @@ from typing import Any, Final
 from structlearn.hpc.callbacks.callback import HOOKS, CallbackContext, implements
 from structlearn.hpc.config.sections.custom_code import CallbackSection
 from structlearn.hpc.config.user_code import call_user_function, describe_user_error
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.hpc.runtime.errors import ConfigError, RunError
+from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 
 _OTHER_NAMES: Final = {
     "on_fit_start": "on_train_start",

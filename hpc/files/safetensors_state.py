@@ -9,7 +9,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
+from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 
 NESTED_METADATA_KEY: Final = "structlearn.nested"
 """Name of the metadata that describes complex and sparse tensors and extra state, as a checkpoint's skeleton does."""

@@ -9,8 +9,8 @@ from torch import nn
 from torch.optim import Optimizer
 
 from structlearn.hpc.files.checkpoints.snapshot import view_state
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state, materialize, unflatten_state, view_key
 from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard, part_for, shard_like
+from structlearn.torch_utils.state_tree import flatten_state, materialize, unflatten_state, view_key
 
 
 def split_state_dict(model: nn.Module) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:

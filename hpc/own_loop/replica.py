@@ -21,7 +21,6 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.exchange import Exchange, PauseSchedule, build_exchange
 from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_state
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
 from structlearn.hpc.own_loop.rank_group import FINISH, LOAD, RankGroup
 from structlearn.methods.exchange import ExchangeMethod, gossip
@@ -30,6 +29,7 @@ from structlearn.torch_utils.averaging_rules import averaged_tensors
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.combined_optimizer import optimizer_parts
 from structlearn.torch_utils.restore_state import override_attribute
+from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 from structlearn.training.bypass_guard import reserve_for_optimizer
 from structlearn.training.core import TrainingCore
 from structlearn.training.task_losses import Criterion

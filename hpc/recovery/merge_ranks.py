@@ -11,7 +11,6 @@ from torch.optim import Optimizer
 from structlearn.hpc.exchange import Exchange, running_averages, weights_and_buffers
 from structlearn.hpc.exchange.messages.flat_layout import tensors_by_key
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
-from structlearn.hpc.files.checkpoints.state_tree import materialize, view_key
 from structlearn.hpc.methods.torch_state import load_model_state, load_optimizer_state
 from structlearn.hpc.state.training_state import saved_average, saved_network
 from structlearn.interfaces.weight_average import WeightAverage
@@ -19,6 +18,7 @@ from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.torch_utils.shards import is_sharded, part_for
 from structlearn.torch_utils.spectral_norm import spectral_norms
+from structlearn.torch_utils.state_tree import materialize, view_key
 
 Shares = dict[int, list[float]]
 """The weight of each rank in a mean, for each slice of the values."""

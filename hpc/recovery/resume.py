@@ -15,7 +15,6 @@ from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import Exchange, PauseSchedule
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
 from structlearn.hpc.files.checkpoints.sharded_tensors import join_shards
-from structlearn.hpc.files.checkpoints.state_tree import materialize
 from structlearn.hpc.methods.code_change_probe import probes_differ
 from structlearn.hpc.methods.torch_state import set_rng_states
 from structlearn.hpc.recovery.merge_ranks import load_consensus
@@ -25,6 +24,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunProgress, RunState, build_schedule
 from structlearn.hpc.state.training_state import LAZY_PARTS, load_training_state
+from structlearn.torch_utils.state_tree import materialize
 
 
 def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigChange]:

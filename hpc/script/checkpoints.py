@@ -21,11 +21,11 @@ import torch
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager, LoadedCheckpoint
 from structlearn.hpc.files.checkpoints.repeats import tensor_digest
 from structlearn.hpc.files.checkpoints.snapshot import flatten_storable
-from structlearn.hpc.files.checkpoints.state_tree import unflatten_state
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.script.ranks import ScriptRanks
+from structlearn.torch_utils.state_tree import unflatten_state
 
 KEEP: Final = 2
 """Number of checkpoints that are kept: the older one stands in if the newer one is damaged."""

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 
 from structlearn.hpc.files.checkpoints.repeats import tensor_digest
 from structlearn.hpc.files.checkpoints.snapshot import to_array
-from structlearn.hpc.files.checkpoints.state_tree import view_key
 from structlearn.hpc.methods.torch_state import is_dense
+from structlearn.torch_utils.state_tree import view_key
 
 MIN_BYTES: Final = 64 << 20
 """Frozen weights that are smaller in total are not shared."""

@@ -51,7 +51,6 @@ from typing import Any
 import torch
 
 from structlearn.hpc.config.run_length import RunLength
-from structlearn.hpc.files.checkpoints.state_tree import materialize
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.build_training import RunSwaAverage
 from structlearn.hpc.methods.final_model import selected_plan_of
@@ -69,6 +68,7 @@ from structlearn.methods.swa import steps_before_averaging
 from structlearn.rebuild.pruned_shape import tied_names
 from structlearn.structure import Plan
 from structlearn.torch_utils.seeding import seed_for
+from structlearn.torch_utils.state_tree import materialize
 
 
 def build_schedule(components: Components, groups: list[dict[str, Any]]) -> LRSchedule:

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 from torch import Tensor
 
-from structlearn.hpc.files.checkpoints.state_tree import materialize
 from structlearn.hpc.methods.torch_state import load_model_state, load_optimizer_state, split_state_dict
 from structlearn.torch_utils.shards import local_shard
+from structlearn.torch_utils.state_tree import materialize
 from structlearn.training.core import TrainingCore
 
 SHARED_PARTS: Final = ("regularizers", "auto_strength")

@@ -18,7 +18,6 @@ from torch import Tensor, nn
 from transformers.trainer_utils import get_last_checkpoint
 
 from structlearn.budget import StepPruner
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.huggingface.huggingface_job import OLD_TRANSFORMERS, JobCallback
 from structlearn.interfaces.process_group import Collectives
 from structlearn.methods.optimizer_method import find_optimizer_method
@@ -29,6 +28,7 @@ from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.restore_state import override_attribute, preserve_modes
 from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
+from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 from structlearn.training import Training
 from structlearn.training.prepare_model import model_inputs
 

@@ -17,9 +17,9 @@ from torch import Tensor
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.trees.stream import CHUNK, RESTART_ADVICE, StreamPass, StreamSamples, StreamStart
 from structlearn.hpc.data.trees.tree_hash import hash_tree
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.seeding import make_generator
+from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 
 MAX_SKIPPED_SAMPLES: Final = 100_000
 """Held-out samples in a row after which a stream is taken to have no others."""

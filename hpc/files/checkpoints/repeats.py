@@ -24,7 +24,7 @@ from typing import Any, Final
 from torch import Tensor
 
 from structlearn.hpc.files.checkpoints.snapshot import Link, flatten_storable, to_array
-from structlearn.hpc.files.checkpoints.state_tree import view_key
+from structlearn.torch_utils.state_tree import view_key
 
 FROZEN_FILE: Final = "frozen.h5"
 MIN_BYTES: Final = 1 << 16

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.files.checkpoints.manager import LoadedCheckpoint
-from structlearn.hpc.files.checkpoints.state_tree import materialize
 from structlearn.torch_utils.shards import from_rows, is_sharded, local_shard
+from structlearn.torch_utils.state_tree import materialize
 
 _PLACEHOLDER_KEYS: Final = frozenset({"sharded", "shape", "ranks"})
 

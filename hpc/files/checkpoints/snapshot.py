@@ -7,7 +7,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state
+from structlearn.torch_utils.state_tree import flatten_state
 
 _BYTE_FLOATS: Final = [getattr(torch, name) for name in dir(torch) if name.startswith(("float8_", "float4_"))]
 # numpy has no bfloat16 or float8, and HDF5 no bool: their bits are stored, exactly, as integers of the same size.

@@ -23,8 +23,8 @@ import torch
 
 from structlearn.hpc.files.checkpoints.hdf5_headers import ARRAYS_OFFSET, build_frame
 from structlearn.hpc.files.checkpoints.snapshot import DTYPE_NAMES, STORAGE_DTYPES, Snapshot, view_state
-from structlearn.hpc.files.checkpoints.state_tree import LazyState, materialize, unflatten_state
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
+from structlearn.torch_utils.state_tree import LazyState, materialize, unflatten_state
 
 FORMAT: Final = "structlearn checkpoint"
 VERSION: Final = 2

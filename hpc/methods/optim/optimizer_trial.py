@@ -18,7 +18,6 @@ from torch.optim import Optimizer
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Gossip
 from structlearn.hpc.exchange.messages.exchanged_tensors import init_optimizer_state, zero_optimizer_state
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.hpc.methods.optim.parameter_groups import OptimizerPart
 from structlearn.hpc.methods.torch_state import load_optimizer_state
 from structlearn.hpc.runtime.errors import ConfigError
@@ -32,6 +31,7 @@ from structlearn.structure.coupled_sets import Axis
 from structlearn.structure.surgery import collect_optimizer_state, cut_tensors
 from structlearn.torch_utils.combined_optimizer import CombinedOptimizer
 from structlearn.torch_utils.restore_state import preserve_rng_state, seed_generators
+from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 
 _MAX_SIDES: Final = (130, 132)
 """Longest first axis and other axes of a stand-in. Some optimizers factor their state from a length of 128 on."""

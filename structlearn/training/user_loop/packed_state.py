@@ -5,6 +5,7 @@ optimizer has. So sharded tensors join the state of one parameter, and the rest 
 Its option `flatten_optimizer_state_dict` drops these too, and the next step warns.
 """
 
+import json
 from io import BytesIO
 from typing import Any
 
@@ -13,8 +14,36 @@ from torch.optim import Optimizer
 
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 from structlearn.torch_utils.shards import is_sharded
+from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 from structlearn.training.user_loop.late_parameters import held_parameters
 from structlearn.training.user_loop.loop import METHODS_KEY
+
+
+def state_to_bytes(state: Any) -> bytes:
+    """Return a line of JSON with a state's skeleton and its tensors' dtypes and shapes, and then their raw values."""
+    skeleton, tensors = flatten_state(state)
+    layouts = {name: [str(tensor.dtype).removeprefix("torch."), tensor.shape] for name, tensor in tensors.items()}
+    file = BytesIO()
+    file.write(json.dumps([skeleton, layouts]).encode() + b"\n")
+    for tensor in tensors.values():
+        file.write(_raw_values(tensor.to("cpu", memory_format=torch.contiguous_format, copy=True)))
+    return file.getvalue()
+
+
+def state_from_bytes(packed: bytes) -> Any:
+    """Undo :func:`state_to_bytes`, with the tensors on the host. Raises ValueError if values are missing."""
+    file = BytesIO(packed)
+    skeleton, layouts = json.loads(file.readline())
+    tensors = {}
+    for name, (dtype, shape) in layouts.items():
+        tensors[name] = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+        if file.readinto(_raw_values(tensors[name])) != tensors[name].nbytes:
+            raise ValueError(f"the optimizer's state_dict is damaged: it ends within {name}; load another checkpoint")
+    return unflatten_state(skeleton, tensors)
+
+
+def _raw_values(tensor: torch.Tensor) -> memoryview:
+    return tensor.view(-1).view(torch.uint8).numpy().data
 
 
 def _tensor_tables(state: dict[str, Any]) -> list[dict[str, Any]]:
@@ -23,7 +52,7 @@ def _tensor_tables(state: dict[str, Any]) -> list[dict[str, Any]]:
 
 def pack_methods_state(saved: dict[str, Any], optimizer: Optimizer) -> None:
     """Move the methods' entry of a state dict into the other two."""
-    state, file = saved.pop(METHODS_KEY), BytesIO()
+    state = saved.pop(METHODS_KEY)
     parameters, traits = held_parameters(optimizer), optimizer_traits(optimizer)
     trained = [index for index, parameter in enumerate(parameters) if parameter.requires_grad]
     # Once one has a state, torch expects that of all. It would silently skip the keys that a new optimizer lacks.
@@ -33,8 +62,7 @@ def pack_methods_state(saved: dict[str, Any], optimizer: Optimizer) -> None:
     for number, table in enumerate(_tensor_tables(state)):
         for name in [name for name, tensor in table.items() if is_sharded(tensor)]:
             saved["state"][trained[0]][f"{METHODS_KEY}/{number}/{name}"] = table.pop(name).to(device)
-    torch.save(state, file)
-    saved["param_groups"][0][METHODS_KEY] = file.getvalue()
+    saved["param_groups"][0][METHODS_KEY] = state_to_bytes(state)
 
 
 def unpack_methods_state(saved: dict[str, Any]) -> None:
@@ -43,8 +71,7 @@ def unpack_methods_state(saved: dict[str, Any]) -> None:
         return
     saved["param_groups"] = list(map(dict, saved["param_groups"]))
     saved["state"] = {index: dict(entries) for index, entries in saved["state"].items()}
-    file = BytesIO(saved["param_groups"][0].pop(METHODS_KEY))
-    saved[METHODS_KEY] = torch.load(file, map_location="cpu", weights_only=True)
+    saved[METHODS_KEY] = state_from_bytes(saved["param_groups"][0].pop(METHODS_KEY))
     tables = _tensor_tables(saved[METHODS_KEY])
     for entries in saved["state"].values():
         for key in [key for key in entries if key.startswith(METHODS_KEY)]:

@@ -10,8 +10,8 @@ from torch.utils.checkpoint import checkpoint
 
 import structlearn
 from structlearn import methods as m
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state
 from structlearn.schedule_free.rate_probe import RateProbe
+from structlearn.torch_utils.state_tree import flatten_state
 
 INPUTS = torch.randn(16, 32, 6, generator=torch.Generator().manual_seed(0))
 CLASSES = INPUTS[..., :3].argmax(-1)

@@ -17,8 +17,8 @@ from torch.utils.data import IterableDataset, default_collate
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data import DataSet, ReadLimits, build_loader, load_dataset
 from structlearn.hpc.data.trees import stream_split
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 
 Loaded = Callable[..., DataSet]
 ALL = {"validation": 0.0, "test": 0.0}

@@ -11,7 +11,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from structlearn.hpc.files.checkpoints.state_tree import flatten_state, unflatten_state
+from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 
 pytestmark = pytest.mark.placed
 
