@@ -12,6 +12,7 @@ import json
 import re
 import time
 from dataclasses import asdict, dataclass, fields
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final
 
@@ -117,15 +118,14 @@ def allow_restart(run_dir: Path) -> None:
 def failed_repeatedly(attempts: list[Attempt]) -> bool:
     """Return whether the last attempts failed with the same error, without progress.
 
-    Numbers in the error, such as process ids, may differ.
+    Numbers in the error, such as process ids, may differ. Other errors may lie between: ranks race to report theirs.
     """
-    last = attempts[-MAX_REPEATED_FAILURES:]
-    return (
-        len(last) == MAX_REPEATED_FAILURES
-        and all(each.how == "failed" for each in last)
-        and len({re.sub(r"\d+", "", each.reason) for each in last}) == 1
-        and not _made_progress(last)
-    )
+    failures = list(takewhile(lambda attempt: attempt.how == "failed", reversed(attempts)))[::-1]
+    errors = [re.sub(r"\d+", "", failure.reason) for failure in failures]
+    repeats = [index for index, error in enumerate(errors) if error == errors[-1]]
+    if len(repeats) < MAX_REPEATED_FAILURES:
+        return False
+    return not _made_progress(failures[repeats[-MAX_REPEATED_FAILURES] :])
 
 
 def _made_progress(attempts: list[Attempt]) -> bool:

@@ -196,6 +196,12 @@ def test_new_checkpoints_are_no_progress_if_the_run_gets_no_further(steps, gives
     assert failed_repeatedly(attempts) is gives_up
 
 
+@pytest.mark.parametrize(("errors", "gives_up"), [("ababa", True), ("abab", False), ("abcde", False), ("aa a", False)])
+def test_errors_that_alternate_count_as_repeated_unless_a_stop_lies_between(errors, gives_up) -> None:
+    attempts = [Attempt("1", 0, 0, 1, "stopped" if error == " " else "failed", error) for error in errors]
+    assert failed_repeatedly(attempts) is gives_up
+
+
 def test_a_mistake_in_the_configuration_is_not_tried_again(run_of) -> None:
     folder = run_of("usage", "done")
     assert made(folder) == 1
