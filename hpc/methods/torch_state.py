@@ -1,7 +1,7 @@
 """Helpers for the state of models, optimizers and random generators."""
 
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
 import torch
@@ -40,21 +40,28 @@ def load_model_state(model: nn.Module, saved: Mapping[str, Any]) -> None:
     model.load_state_dict(state)  # for all other entries, the hooks and the errors
 
 
-def copy_to_host(state: dict[str, Any]) -> dict[str, Any]:
+def host_copy(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a copy in host memory."""
+    return tensor.to("cpu", copy=True)
+
+
+def copy_to_host(state: dict[str, Any], copy: Callable[[torch.Tensor], torch.Tensor] = host_copy) -> dict[str, Any]:
     """Copy a state to host memory, with the nested values of `get_extra_state`. Tied weights stay tied."""
     skeleton, tensors = flatten_state(state)
     distinct = {view_key(tensor): tensor for tensor in tensors.values()}
-    copies = {key: tensor.to("cpu", copy=True) for key, tensor in distinct.items()}
+    copies = {key: copy(tensor) for key, tensor in distinct.items()}
     return dict(unflatten_state(skeleton, {name: copies[view_key(tensor)] for name, tensor in tensors.items()}))
 
 
-def gather_to_host(model: nn.Module, *, keeps: bool) -> dict[str, Any]:
+def gather_to_host(
+    model: nn.Module, copy: Callable[[torch.Tensor], torch.Tensor] = host_copy, *, keeps: bool
+) -> dict[str, Any]:
     """Return a sharded model's whole state dict, on the host, to the ranks that keep it. Collective."""
     gathered = {}
     for parameter in model.parameters():
         full = full_tensor(parameter)
         if keeps:
-            gathered[id(parameter)] = full.to("cpu", copy=True)
+            gathered[id(parameter)] = copy(full)
     state = model.state_dict(keep_vars=True) if keeps else {}
     others = copy_to_host({name: value for name, value in state.items() if id(value) not in gathered})
     return {name: others[name] if name in others else gathered[id(value)] for name, value in state.items()}

@@ -45,7 +45,6 @@ In each rank's file:
 
 import math
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -57,18 +56,16 @@ from structlearn.hpc.methods.final_model import selected_plan_of
 from structlearn.hpc.methods.lr_scheduler import LRSchedule, Patience, build_early_stopping, initial_groups
 from structlearn.hpc.methods.optim.gradient_scaler import GradientScaler
 from structlearn.hpc.methods.size_counter import SizeCounter
-from structlearn.hpc.methods.torch_state import copy_to_host, gather_to_host, get_rng_states
+from structlearn.hpc.methods.torch_state import get_rng_states
 from structlearn.hpc.state.components import Components
-from structlearn.hpc.state.frozen_backup import FrozenBackup
+from structlearn.hpc.state.selected_weights import copy_weights, read_weights, unchanged_weights
 from structlearn.hpc.state.training_state import split_training_state
 from structlearn.hpc.task.loss_buffer import LossBuffer
 from structlearn.hpc.task.recurrent_state import RecurrentState
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
 from structlearn.methods.swa import steps_before_averaging
-from structlearn.rebuild.pruned_shape import tied_names
 from structlearn.structure import Plan
 from structlearn.torch_utils.seeding import seed_for
-from structlearn.torch_utils.state_tree import materialize
 
 
 def build_schedule(components: Components, groups: list[dict[str, Any]]) -> LRSchedule:
@@ -122,8 +119,6 @@ class RunState:
 
     None: the current model is selected; it is copied once the run is done.
     """
-    frozen_backup: FrozenBackup | None = None
-    """The values of those selected weights that share the memory of the model."""
     selected_plan: Plan = field(default_factory=Plan)
     """Channels of the selected model; more may have been pruned since."""
     earlier_sizes: tuple[dict[str, Any], ...] = ()
@@ -252,45 +247,23 @@ class RunState:
         ends_size = len(sizes) > 0 and self.progress.epoch >= self.level_end
         ends = bool(self.progress.ended_by) or ends_size
         if best or (ends and not self.record.selected_epoch):
+            unchanged = unchanged_weights(components.model, self.selected_weights or {})
             self.selected_weights = None  # first, so that there are never two copies
-            self.selected_weights, self.selected_plan = self._copy_weights(components), components.training.plan
+            self.selected_weights = copy_weights(components, unchanged, keeps=self.keeps_selected)
+            self.selected_plan = components.training.plan
         if has_size := len(sizes) > 0 and components.training.cuts.phase == "fine_tuning":
             sizes.columns["answer_epoch"][-1] = self.record.selected_epoch or self.progress.epoch * ends
         if ends_size and not self.is_last_level and self.keeps_selected:  # also if the run ends: it may be resumed
             model = {"answer": self.selected_weights, "answer_plan": self.selected_plan.as_dict()}
             self.earlier_sizes += (model if has_size else {},)
 
-    def _copy_weights(self, components: Components) -> dict[str, torch.Tensor] | None:
-        if components.training.shards is not None:
-            return gather_to_host(components.model, keeps=self.keeps_selected) or None
-        if not self.keeps_selected:
-            return None
-        weights, frozen = components.model.state_dict(), self._shareable_weights(components)
-        return {**weights, **copy_to_host({name: value for name, value in weights.items() if name not in frozen})}
-
-    def _shareable_weights(self, components: Components) -> dict[str, torch.Tensor]:
-        if components.training.pruner is not None or components.config.sparsity is not None:  # they change all weights
-            return {}
-        self.frozen_backup = self.frozen_backup or FrozenBackup(components.model, Path(components.config.run_dir))
-        return self.frozen_backup.shareable(components.model.state_dict())
-
     def read_selected_weights(self, components: Components) -> None:
         """Read the selected weights that :meth:`load_shared_state` has left in a checkpoint's files."""
-        if self.selected_weights is None:
-            return
-        saved, frozen = self.selected_weights, self._shareable_weights(components)
-        # First, so that no tensor that stays splits the memory in which these are compared.
-        same = {name for name, weight in frozen.items() if name in saved and weight.equal(saved[name])}
-        weights = {name: frozen[name] if name in same else materialize(saved[name]) for name in saved}
-        for name, first in tied_names(dict(components.model.named_parameters(remove_duplicate=False))).items():
-            if name in weights and first in weights and weights[name].equal(weights[first]):
-                weights[name] = weights[first]
-        self.selected_weights = weights
+        if self.selected_weights is not None:
+            self.selected_weights = read_weights(components, self.selected_weights)
 
     def checkpoint_state(self, components: Components) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return (the state shared by all ranks, the state of this rank), including that of the components."""
-        if self.frozen_backup is not None and self.selected_weights is not None:
-            self.frozen_backup.restore_changed(self.selected_weights)
         shared, per_rank = split_training_state(components.training, replicated=components.exchange.replicated)
         shared |= {
             "place": dict(vars(self.progress)),

@@ -7,6 +7,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from structlearn.hpc.files.checkpoints.mapped_tensors import release_pages
 from structlearn.torch_utils.state_tree import flatten_state
 
 _BYTE_FLOATS: Final = [getattr(torch, name) for name in dir(torch) if name.startswith(("float8_", "float4_"))]
@@ -52,6 +53,7 @@ def flatten_storable(state: Any) -> tuple[Any, dict[str, torch.Tensor]]:
 
 def to_array(tensor: torch.Tensor) -> npt.NDArray[Any]:
     """Return a tensor's bits as a contiguous array on the host, which may alias the tensor."""
+    release_pages()  # those of the tensor before, so that a pass over a mapped state holds one at a time
     bits = tensor.view(STORAGE_DTYPES[tensor.dtype]) if tensor.dtype in STORAGE_DTYPES else tensor
     return np.asarray(bits.numpy(force=True), order="C")
 

@@ -9,10 +9,12 @@ from structlearn.hpc import run
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.engine import Engine
+from structlearn.hpc.files.checkpoints import mapped_tensors
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.run import train_run
 from structlearn.hpc.runtime.stop_signals import StopRequest
-from structlearn.hpc.state import frozen_backup
+from structlearn.hpc.state import selected_weights
+from tests.support.mappings import mapping_of
 
 MODEL = {"name": "mlp", "widths": [256] * 6}
 FROZEN = MODEL | {"freeze": ["features.*"]}
@@ -34,17 +36,44 @@ def test_a_resumed_run_shares_its_frozen_weights_with_its_earlier_checkpoints(tm
     torch.testing.assert_close(load_finished_run(tmp_path).model.features.state_dict(), before, rtol=0, atol=0)
 
 
+@pytest.fixture
+def in_file(monkeypatch):
+    monkeypatch.setattr(selected_weights, "MIN_BYTES", 0)
+    monkeypatch.setattr(mapped_tensors, "MIN_BYTES", 1000)
+
+
 @pytest.mark.cpu
+@pytest.mark.usefixtures("in_file")
+def test_a_better_model_writes_only_those_frozen_weights_that_have_changed(tmp_path, monkeypatch):
+    train_epoch, copies = Engine._train_epoch, []
+
+    def spoil_and_train(engine):
+        copies.append(engine.state.selected_weights)
+        if engine.state.progress.epoch == 1:
+            next(engine.components.model.parameters()).zero_()
+        return train_epoch(engine)
+
+    monkeypatch.setattr("structlearn.hpc.task.score.Score.beats", lambda *_: True)
+    monkeypatch.setattr(Engine, "_train_epoch", spoil_and_train)
+    train_steps(tmp_path, 6, model=FROZEN)
+    _, first, second = copies
+    changed, *same = [name for name in first if name.startswith("features.") and name.endswith("weight")]
+    assert first[changed].any()
+    assert not second[changed].any()
+    assert all(second[name] is first[name] for name in same)
+
+
+@pytest.mark.cpu
+@pytest.mark.usefixtures("in_file")
 @pytest.mark.parametrize("resumes", [False, True])
-def test_the_best_model_shares_frozen_weights_and_survives_their_change(resumes, tmp_path, monkeypatch):
-    monkeypatch.setattr(frozen_backup, "MIN_BYTES", 0)
+def test_the_best_model_is_in_a_file_and_survives_a_change_of_frozen_weights(resumes, tmp_path, monkeypatch):
     train_epoch, best = Engine._train_epoch, {}
 
     def spoil_and_train(engine):
         if engine.state.progress.epoch == 1:
             best.update({name: value.clone() for name, value in engine.state.selected_weights.items()})
             name, weight = next(engine.components.model.named_parameters())
-            assert engine.state.selected_weights[name].data_ptr() == weight.data_ptr()
+            assert mapping_of(engine.state.selected_weights[name]).path.startswith(str(tmp_path))
             weight.zero_()
             monkeypatch.setattr("structlearn.hpc.task.score.Score.beats", lambda *_: False)
         return train_epoch(engine)

@@ -53,7 +53,7 @@ def test_the_advice_depends_on_where_the_allocation_fails(place, activity, advic
     [
         ("hpc.files.checkpoints.manager.CheckpointManager._try_load", "loading a checkpoint", "--ranks"),
         ("hpc.engine.frozen_tensors", "saving a checkpoint", "answer: last"),
-        ("hpc.state.run_state.copy_to_host", "copying the weights for an evaluation", "answer: last"),
+        ("hpc.state.selected_weights.copy_to_host", "copying the weights for an evaluation", "answer: last"),
         ("training.core.preserve_values", "copying the weights for an evaluation", "answer: last"),
         ("training.core.TrainingCore._copy_teacher_if_due", "pruning", "pruning.distill: false"),
         ("hpc.exchange.no_exchange.NoExchangeStrategy.synchronize", "exchanging tensors between ranks", "name: sync"),
