@@ -17,7 +17,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
-from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, frozen_names
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, chunks, frozen_names
 from structlearn.hpc.exchange.messages.gossip_transport import GossipTransport
 from structlearn.hpc.exchange.messages.message_format import (
     MAX_MESSAGE_BYTES,
@@ -130,7 +130,9 @@ class LastStep:
     def end(self) -> None:
         """Compute the change."""
         for bucket in self._weights.buckets:
-            self.change[bucket.rows] = self._weights.difference(bucket, self._anchor).sub_(self.change[bucket.rows])
+            now, change = self._weights.difference(bucket, self._anchor), self.change[bucket.rows]
+            for chunk in chunks(now):
+                change[chunk] = now[chunk].sub_(change[chunk])
 
 
 class _SwapTransport(GossipTransport):
@@ -266,10 +268,9 @@ class CompressedGossipStrategy(AsynchronousExchange):
         weights.check_frozen()
         rows = torch.zeros((weights.blocks, self._codec.block_bytes), dtype=torch.uint8, device=weights.device)
         for bucket in weights.buckets:
-            expected = weights.difference(bucket, self._anchors[to]).add_(
-                last_step.change[bucket.rows], alpha=LOOKAHEAD
-            )
-            rows[bucket.rows] = self._codec.encode(expected)
+            now, change = weights.difference(bucket, self._anchors[to]), last_step.change[bucket.rows]
+            for chunk in chunks(now):
+                rows[bucket.rows][chunk] = self._codec.encode(now[chunk].add_(change[chunk], alpha=LOOKAHEAD))
         transport.outbox.set_slices([[rows.view(-1)]])
         transport.outbox.pack(MessageHeader(0, self._step, 0, time.time_ns(), self.comm.rank, self.structure_version))
         transport.push(to, size := transport.outbox.size(0))
@@ -296,9 +297,12 @@ class CompressedGossipStrategy(AsynchronousExchange):
     def _swap(self, neighbor: int, sent: Tensor, received: Tensor) -> None:
         assert self._weights is not None
         for bucket in self._weights.buckets:
-            own, other = (self._codec.decode(each[bucket.rows]) for each in (sent, received))
-            self._weights.add_(bucket, (other - own).mul_(MIXING / self._codec.overshoot))
-            self._anchors[neighbor][bucket.rows].add_(own.add_(other).mul_(0.5))
+            move, anchor = self._weights.scratch(bucket), self._anchors[neighbor][bucket.rows]
+            for chunk in chunks(move):
+                own, other = (self._codec.decode(rows[bucket.rows][chunk]) for rows in (sent, received))
+                move[chunk] = (other - own).mul_(MIXING / self._codec.overshoot)
+                anchor[chunk].add_(own.add_(other).mul_(0.5))
+            self._weights.add_(bucket, move)
         self._schedule.swapped(neighbor, self._step)
         self._update_spectral_norms()
 

@@ -2,8 +2,6 @@
 
 A round is applied after a fixed number of steps, and a pause only completes its transfer. If it were applied on arrival
 or at a pause, results would depend on timing and on checkpoints.
-
-The mean of the compressed blocks is non-blocking, with error feedback.
 """
 
 from collections.abc import Iterator, Mapping
@@ -19,7 +17,7 @@ from structlearn.hpc.comm.communicator import AllToAll, Communicator, PendingMea
 from structlearn.hpc.exchange.compressed.codecs import CODECS, Codec
 from structlearn.hpc.exchange.local_sgd import LocalSgdStrategy
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
-from structlearn.hpc.exchange.messages.flat_weights import BUCKET_NUMEL, FlatWeights
+from structlearn.hpc.exchange.messages.flat_weights import Bucket, FlatWeights, chunks
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.methods.exchange import local_sgd
 
@@ -29,12 +27,12 @@ _LABEL: Final = "average compressed changes of the weights"
 
 
 class CompressedMean:
-    """A mean in flight. What compression leaves out stays in the ranks' residuals, so nothing is lost.
+    """A mean of encoded blocks in flight.
 
     Message order for W ranks, with the blocks split into W shards:
 
-    1. Each rank encodes shard j of its residual, and sends it to rank j.
-    2. It adds what it has received to its own shard of its residual, and encodes that sum.
+    1. Each rank sends its shard j to rank j.
+    2. It adds what it has received to its residual, and encodes that sum. What the bytes miss stays in the residual.
     3. It sends the sum to every other rank.
 
     So a rank sends less than twice its encoded blocks, however many ranks there are (as in 1-bit Adam; Tang et al.
@@ -42,17 +40,15 @@ class CompressedMean:
 
     Args:
         group: the ranks.
-        rank: this rank.
         size: the number of ranks.
         codec: the compression.
-        residual: this rank's summand, (a multiple of ``size``, CODEC_BLOCK). It belongs to the mean until that is done.
+        sent: this rank's encoded blocks, a multiple of ``size`` in number.
+        residual: the blocks of one shard, or none for two ranks. It belongs to the mean until that is done.
     """
 
-    def __init__(self, group: AllToAll, rank: int, size: int, codec: Codec, residual: Tensor) -> None:
-        self._group, self._rank, self._size, self._codec, self._residual = group, rank, size, codec, residual
-        self.nbytes = len(residual) * codec.block_bytes
-        """The bytes of the encoded blocks."""
-        self.summands = self._empty_rows(2 if size == 2 else 1, len(residual))
+    def __init__(self, group: AllToAll, size: int, codec: Codec, sent: Tensor, residual: Tensor) -> None:
+        self._group, self._size, self._codec, self._sent, self._residual = group, size, codec, sent, residual
+        self.summands = sent.new_empty((2 if size == 2 else 1, *sent.shape))
         """The result, for :func:`decode_mean`: encoded summands, (1 or 2, blocks, bytes), the same on all ranks."""
         self._phases = self._swap() if size == 2 else self._reduce_and_gather()
         self._pending: PendingMean | None = next(self._phases)
@@ -84,29 +80,17 @@ class CompressedMean:
             self._pending = next(self._phases, None)
 
     def _swap(self) -> Iterator[PendingMean]:
-        own = self._encode(self._residual, torch.empty_like(self.summands[0]))
-        yield self._group.start(own.view(1, -1).expand(2, -1), self.summands.view(2, -1), _LABEL)
+        yield self._group.start(self._sent.view(1, -1).expand(2, -1), self.summands.view(2, -1), _LABEL)
 
     def _reduce_and_gather(self) -> Iterator[PendingMean]:
-        size, rank, length = self._size, self._rank, len(self._residual) // self._size
-        out, into = self._empty_rows(size, length), self._empty_rows(size, length)
-        shards = self._residual.view(size, length, CODEC_BLOCK)
-        for others in (slice(rank), slice(rank + 1, size)):
-            self._encode(shards[others].flatten(0, 1), out[others].flatten(0, 1))
-        out[rank] = 0  # which every codec decodes to zeros: this rank's shard is added without compression
-        yield self._group.start(out.view(size, -1), into.view(size, -1), _LABEL)
-        for rows in _chunks(length, size):
-            shards[rank, rows] += _decode_sum(self._codec, into[:, rows])
-        own = self._encode(shards[rank], out[rank])
-        yield self._group.start(own.view(1, -1).expand(size, -1), self.summands.view(size, -1), _LABEL)
-
-    def _encode(self, blocks: Tensor, into: Tensor) -> Tensor:
-        for rows in _chunks(len(blocks)):
-            into[rows] = self._codec.encode_with_feedback_(blocks[rows])
-        return into
-
-    def _empty_rows(self, count: int, blocks: int) -> Tensor:
-        return self._residual.new_empty((count, blocks, self._codec.block_bytes), dtype=torch.uint8)
+        size, codec = self._size, self._codec
+        received = self.summands.view(size, len(self._residual), -1)  # free until step 3
+        total = torch.empty_like(received[0])
+        yield self._group.start(self._sent.view(size, -1), received.view(size, -1), _LABEL)
+        for chunk in chunks(self._residual, size):
+            residual = self._residual[chunk].add_(_decode_sum(codec, received[:, chunk]))
+            total[chunk] = codec.encode_with_feedback_(residual)
+        yield self._group.start(total.view(1, -1).expand(size, -1), self.summands.view(size, -1), _LABEL)
 
 
 def decode_mean(codec: Codec, summands: Tensor, size: int) -> Tensor:
@@ -121,18 +105,14 @@ def _decode_sum(codec: Codec, summands: Tensor) -> Tensor:
     return decoded[0] if len(decoded) == 1 else decoded[0].add_(decoded[1])
 
 
-def _chunks(blocks: int, copies: int = 1) -> Iterator[slice]:
-    """Split blocks into ranges of which that many copies fit into a bucket."""
-    length = max(1, BUCKET_NUMEL // (CODEC_BLOCK * copies))
-    return (slice(start, start + length) for start in range(0, blocks, length))
-
-
 @dataclass
 class _Round:
     """An averaging that has started, and has not been applied to the weights."""
 
     step: int
     """The step after which it started."""
+    sent: Tensor
+    """This rank's encoded change."""
     summands: Tensor
     """See :attr:`CompressedMean.summands`."""
     transfer: CompressedMean | None = None
@@ -142,10 +122,13 @@ class _Round:
 class CompressedLocalSgdStrategy(LocalSgdStrategy):
     """Local SGD with compression, error feedback and overlap.
 
-    All ranks hold the same *anchor*. A round moves each rank's change, its weights minus the anchor, into its residual,
-    and starts a :class:`CompressedMean` of the residuals. The rank keeps training. After ``delay`` steps it replaces
-    its own change by the mean, in its weights, and adds the mean to the anchor. So the anchor plus the ranks' mean
-    residual is exactly what averaging without compression would give for the same changes.
+    All ranks hold the same *anchor*. A round encodes each rank's change, its weights minus the anchor, and starts a
+    :class:`CompressedMean`. The rank keeps training. After ``delay`` steps it replaces what it has sent by the mean, in
+    its weights, and adds the mean to the anchor. What the encoding has missed so stays in the weights, and is part of
+    the next change: that is the error feedback. Rejected: a buffer for it, which needs 6 more bytes a weight.
+
+    The error of a shard's sum does have a buffer, the *residual*, because it grows with the number of ranks. The mean
+    of the ranks' weights and residuals is exactly what averaging without compression would give for the same steps.
 
     A round is applied after a fixed step, not when it arrives, and a pause only completes its transfer. Results
     therefore depend neither on timing nor on checkpoints. Only a cut applies a round early.
@@ -168,8 +151,6 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         self._needs_anchor |= comm.size > 1
         self._delay = 1 if config.delay is None and config.has_outer_step else config.delay
         self._residual: Tensor | None = None
-        self._change = torch.empty(0)
-        """This rank's change in the latest round. It is rounded to bfloat16; the rest stays in the weights."""
         self._round: _Round | None = None
         device = next(model.parameters()).device
         self._nccl_stream = torch.cuda.Stream(device) if uses_nccl(comm, device) else None
@@ -180,7 +161,7 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         if self.comm.size == 1:
             return
         if self._residual is None:
-            self._residual, self._change = self._weights.zeros(), self._weights.zeros(torch.bfloat16)
+            self._residual = self._zero_residual()
         self._remove_hooks()
         trained = [each for each in self.model.parameters() if each.requires_grad]
         polling = trained[::-1][:: max(1, len(trained) // POLLS_PER_BACKWARD)]
@@ -190,6 +171,9 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
     def _weights(self) -> FlatWeights:
         assert self._outer is not None, "resume() comes before the first step"
         return self._outer.weights
+
+    def _zero_residual(self) -> Tensor:
+        return self._weights.zeros(blocks=self._weights.blocks // self.comm.size if self.comm.size > 2 else 0)
 
     def _poll(self, _parameter: Tensor | None = None) -> None:
         if self._round is not None and self._round.transfer is not None and self._round.transfer.done():
@@ -211,26 +195,42 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         assert self._outer is not None
         assert self._residual is not None
         self._weights.check_frozen()
+        sent = self._zero_rows()
         for bucket in self._weights.buckets:
             change = self._weights.difference(bucket, self._outer.anchor)
-            self._residual[bucket.rows].add_(change.copy_(self._change[bucket.rows].copy_(change)))
-        transfer = CompressedMean(self._group, self.comm.rank, self.comm.size, self._codec, self._residual)
+            for chunk in chunks(change):
+                sent[bucket.rows][chunk] = self._codec.encode(change[chunk])
+        transfer = CompressedMean(self._group, self.comm.size, self._codec, sent, self._residual)
         if self._nccl_stream is not None:
             transfer.queue_all(self._nccl_stream)
-        self._round = _Round(step, transfer.summands, transfer)
-        self.counters.count_all_reduce(transfer.nbytes)
+        self._round = _Round(step, sent, transfer.summands, transfer)
+        self.counters.count_all_reduce(sent.nbytes)
+
+    def _zero_rows(self) -> Tensor:
+        """Return bytes for all blocks, which every codec decodes to zeros."""
+        shape = (self._weights.blocks, self._codec.block_bytes)
+        return torch.zeros(shape, dtype=torch.uint8, device=self._weights.device)
 
     def _apply_round(self) -> None:
         if self._round is None:
             return
-        assert self._outer is not None
         self._complete_transfer()
         for bucket in self._weights.buckets:
-            mean = decode_mean(self._codec, self._round.summands[:, bucket.rows], self.comm.size)
-            move = self._outer.step(bucket, mean.to(self._weights.dtype))
-            self._weights.add_(bucket, move.sub_(self._change[bucket.rows]))
+            self._weights.add_(bucket, self._outer_step(self._round, bucket))
         self._round = None
         self._update_spectral_norms()
+
+    def _outer_step(self, pending: _Round, bucket: Bucket) -> Tensor:
+        """Move a bucket of the anchor, and return what this rank must add to its weights."""
+        assert self._outer is not None
+        move = self._weights.scratch(bucket)
+        summands, sent = pending.summands[:, bucket.rows], pending.sent[bucket.rows]
+        for chunk in chunks(move):
+            move[chunk] = decode_mean(self._codec, summands[:, chunk], self.comm.size)
+        self._outer.step(bucket, move)
+        for chunk in chunks(move):
+            move[chunk].sub_(self._codec.decode(sent[chunk]))
+        return move
 
     def _complete_transfer(self) -> None:
         if self._round is not None and self._round.transfer is not None:
@@ -244,24 +244,37 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         super().quiesce()
 
     def restructure(self, carry: CutTransform) -> None:
-        """Prune the residual, and apply the pending round: its bytes do not fit the pruned model."""
+        """Prune the residuals, and apply the pending round: its bytes do not fit the pruned model. Collective."""
         if self._outer is None or self._residual is None:
             super().restructure(carry)
             return
         before, move = self._weights, None
         if self._round is not None:
-            move = before.zeros()
+            move = torch.zeros_like(self._outer.anchor, device="cpu")
             for bucket in before.buckets:
-                mean = decode_mean(self._codec, self._round.summands[:, bucket.rows], self.comm.size)
-                move[bucket.rows] = self._outer.step(bucket, mean.to(before.dtype)).sub_(self._change[bucket.rows])
+                move[bucket.rows] = self._outer_step(self._round, bucket)
         super().restructure(carry)
         weights = self._weights
         if move is not None:
             move = weights.carry(move, before, carry, is_change=True)
             for bucket in weights.buckets:
                 weights.add_(bucket, move[bucket.rows])
-        self._residual = weights.carry(self._residual, before, carry, is_change=True)
-        self._change, self._round = weights.zeros(torch.bfloat16), None
+        self._round = move = None
+        if len(self._residual):  # the shards get other bounds
+            residuals = weights.carry(self._gather_shards(self._residual), before, carry, is_change=True)
+            self._residual = self._zero_residual().copy_(residuals.chunk(self.comm.size)[self.comm.rank])
+
+    def _gather_shards(self, shard: Tensor) -> Tensor:
+        """Return the shards of all ranks on the host, rounded to 8 bits. Collective."""
+        codec, size = CODECS["int8"], self.comm.size
+        own = torch.cat([codec.encode(shard[chunk]) for chunk in chunks(shard)])
+        gathered = own.new_empty((size * len(shard), codec.block_bytes))
+        with self._count_blocked_time():
+            self._group.start(own.view(1, -1).expand(size, -1), gathered.view(size, -1), "gather residuals").wait()
+        blocks = shard.new_empty((len(gathered), CODEC_BLOCK), device="cpu")
+        for chunk in chunks(gathered):
+            blocks[chunk] = codec.decode(gathered[chunk])
+        return blocks
 
     def reset_to_model(self) -> None:
         """Drop the residual and the pending round: they belong to weights that were discarded."""
@@ -272,9 +285,9 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         """Return the state, including the residual and the pending round. Call :meth:`quiesce` first."""
         if self._residual is None:
             return super().state_dict()
-        own: dict[str, Any] = {"codec": self._codec.name, "residual": self._residual}
+        own: dict[str, Any] = {"codec": self._codec.name, "shard_residual": self._residual}
         if self._round is not None:
-            own |= {"step": self._round.step, "summands": self._round.summands, "change": self._change}
+            own |= {"step": self._round.step, "summands": self._round.summands, "sent": self._round.sent}
         return {**super().state_dict(), "compressed": own}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -282,10 +295,32 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         super().load_state_dict(state)
         if (own := state.get("compressed")) is None:
             return
-        self._residual, self._change = self._weights.zeros().copy_(own["residual"]), self._weights.zeros(torch.bfloat16)
+        if "residual" in own:
+            own = self._migrate(own)
+        self._residual = self._zero_residual().copy_(own["shard_residual"])
         if "step" in own:
-            self._round = _Round(own["step"], own["summands"].to(self._weights.device, copy=True))
-            self._change.copy_(own["change"])
+            sent, summands = (own[key].to(self._weights.device, copy=True) for key in ("sent", "summands"))
+            self._round = _Round(own["step"], sent, summands)
+
+    def _migrate(self, saved: dict[str, Any]) -> dict[str, Any]:
+        """Convert a state of c17e1dc, which has a residual for all blocks and the change in bfloat16.
+
+        What this state has no place for is added to the weights.
+        """
+        rest, sent = saved["residual"].to("cpu", copy=True), self._zero_rows()
+        residual = self._zero_residual()
+        if len(residual):
+            shard = rest.chunk(self.comm.size)[self.comm.rank]
+            residual.copy_(shard)
+            shard.zero_()
+        if "step" in saved:
+            for chunk in chunks(rest):
+                error = saved["change"][chunk].to(rest)
+                sent[chunk] = self._codec.encode_with_feedback_(error)
+                rest[chunk] -= error
+        for bucket in self._weights.buckets:
+            self._weights.add_(bucket, rest[bucket.rows])
+        return {**saved, "shard_residual": residual, "sent": sent}
 
     def inherit_states(self, states: Iterator[Mapping[str, Any]], ranks: int) -> None:
         """Add to the weights what the earlier ranks had not applied: their mean residual, and the pending round."""
@@ -295,7 +330,7 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
                 self._load_outer_state(state)
             if "compressed" not in state:
                 return
-            _add_unapplied(weights, dict(state["compressed"]), ranks)
+            _add_unapplied(weights, dict(state["compressed"]), rank, ranks)
 
     def close(self) -> None:
         """Shut down, and remove the hooks from the model. Collective."""
@@ -303,10 +338,23 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         super().close()
 
 
-def _add_unapplied(weights: FlatWeights, saved: dict[str, Any], ranks: int) -> None:
+def _add_unapplied(weights: FlatWeights, saved: dict[str, Any], rank: int, ranks: int) -> None:
+    """Add one rank's share. The keys `residual` and `change` are those of c17e1dc."""
+    codec = CODECS[saved["codec"]]
+    if "residual" in saved:
+        residual, first = saved["residual"], 0
+    else:
+        residual, first = saved["shard_residual"], rank * len(saved["shard_residual"])
     for bucket in weights.buckets:
-        rest = saved["residual"][bucket.rows]
+        rows = bucket.rows
+        rest = residual.new_zeros((rows.stop - rows.start, CODEC_BLOCK))
+        start, stop = max(rows.start, first), min(rows.stop, first + len(residual))
+        if start < stop:
+            rest[start - rows.start : stop - rows.start] = residual[start - first : stop - first]
         if "step" in saved:
-            mean = decode_mean(CODECS[saved["codec"]], saved["summands"][:, bucket.rows], ranks)
-            rest = rest + mean - saved["change"][bucket.rows]
-        weights.add_(bucket, rest / ranks)
+            for chunk in chunks(rest):
+                rest[chunk] += decode_mean(codec, saved["summands"][:, rows][:, chunk], ranks)
+                rest[chunk] -= (
+                    codec.decode(saved["sent"][rows][chunk]) if "sent" in saved else saved["change"][rows][chunk]
+                )
+        weights.add_(bucket, rest.div_(ranks))

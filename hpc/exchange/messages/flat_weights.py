@@ -1,6 +1,6 @@
 """A model's trained weights as rows of blocks, which the codecs encode."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
 import torch
@@ -15,7 +15,15 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.averaging_rules import real_view
 
 BUCKET_NUMEL: Final = 2**22
-"""Tensors are worked on in buckets of this many numbers, or alone if they are larger. That bounds temporary memory."""
+"""Tensors are packed in buckets of this many numbers, or alone if they are larger. Saved blocks depend on it."""
+CPU_CHUNK_NUMEL: Final = 2**18
+
+
+def chunks(blocks: Tensor, copies: int = 1) -> Iterator[slice]:
+    """Split blocks into ranges whose temporary `copies` are small. A GPU gets longer ones, for fewer kernels."""
+    numel = CPU_CHUNK_NUMEL if blocks.is_cpu else BUCKET_NUMEL
+    length = max(1, numel // (CODEC_BLOCK * copies))
+    return (slice(start, start + length) for start in range(0, len(blocks), length))
 
 
 class Bucket:
@@ -100,12 +108,17 @@ class FlatWeights:
         shape = (self.blocks if blocks is None else blocks, CODEC_BLOCK)
         return torch.zeros(shape, dtype=dtype or self.dtype, device=self.device)
 
+    def scratch(self, bucket: Bucket) -> Tensor:
+        """Return memory for a bucket's blocks. :meth:`difference`, :meth:`add_` and :meth:`assign_` use the same."""
+        return self._scratch[: bucket.rows.stop - bucket.rows.start]
+
     def difference(self, bucket: Bucket, base: Tensor | None = None) -> Tensor:
         """Return a bucket's blocks minus those in ``base``, with zeros as padding. Valid until the next call."""
-        blocks = self._scratch[: bucket.rows.stop - bucket.rows.start]
+        blocks = self.scratch(bucket)
         copy_all(self._views[bucket], bucket.weights)
         if base is not None:
-            blocks.sub_(base[bucket.rows])
+            for chunk in chunks(blocks):  # a base in bfloat16 is converted first
+                blocks[chunk].sub_(base[bucket.rows][chunk])
         blocks.view(-1)[bucket.numel :].zero_()
         return blocks
 
@@ -134,14 +147,15 @@ class FlatWeights:
         """Return blocks of the model ``before`` a cut, pruned to this one.
 
         Args:
-            blocks: weights, or with ``is_change`` a difference of weights, which a cut does not shift.
+            blocks: weights, or with ``is_change`` a difference of weights, which a cut does not shift. They may be on
+                the host, as the result then is.
             before: their layout.
             cut: the cut.
             is_change: see ``blocks``.
         """
-        result, old = self.zeros(blocks.dtype), before.by_name(blocks)
+        result, old = blocks.new_zeros((self.blocks, CODEC_BLOCK)), before.by_name(blocks)
         for name, view in self.by_name(result).items():
-            view.copy_(cut.carry(name, old[name].to(self.dtype), shifted=not is_change))
+            view.copy_(cut.carry(name, old[name].to(self.device, self.dtype), shifted=not is_change))
         return result
 
     def by_name(self, blocks: Tensor) -> dict[str, Tensor]:
