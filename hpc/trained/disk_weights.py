@@ -1,6 +1,7 @@
 """Frees the memory of a model's weights while an export works on another form of it."""
 
 import mmap
+from collections import Counter
 from contextlib import suppress
 from tempfile import TemporaryFile
 from typing import Final
@@ -22,7 +23,11 @@ def move_to_disk(model: nn.Module, memo: dict[int, nn.Parameter] | None = None) 
         model: a model on the CPU. Its weights take memory again when they are used.
         memo: one for `deepcopy`. It gets parameters with the memory that would be freed, so a copy takes no more.
     """
-    large = [parameter for parameter in model.parameters() if _is_movable(parameter)]
+    tensors = [*model.parameters(), *model.buffers()]
+    users = Counter(tensor.untyped_storage().data_ptr() for tensor in tensors if is_dense(tensor.data))
+    movable = filter(_is_movable, model.parameters())
+    # Memory that another tensor views would not be freed, and a copy that took it would change that tensor.
+    large = [parameter for parameter in movable if users[parameter.untyped_storage().data_ptr()] == 1]
     if not large:
         return
     with suppress(OSError), TemporaryFile() as file:

@@ -46,3 +46,13 @@ def test_on_a_full_disk_the_weights_stay_in_memory(model, monkeypatch):
     address, memo = model[1].weight.data_ptr(), {}
     move_to_disk(model, memo)
     assert (model[1].weight.data_ptr(), memo) == (address, {})
+
+
+def test_a_copy_does_not_take_over_memory_that_other_tensors_share(model):
+    model[2].weight = nn.Parameter(model[1].weight.detach().T)
+    model.register_buffer("row", model[0].weight.detach()[0])
+    before, memo = copy.deepcopy(model.state_dict()), {}
+    move_to_disk(model, memo)
+    for parameter in copy.deepcopy(model, memo).parameters():
+        parameter.detach().zero_()
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
