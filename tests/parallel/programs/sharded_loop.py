@@ -215,9 +215,12 @@ def ddp_resumes_by_checkpoint():
     expected = start(ddp, 0, 9).model.state_dict()
     for wrap, transfer in [(ddp, by_checkpoint), (ddp, by_whole_tensors), (shard, by_checkpoint)]:
         new = start(ddp, 1, 0)
+        wrapped = new.model
+        if transfer is by_whole_tensors:  # torch would add DDP's prefix to the keys of rank 0 only
+            new.model = wrapped.module
         transfer(start(wrap, 0, 3), new)
-        train(new.model, new.active_optimizer, range(3, 9))
-        assert_close(new.model.state_dict(), expected, **(EXACT if wrap is ddp else ROUNDING))
+        train(wrapped, new.active_optimizer, range(3, 9))
+        assert_close(wrapped.state_dict(), expected, **(EXACT if wrap is ddp else ROUNDING))
 
 
 def large_and_unused_layers_resume():
