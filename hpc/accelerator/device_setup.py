@@ -12,7 +12,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, usable_cores
 from structlearn.hpc.machine.gpus import count_cuda_devices
-from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.backend_precision import set_tf32
 
@@ -29,7 +29,7 @@ def select_device(config: Compute, comm: Communicator) -> torch.device:
     kind, version = ("ROCm", torch.version.hip) if torch.version.hip else ("CUDA", torch.version.cuda)
     if config.device == "auto" and not cuda and version and not comm.local_rank and (found := count_cuda_devices()):
         print_notice(
-            f"warning: this runs on the CPU. compute.device: auto finds {found} {kind} device(s) here, "
+            f"warning: this runs on the CPU. compute.device: auto finds {format_count(found, kind + ' device')} here, "
             f"which torch cannot use: it is built for {kind} {version}; give it a newer driver, take a torch for an "
             f"older {kind}, or set compute.device: cpu"
         )

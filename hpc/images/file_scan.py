@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from structlearn.hpc.images.decode import image_format
 from structlearn.hpc.images.image_source import NameArray
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
 _LEGACY_ENDINGS: Final = ("jpg", "jpeg", "jpe", "png", "webp", "bmp", "ppm", "pgm", "tif", "tiff", "gif")
@@ -144,7 +145,7 @@ def skipped_note(root: Path, skipped: Mapping[str, int]) -> list[str]:
     if not skipped:
         return []
     counts = format_some([f"{count:,} {ending}" for ending, count in Counter(skipped).most_common()])
-    return [f"{root}: {sum(skipped.values()):,} file(s) are left out, which are not read as images: {counts}"]
+    return [f"{root}: left out {format_count(sum(skipped.values()), 'file')}, not read as images: {counts}"]
 
 
 def format_some(names: Sequence[str]) -> str:

@@ -18,6 +18,7 @@ import numpy as np
 from structlearn.hpc.images.file_scan import FolderNode, format_some, scan_images
 from structlearn.hpc.images.image_folder import ClassGroup, ImageFolder, build_listing, list_classes
 from structlearn.hpc.images.image_source import ImageListing, NameArray
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
 TRAIN: Final = ("train", "ILSVRC2012_img_train")
@@ -123,7 +124,9 @@ def _list_with_flat_validation(root: Path, base: Path, train: FolderNode, valida
             f"{base}: {format_some(unknown)}: no label is published for these; the images of ILSVRC2012_img_val.tar "
             f"are called ILSVRC2012_val_00000001.JPEG and so on: remove what is not of them"
         )
-    notes = [f"{validation}: {others:,} image(s) of classes without training images are left out"] if others else []
+    notes = (
+        [f"{validation}: left out {format_count(others, 'image')} of classes without training images"] if others else []
+    )
     trained = list_classes(base, {"train": train})
     counts = np.bincount(trained.labels, minlength=len(classes))
     ends = np.concatenate([[0], np.cumsum(counts)])

@@ -10,6 +10,7 @@ from structlearn.hpc.images.file_scan import format_some
 from structlearn.hpc.images.image_folder import ClassGroup, build_listing
 from structlearn.hpc.images.image_source import PART_ORDER, ImageListing, NameArray
 from structlearn.hpc.images.split_folders import normalize_name, split_from_name
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
 LABEL_NAMES: Final = (
@@ -88,10 +89,12 @@ def list_labelled(
     for index, (part, label) in enumerate(zip(images.parts, images.labels, strict=True)):
         members[part, normalize_name(label)].append(index)
     if unlabelled := members.pop(("test", ""), None):
-        notes = [*notes, f"{root}: {len(unlabelled):,} test image(s) are left out: they have no labels"]
+        notes = [*notes, f"{root}: left out {format_count(len(unlabelled), 'test image')}: no labels"]
     if lacking := [*members.get(("train", ""), ()), *members.get(("valid", ""), ())]:
         names = format_some([images.names[index].decode(errors="replace") for index in lacking])
-        raise ConfigError(f"{root}: {len(lacking):,} image(s) have no label: {names}; label them, or leave them out")
+        raise ConfigError(
+            f"{root}: no label for {format_count(len(lacking), 'image')}: {names}; label them, or leave them out"
+        )
     classes = sorted(label for part, label in members if part == "train")
     _check_classes(root, classes, members.keys())
     if by_number and all(re.fullmatch(r"-?[0-9]{1,18}", name) for name in classes):

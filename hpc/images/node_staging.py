@@ -25,7 +25,7 @@ import numpy as np
 from structlearn.hpc.images.packed_file import PackedFile, is_same_file, read_at, write_at
 from structlearn.hpc.images.thread_map import map_in_threads
 from structlearn.hpc.locks.flock import acquire_flock
-from structlearn.hpc.runtime.console import format_bytes
+from structlearn.hpc.runtime.console import format_bytes, format_count
 from structlearn.hpc.runtime.errors import RunError
 
 POLL_EVERY_S: Final = 2.0
@@ -67,7 +67,10 @@ def stage_on_nodes(
             break
         if time.monotonic() >= last_logged + REPORT_EVERY_S:
             slowest = min(reports, key=lambda report: report["fraction"])
-            log(f"copying {source.name} to {len(reports):,} node(s): {slowest['fraction']:.0%} on {slowest['host']}")
+            log(
+                f"copying {source.name} to {format_count(len(reports), 'node')}: "
+                f"{slowest['fraction']:.0%} on {slowest['host']}"
+            )
             last_logged = time.monotonic()
     for report in reports:
         if report["state"] == "failed":

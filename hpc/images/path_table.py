@@ -24,6 +24,7 @@ from structlearn.hpc.images.labelled_listing import (
     parts_of_files,
 )
 from structlearn.hpc.images.split_folders import split_from_name
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
 Columns = dict[str, list[str]]
@@ -108,7 +109,7 @@ def open_path_tables(root: Path, files: Sequence[Path], wanted: ImageColumns, re
                     f"{file}: {os.fsdecode(name)} is listed as {one} and as {other}; give each image one class and "
                     f"one split"
                 )
-    notes += [f"{root}: {repeated:,} row(s) that repeat another are left out"] * bool(repeated)
+    notes += [f"{root}: left out {format_count(repeated, 'repeated row')}"] * bool(repeated)
     single = len({part for _, part in rows.values()}) == 1
     images = LabelledImages(
         list(rows), [label for label, _ in rows.values()], ["train" if single else part for _, part in rows.values()]

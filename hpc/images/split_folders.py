@@ -9,6 +9,7 @@ import unicodedata
 from typing import Final, NamedTuple
 
 from structlearn.hpc.images.file_scan import LAYOUT_ADVICE, FolderNode, format_some, scan_images
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
 STANDARD_NAMES: Final = {
@@ -53,7 +54,8 @@ def find_layout(given: FolderNode) -> FolderLayout:
         raise ConfigError(_no_classes_message(top))
     if top.images:
         notes.append(
-            f"{top.path}: {top.images:,} image(s) beside the {'split' if names else 'class'} folders are left out"
+            f"{top.path}: left out {format_count(top.images, 'image')} beside the {'split' if names else 'class'} "
+            f"folders"
         )
     if not names:
         return FolderLayout(top, {"train": top}, notes + ([] if top.legacy else _check_classes(top)))
@@ -62,11 +64,11 @@ def find_layout(given: FolderNode) -> FolderLayout:
     for split, name in names.items():
         inner = _unwrap_split(top.child(name), classes)
         if split == "test" and (count := _count_unlabelled(inner, classes)):
-            notes.append(f"{inner.path}: {count:,} image(s) in no class folder are left out: they have no labels")
+            notes.append(f"{inner.path}: left out {format_count(count, 'image')} in no class folder: no labels")
         elif inner.folders:
             splits[split] = inner
             if inner.images:
-                notes.append(f"{inner.path}: {inner.images:,} image(s) beside the class folders are left out")
+                notes.append(f"{inner.path}: left out {format_count(inner.images, 'image')} beside the class folders")
         elif inner.images or split == "train":
             raise ConfigError(_no_classes_message(inner))
         else:
@@ -245,5 +247,5 @@ def _no_training_message(top: FolderNode, names: list[str]) -> str:
 
 def _no_classes_message(top: FolderNode) -> str:
     if top.images:
-        return f"{top.path}: {top.images:,} image(s), but no folders of classes; needed: {LAYOUT_ADVICE}"
+        return f"{top.path}: {format_count(top.images, 'image')}, but no folders of classes; needed: {LAYOUT_ADVICE}"
     return f"{top.path}: no images and no folders; needed: {LAYOUT_ADVICE}"

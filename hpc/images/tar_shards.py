@@ -26,6 +26,7 @@ from structlearn.hpc.images.labelled_listing import (
 )
 from structlearn.hpc.images.split_folders import MAX_WRAPPERS, split_from_name
 from structlearn.hpc.images.tar_index import read_tar_index
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 LABEL_ADVICE: Final = (
@@ -145,7 +146,7 @@ def _list_members(
         named = assign_parts({name: split_from_name(name) for name in set(outer.values())})
         if "train" in named.values() and len(set(named.values())) > 1 and _are_splits(outer, named):
             parts = [named.get(outer[folder], "") for folder in folders]
-    notes = [f"{root}: {parts.count(''):,} image(s) beside the split folders are left out"] * ("" in parts)
+    notes = [f"{root}: left out {format_count(parts.count(''), 'image')} beside the split folders"] * ("" in parts)
     labels, by_part = images.labels, {part: set[str]() for part in parts}
     for part, folder in zip(parts, folders, strict=True):
         by_part[part].add(folder)
@@ -157,7 +158,7 @@ def _list_members(
             classes["test"] = dict.fromkeys(classes["test"], "")  # such as test/images
         labels = [classes[part][folder] for part, folder in zip(parts, folders, strict=True)]
         if loose := sum(not label and part in {"train", "valid"} for part, label in zip(parts, labels, strict=True)):
-            notes.append(f"{root}: {loose:,} image(s) beside the class folders are left out")
+            notes.append(f"{root}: left out {format_count(loose, 'image')} beside the class folders")
         parts = [part if label or part == "test" else "" for part, label in zip(parts, labels, strict=True)]
     elif not suffixes:
         raise ConfigError(f"{root}: the images, such as {members[0]}, have no labels; {LABEL_ADVICE}")
@@ -168,7 +169,7 @@ def _list_members(
         )
     kept = [index for index, part in enumerate(parts) if part]
     origin = "the folders in them" if in_folders else f"the {' and '.join(suffixes)} files"
-    notes.insert(0, f"{root}: {shards:,} tar file(s), with the classes from {origin}")
+    notes.insert(0, f"{root}: {format_count(shards, 'tar file')}, with the classes from {origin}")
     chosen = LabelledImages([images.names[i] for i in kept], [labels[i] for i in kept], [parts[i] for i in kept])
     listing, order = list_labelled(root, chosen, notes, skipped, by_number=not in_folders)
     return listing, [kept[index] for index in order]

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
 RANKS_VARIABLE: Final = "STRUCTLEARN_RANKS"
@@ -125,7 +126,7 @@ def world_size_mismatch(launch: LaunchInfo, found: int) -> WorldSizeMismatchErro
         "OMPI_COMM_WORLD_SIZE": "use the mpiexec of the MPI library that mpi4py was built for",
     }
     return WorldSizeMismatchError(
-        f"{launch.variable}={launch.ranks}: the launcher promised {launch.ranks} rank(s), but MPI found {found}; "
-        f"each would train alone and overwrite the others. To fix it, {remedies[launch.variable]} "
-        f"(structlearn doctor shows the pairing)"
+        f"{launch.variable}={launch.ranks}: the launcher promised {format_count(launch.ranks, 'rank')}, "
+        f"but MPI found {found}; each would train alone and overwrite the others. To fix it, "
+        f"{remedies[launch.variable]} (structlearn doctor shows the pairing)"
     )

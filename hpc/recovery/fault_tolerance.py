@@ -29,7 +29,7 @@ from structlearn.hpc.recovery.resume import continue_with_survivors
 from structlearn.hpc.recovery.survivor_agreement import SurvivorAgreement, agree_among_survivors
 from structlearn.hpc.reporting.json_summary import summarize_run
 from structlearn.hpc.reporting.progress_display import ProgressDisplay
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import RankTimeoutError
 from structlearn.hpc.state.components import Components
 
@@ -123,5 +123,6 @@ def _describe_loss(engine: Engine, agreement: SurvivorAgreement) -> str:
     progress = engine.state.progress
     return (
         f"{lost} lost, and {100 * agreement.mass:.1f} % of the mass; "
-        f"{engine.components.comm.size} rank(s) continue at epoch {progress.epoch}, step {progress.step}"
+        f"{format_count(engine.components.comm.size, 'rank')} will continue at epoch {progress.epoch}, "
+        f"step {progress.step}"
     )

@@ -5,6 +5,7 @@ import math
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.files.record import Record
+from structlearn.hpc.runtime.console import format_count
 from structlearn.regularizers import SelfDistillation
 from structlearn.structure import Structure
 from structlearn.training.core import TrainingCore
@@ -97,8 +98,8 @@ class _EpochReport(_UnitReport):
         elif cuts.floor and not self._has_warned_of_last_unit:
             self._has_warned_of_last_unit = True
             messages.append(
-                f"{cuts.floor} layer(s) would lose all their units, and keep one; a smaller pruning.strength leaves "
-                f"more"
+                f"{format_count(cuts.floor, 'layer')} would lose all units, and will keep one; "
+                f"a smaller pruning.strength leaves more"
             )
         if ended_by in {"epochs", "steps"} and cuts.phase == "pruning" and self._pruner.fine_tunes:
             advice = f"raise {ended_by} or lower pruning.patience ({self._pruner.patience})"

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from structlearn.alrao.model_wrapper import LOSS_BOUND_FACTOR
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.loss_reduction import MAX_VALUES, TRIAL_SAMPLES, Reduction, detect_reduction, trial_targets
 from structlearn.hpc.task.score import UNKNOWN_SCORE, Score
@@ -100,8 +101,8 @@ class SupervisedTask(Task):
         if outputs.dim() < 2 or self._count_classes(outputs) < self.outputs:
             raise RunError(
                 f"model: its outputs have the shape {tuple(outputs.shape)}, but the "
-                f"{'last' if kind.class_axis == -1 else 'second'} dimension must hold {self.outputs} output(s) for "
-                f"each sample; fix the model"
+                f"{'last' if kind.class_axis == -1 else 'second'} dimension must hold "
+                f"{format_count(self.outputs, 'output')} for each sample; fix the model"
             )
 
     def _training_mixture(self) -> ModelTraits | None:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import TaskSection
 from structlearn.hpc.config.user_code import call_user_function, describe_user_error
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.task.custom_loss import build_custom_loss
 from structlearn.hpc.task.custom_task import CustomTask, ModelLossTask
@@ -225,7 +226,8 @@ def _count_outputs(name: str, task: SupervisedTask, logits: Tensor, targets: Ten
     needed = max(task.outputs, int(targets.max()) + 1 if task.target_kind.has_classes else 0)
     if found < needed:
         raise ConfigError(
-            f"model.name: {name} has {found} output(s), but the targets need {needed}; give it one for each class"
+            f"model.name: {name} has {format_count(found, 'output')}, but the targets need {needed}; "
+            f"give it one for each class"
             + (", number the classes from 0, or set data.task: regression" if task.kind == "classification" else "")
         )
     return task.outputs or found

@@ -26,7 +26,7 @@ from structlearn.hpc.data.dataset import PartName, TensorSamples
 from structlearn.hpc.data.sample_history import SampleRole, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.run_folder import CONFIG_FILE, SWEEP_DIR, read_status
-from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.trained.output_mean import OutputMean
 from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score, task_of_outputs
@@ -50,8 +50,8 @@ class Setting(NamedTuple):
         done = [run for run in self.runs if read_status(run).get("state") == "done"]
         if len(done) < 2:
             raise ConfigError(
-                f"{self.runs[0]}: {len(done)} of the {len(self.runs):,} seed(s) of its setting are done, but an "
-                f"ensemble needs two or more; raise sweep.seeds, or see structlearn status"
+                f"{self.runs[0]}: its setting has finished {len(done)} of {format_count(len(self.runs), 'seed')}, "
+                f"but an ensemble needs two or more; raise sweep.seeds, or see structlearn status"
             )
         if left_out := [run.name for run in self.runs if run not in done]:
             print_notice(f"not done, and left out of the ensemble: {', '.join(left_out)}")

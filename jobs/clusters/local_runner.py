@@ -26,7 +26,7 @@ from typing import Final
 
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.machine.gpus import visible_devices_variable
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.clusters.launchers import launcher_of
@@ -126,7 +126,7 @@ class LocalRunner:
             while self._waiting or self._running:
                 self._reap_jobs()
                 if stop.requested and not stopping:
-                    print_line(f"received {stop.name}: stopping {len(self._running)} job(s)", sys.stdout)
+                    print_line(f"received {stop.name}: stopping {format_count(len(self._running), 'job')}", sys.stdout)
                     for child in self._running.values():
                         child.send_signal(signal.SIGTERM)
                     stopping = True
@@ -197,7 +197,7 @@ class LocalRunner:
             self._queue.write_pid(running, child.pid)
             self._running[index] = child
             cards = f", GPU(s) {','.join(taken.gpus)}" if taken.gpus else ""
-            print_line(f"{name}: process {child.pid} on {len(taken.cpus)} CPU core(s){cards}", sys.stdout)
+            print_line(f"{name}: process {child.pid} on {format_count(len(taken.cpus), 'CPU core')}{cards}", sys.stdout)
         finally:
             taken.close()
             os.close(running)

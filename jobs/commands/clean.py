@@ -28,7 +28,7 @@ from structlearn.hpc.run_folder import (
     try_lock_folder,
     watch_locks,
 )
-from structlearn.hpc.runtime.console import format_bytes, print_line
+from structlearn.hpc.runtime.console import format_bytes, format_count, print_line
 from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
 
@@ -226,7 +226,8 @@ def _print_summary(
     paused = sum(each.paused for each in done)
     which = "done or paused" if paused else "done"
     print_line(
-        f"{path}: {would} {format_bytes(freed)}: {count:,} checkpoint(s) of {runs:,} run(s) that are {which}",
+        f"{path}: {would} {format_bytes(freed)}: {format_count(count, 'checkpoint')} of {format_count(runs, 'run')} "
+        f"({which})",
         sys.stdout,
     )
     of_scripts = all(is_script_run(path / each.id) for each in done)
@@ -237,11 +238,13 @@ def _print_summary(
         why = "" if of_scripts else ": structlearn export reads it"
         print_line(f"the last of each is kept{why} (--all removes it, too)", sys.stdout)
     if paused:
-        print_line(f"{paused:,} paused run(s) keep their last checkpoint: they may still be promoted", sys.stdout)
+        print_line(
+            f"kept the last checkpoint of {format_count(paused, 'paused run')}, which may still be promoted", sys.stdout
+        )
     if others:
-        print_line(f"not touched: {others:,} run(s) that are not done", sys.stdout)
+        print_line(f"not touched: {format_count(others, 'unfinished run')}", sys.stdout)
     if problems:
-        print_line(f"not cleaned: {len(problems):,} run(s) that are {which}", sys.stdout)
+        print_line(f"not cleaned: {format_count(len(problems), 'run')} ({which})", sys.stdout)
     for each in problems[:MAX_LISTED]:
         print_line(f"  {each.id}  {each.label}  {each.problem}", sys.stdout)
     if len(problems) > MAX_LISTED:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.run_folder import RECORD_FILE
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.sweep.search.state import SearchState
@@ -71,7 +71,7 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
         _print_runs("without a record", [each for each in missing if each.record != "here"])
         _print_runs("not done", [each for each in missing if each.record == "here"])
         if undrawn:
-            print_line(f"not drawn yet: {undrawn:,} setting(s) of the search", sys.stdout)
+            print_line(f"not drawn yet: {format_count(undrawn, 'setting')} of the search", sys.stdout)
         if strays:
             print_line(f"skipped, because they are not part of the sweep: {', '.join(strays[:MAX_LISTED])}", sys.stdout)
     return 1 if missing or undrawn else 0
@@ -90,7 +90,7 @@ def _unknown_runs(folder: SweepFolder, known: set[str]) -> list[str]:
 
 def _print_runs(what: str, runs: Sequence[IncompleteRun]) -> None:
     if runs:
-        print_line(f"{what}: {len(runs):,} run(s)", sys.stdout)
+        print_line(f"{what}: {format_count(len(runs), 'run')}", sys.stdout)
     for run in runs[:MAX_LISTED]:
         print_line(f"  {run.id}  {run.label}  {run.state}" + (f"  {run.reason}" if run.reason else ""), sys.stdout)
     if len(runs) > MAX_LISTED:

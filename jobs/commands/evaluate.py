@@ -13,7 +13,7 @@ from rich.table import Table
 from structlearn.hpc.config.overrides import parse_overrides
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.run_folder import read_status
-from structlearn.hpc.runtime.console import SafeOutput, message_stream, print_line, print_notice
+from structlearn.hpc.runtime.console import SafeOutput, format_count, message_stream, print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.trained_run import (
     SPLIT_NAMES,
@@ -101,7 +101,7 @@ def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], size: str | None,
     runs, scored, errors = folder.runs(), {}, {}
     done = [run for run in runs.values() if read_status(folder.run_dir(run.id)).get("state") == "done"]
     if not done:
-        raise RunError(f"{folder.path}: none of its {len(runs):,} run(s) is done; see structlearn status")
+        raise RunError(f"{folder.path}: none of its runs is done; see structlearn status")
     for run in done:
         try:
             scored[run.id] = _evaluate_run(folder.run_dir(run.id), data, size)
@@ -113,7 +113,7 @@ def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], size: str | None,
         else:
             print_line(f"{run.id}  {_format_scores(scored[run.id])}  {run.label}", message_stream(as_json))
     print_line(
-        f"evaluated {len(scored):,} of {len(runs):,} run(s); {len(runs) - len(done):,} not done",
+        f"evaluated {len(scored):,} of {format_count(len(runs), 'run')}; {len(runs) - len(done):,} not done",
         message_stream(as_json),
     )
     if as_json:

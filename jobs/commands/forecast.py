@@ -17,7 +17,7 @@ from structlearn.hpc.config.exchange_choice.candidates import MAX_COST
 from structlearn.hpc.config.exchange_choice.throughput_model import Link, Workload, push_rate
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import RECORD_FILE
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.forecast.recommendation import (
     CAUTION,
@@ -62,7 +62,7 @@ class Forecast:
         return (
             f"{describe_workload(work)}\n"
             f"latency {1e6 * link.latency_s:g} us, {link.bandwidth / 1e9:.3g} GB/s for each rank; "
-            f"sync: {workload_of('sync', work).allreduces_per_step:,} all-reduce(s) a step, "
+            f"sync: {format_count(workload_of('sync', work).allreduces_per_step, 'all-reduce')} a step, "
             f"persyn: tau {work.tau}, gossip: rho {1 / work.tau:.3g}{compressed * (work.compress != 'none')}"
         )
 

@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING, Final, TextIO, cast
 
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, ImageColumns
 from structlearn.hpc.data.tables import read_path_table
-from structlearn.hpc.runtime.console import SafeOutput, format_bytes, message_stream, print_line, redraw_last_line
+from structlearn.hpc.runtime.console import (
+    SafeOutput,
+    format_bytes,
+    format_count,
+    message_stream,
+    print_line,
+    redraw_last_line,
+)
 from structlearn.hpc.runtime.errors import RunError
 
 if TYPE_CHECKING:
@@ -70,7 +77,7 @@ def pack_command(
     took = time.monotonic() - begun
     print_line(f"{out}: {result.images:,} images, {format_bytes(result.bytes)}, in {took:,.0f} s", sys.stdout)
     if result.unreadable:
-        print_line(f"skipped, because they cannot be read: {len(result.unreadable):,} image(s)", sys.stdout)
+        print_line(f"skipped, because they cannot be read: {format_count(len(result.unreadable), 'image')}", sys.stdout)
         _print_unreadable(result.unreadable[:MAX_LISTED])
         if len(result.unreadable) > MAX_LISTED:
             print_line(

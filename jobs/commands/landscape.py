@@ -10,7 +10,7 @@ from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.machine.launcher import detect_launch
-from structlearn.hpc.runtime.console import print_line, print_notice
+from structlearn.hpc.runtime.console import format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.landscape.request import LandscapeRequest
@@ -111,7 +111,7 @@ def _launch_landscape_ranks(
 def _report_stopped(folder: Path, *, as_json: bool) -> None:
     result = LandscapeResult.read(folder)
     done = len(result.scores) if result else 0
-    print_notice(f"{folder}: stopped with {done:,} point(s) done; {_RESUME_HINT}")
+    print_notice(f"{folder}: stopped with {format_count(done, 'point')} done; {_RESUME_HINT}")
     if as_json:
         print_line(json.dumps({"state": "stopped", "folder": str(folder), "done": done}), sys.stdout)
 
@@ -134,7 +134,7 @@ def print_landscape(folder: Path, figures: Sequence[Path], *, as_json: bool) -> 
     for run in found["runs"]:
         accuracy = "" if run["accuracy"] is None else f", accuracy {run['accuracy']:.2%}"
         lines.append(f"  {run['run_dir']}: {_format_loss(run['loss'])}{accuracy}")
-    lost = f"; not finite at {found['not_finite']:,} point(s)" if found["not_finite"] else ""
+    lost = f"; not finite at {format_count(found['not_finite'], 'point')}" if found["not_finite"] else ""
     lines.append(f"  on the grid: {_format_loss(found['lowest'])} to {_format_loss(found['highest'])}{lost}")
     ways = {"barrier": "straight line", "bent_barrier": "bent path"}
     lines += [f"  barrier on the {way}: {_format_loss(found[key])}" for key, way in ways.items() if key in found]

@@ -17,6 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from structlearn.hpc.run_folder import CONFIG_FILE
+from structlearn.hpc.runtime.console import format_count
 from structlearn.jobs.clusters.run_watcher import Snapshot
 from structlearn.jobs.commands.status_table import STATE_COLORS, displayed_state, printable
 from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, Halving, Rung, mean_score
@@ -213,7 +214,7 @@ def render_search(about: Mapping[str, Any], path: Path, snapshot: Snapshot) -> T
     # With stopped, lost or new runs, the advice at the end of the status names `retry` already.
     stalled = not snapshot.has_jobs and all(state.kind in {"done", "failed", "paused"} for state in snapshot.states)
     name, remaining = about["objective"], about["remaining"]
-    text = Text(f"tpe by {name}: {about['drawn']:,} setting(s) drawn")
+    text = Text(f"tpe by {name}: {format_count(about['drawn'], 'setting')} drawn")
     text.append(f", {remaining:,} to come" if remaining else "")
     text.append("; the space has no other valid one" if about["exhausted"] else "")
     if (best := about["best"]) and with_best:

@@ -22,6 +22,7 @@ from structlearn.hpc.machine.cores_and_mpi import (
 )
 from structlearn.hpc.machine.gpus import count_cuda_devices, torch_gpu_platform, visible_devices_variable
 from structlearn.hpc.machine.launcher import detect_launch
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.ranks import probes
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
@@ -100,11 +101,12 @@ def _check_torch() -> Iterator[Finding]:
     cores, quota = count_cpu_cores(), _cpu_quota()
     threads = os.environ.get("OMP_NUM_THREADS")
     message = (
-        f"{cores} core(s) for this process, {os.cpu_count()} in the machine, OMP_NUM_THREADS {threads or 'not set'}"
+        f"{format_count(cores, 'core')} for this process, {os.cpu_count()} in the machine, "
+        f"OMP_NUM_THREADS {threads or 'not set'}"
     )
     if quota and quota < cores:
         advice = f"set OMP_NUM_THREADS={max(1, int(quota))}: more threads than that are only throttled"
-        yield Finding("cpu", "warn", f"{message}; a limit of {quota:g} core(s) for this container", advice)
+        yield Finding("cpu", "warn", f"{message}; a CPU limit of {quota:g} for this container", advice)
     elif threads and threads.isdigit() and int(threads) > cores:
         yield Finding("cpu", "warn", message, f"set OMP_NUM_THREADS={cores} or less")
     else:
@@ -122,12 +124,14 @@ def _check_torch() -> Iterator[Finding]:
         yield from gpu_findings("devices", failures)
     elif not listed and present:
         advice = "install a torch that is built for this driver: https://pytorch.org/get-started"
-        yield Finding("devices", "warn", f"the driver shows {present} CUDA device(s), torch none", advice)
+        yield Finding("devices", "warn", f"the driver shows {format_count(present, 'CUDA device')}, torch none", advice)
     elif present != len(found["devices"]):
         advice = (
             f"runs are checked and placed by that count; name the devices that work in {visible_devices_variable()}"
         )
-        yield Finding("devices", "warn", f"torch has {listed}, but the driver shows {present} device(s)", advice)
+        yield Finding(
+            "devices", "warn", f"torch has {listed}, but the driver shows {format_count(present, 'device')}", advice
+        )
     else:
         yield Finding("devices", "ok", listed or "no CUDA device; ranks compute on the CPU")
 
@@ -306,7 +310,7 @@ def _check_environment() -> Iterator[Finding]:
     for name in ("ROCR_VISIBLE_DEVICES", visible_devices_variable()):
         others = {key: value for key, value in os.environ.items() if key != name}
         if name in os.environ and count_cuda_devices() == 0 < (hidden := count_cuda_devices(others)):
-            hides = f"{name}={os.environ[name]!r} hides all {hidden} device(s)"
+            hides = f"{name}={os.environ[name]!r} hides this machine's {format_count(hidden, 'device')}"
             wrong.append((hides, f"unset it, or name devices, for example {name}=0"))
     for message, advice in wrong:
         yield Finding("environment", "warn", message, advice)

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.backends import detect_mpi_plugin
 from structlearn.jobs.clusters.slurm_cli import (
@@ -270,10 +271,14 @@ def _describe_accounts(associations: list[list[str]], qos: str | None) -> str:
     allowed = list(dict.fromkeys(name for row in associations for name in row[2].split(",") if name))
     limits: list[str] = []
     if qos is not None:
-        limits += [f"at most {row[3]} job(s) of {row[1]} (MaxSubmitJobs)" for row in associations if row[3].isdigit()]
+        limits += [
+            f"at most {format_count(int(row[3]), 'job')} of {row[1]} (MaxSubmitJobs)"
+            for row in associations
+            if row[3].isdigit()
+        ]
         for row in (line.split("|") for line in qos.splitlines()):
             if len(row) == 3 and row[0] in allowed and any(row[1:]):
-                most = [f"{row[1]} job(s)"] if row[1] else []
+                most = [format_count(int(row[1]), "job")] if row[1].isdigit() else []
                 limits.append(f"QOS {row[0]}: at most {' of '.join([*most, *row[2:]] if row[2] else most)}")
     parts = [", ".join(names), *([f"QOS {', '.join(allowed)}"] if allowed else []), *dict.fromkeys(limits)]
     return "; ".join(parts)

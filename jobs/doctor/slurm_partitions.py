@@ -4,6 +4,8 @@ import re
 from dataclasses import dataclass, replace
 from typing import Final
 
+from structlearn.hpc.runtime.console import format_count
+
 SINFO_COMMAND: Final = ("sinfo", "--noheader", "--exact", "--format=%P|%a|%l|%s|%F|%c %z|%m|%M|%G")
 """Lists the partitions, one line per node type. The CPU count is followed by sockets:cores:threads. Devices come last,
 because the site chooses their names.
@@ -138,13 +140,14 @@ def leading_number(text: str) -> int:
 
 def describe_partition(one: Partition) -> str:
     """Return a one-line description of a partition."""
-    parts = [f"{one.nodes} node(s), {one.idle} idle" + (f", {one.out} out of service" if one.out else "")]
+    parts = [f"{format_count(one.nodes, 'node')}, {one.idle} idle" + (f", {one.out} out of service" if one.out else "")]
     gpus = " or ".join(one.gpus) or "no GPU"
-    unit = "core(s)" if one.threads == 1 else f"CPUs ({one.threads} to a core)"
+    cores = "core" if one.cores == "1" else "cores"
+    unit = cores if one.threads == 1 else f"CPUs ({one.threads} to a core)"
     parts.append(f"{one.cores} {unit}, {_format_memory(one.memory_mb)}, {gpus} each")
     parts.append("any time" if one.limit == "infinite" else f"at most {one.limit}")
     if one.max_nodes is not None:
-        parts.append(f"at most {one.max_nodes} node(s) a job")
+        parts.append(f"at most {format_count(one.max_nodes, 'node')} a job")
     if one.is_preemptible:
         parts.append(f"jobs may be preempted ({one.preemption.lower()}, {one.grace_s} s after the notice)")
     return (

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters import slurm
 from structlearn.jobs.clusters.backends import detect_mpi_plugin
@@ -152,7 +152,7 @@ def run_test_job(resources: Resources, limit_s: float) -> list[Finding]:
                 job = slurm.submit_job(Trial(folder, resources, mpi), resources, folder, JOB_NAME)
             except RunError as error:
                 return [rejection_finding(str(error))]
-            what = f"{resources.ranks} ranks on {resources.nodes} node(s), --mpi={mpi}"
+            what = f"{resources.ranks} ranks on {format_count(resources.nodes, 'node')}, --mpi={mpi}"
             print_notice(f"job {job}: {what}; waiting for it, at most {limit_s / 60:g} min (Ctrl-C cancels it)")
             submitted = time.time()
             status = _wait_for_job(job, folder, time.monotonic() + limit_s)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.machine.cores_and_mpi import SLINGSHOT_ADVICE
+from structlearn.hpc.runtime.console import format_count
 from structlearn.jobs.clusters.backends import mpi_plugin_for
 from structlearn.jobs.doctor import lock_check, network_benchmark
 from structlearn.jobs.doctor.machine_checks import Finding, gpu_findings, transport_finding
@@ -112,7 +113,7 @@ def rank_findings(output: str, code: int, mpi: str, resources: Resources) -> lis
             Finding("ranks", "fail", f"they find each other ({locations}), but no message comes through", _TCP_ADVICE)
         ]
     library, cores = reports[0]["library"], reports[0]["cores"]
-    message = f"world size {NUM_RANKS} under --mpi={mpi}: {locations}; {library}; {cores} core(s) each"
+    message = f"world size {NUM_RANKS} under --mpi={mpi}: {locations}; {library}; {format_count(cores, 'core')} each"
     found = [Finding("ranks", "ok", message)]
     if len({task["node"] for task in reports}) < resources.nodes:
         message = f"{resources.nodes} were asked for, and all ranks are on one"
@@ -196,7 +197,7 @@ def _describe_devices(task: Mapping[str, Any]) -> str:
     names = ", ".join(str(name) for name, _ in task["devices"])
     visible = task["cuda"] if task["cuda"] is not None else "not set"
     count, chooser = len(task["devices"]), task.get("chooser", "CUDA_VISIBLE_DEVICES")
-    return f"rank {task['rank']}: {count} device(s){f' ({names})' if names else ''}, {chooser} {visible}"
+    return f"rank {task['rank']}: {format_count(count, 'device')}{f' ({names})' if names else ''}, {chooser} {visible}"
 
 
 def parse_rank_reports(output: str) -> list[dict[str, Any]]:

@@ -30,6 +30,7 @@ from structlearn.hpc.run_folder import (
     wait_for_unlock,
     write_final_status,
 )
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, OUT_OF_MEMORY_ADVICE, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.ranks import fork_server
@@ -364,8 +365,8 @@ def limit_requeues(run_dir: Path, attempt: Attempt, reached_time_limit: Callable
     what = "asked to be requeued" if requested else "reached its time limit"
     advice = "" if requested else "raise resources.timeout_min, or "
     reason = (
-        f"the script {what} {count} time(s) without a new checkpoint of structlearn.job(); {advice}raise max_requeues "
-        f"if it resumes from checkpoints of its own"
+        f"the script {what} {format_count(count, 'time')} without a new checkpoint of structlearn.job(); "
+        f"{advice}raise max_requeues if it resumes from checkpoints of its own"
     )
     write_final_status(run_dir, "failed", reason, CONFIG_ERROR_CODE)
     return replace(attempt, how="failed", code=CONFIG_ERROR_CODE, reason=reason)

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.user_input import match_spelling
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.command_template import escape_placeholders
 from structlearn.jobs.scripts.script_options import ScriptOption, find_script_options
@@ -73,7 +74,11 @@ def script_file(path: Path) -> StarterFile:
         if key in values and key not in varied and option.default is None and option.required
     ]
     to_do = f"the script has no default for {', '.join(guessed)}; set that in the file" if guessed else ""
-    found = f"a script with {len(options)} option(s)" if options else "a script without options for argparse or click"
+    found = (
+        f"a script with {format_count(len(options), 'option')}"
+        if options
+        else "a script without options for argparse or click"
+    )
     return StarterFile(found, lines, "submit", to_do)
 
 

@@ -218,7 +218,7 @@ COMBINATIONS: Final = [
         "a cut that never comes",
         "epochs: 3\npruning: {name: norm, every_epochs: 4}",
         "pruning.every_epochs: got 4",
-        "3 epoch(s)",
+        "3 epochs",
     ),
     config(
         "proximal steps as long as what has no one length",
@@ -312,7 +312,7 @@ COMBINATIONS: Final = [
     command(
         "mini-batches of all ranks larger than the data",
         f"{DIGITS} --data.batch_size 32 --ranks 4",
-        "data.batch_size: 32 on each of 4 rank(s) needs 128 training samples",
+        "data.batch_size: 32 on each of 4 ranks needs 128 training samples",
         "to 24 or less",
     ),
     command(

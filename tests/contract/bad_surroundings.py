@@ -81,7 +81,7 @@ DATA: Final = [
 ]  # fmt: skip
 
 MACHINE: Final = [
-    command("more ranks than GPUs", f"{DIGITS} --ranks 4", "4 ranks on this machine, but 2 CUDA device(s)",
+    command("more ranks than GPUs", f"{DIGITS} --ranks 4", "4 ranks on this machine, but 2 CUDA devices",
             "compute.share_devices",
             patched={"structlearn.hpc.config.checks.distributed_checks.count_cuda_devices": lambda: 2},
             given="a machine with 2 GPUs"),
@@ -89,9 +89,9 @@ MACHINE: Final = [
     command("no mpiexec", f"{DIGITS} --ranks 2", "--ranks: no mpiexec", "pip install 'structlearn[mpich]'",
             patched={"structlearn.jobs.ranks.mpi_launch.sys.prefix": "/nowhere"}, env={"PATH": "/nowhere"}),
     command("no rank", f"{DIGITS} --ranks 0", "--ranks: got 0", "1 or more"),
-    command("ranks that do not find each other", DIGITS, "PMI_SIZE=2: the launcher promised 2 rank(s), but MPI found 1",
+    command("ranks that do not find each other", DIGITS, "PMI_SIZE=2: the launcher promised 2 ranks, but MPI found 1",
             "mpiexec of the MPI library", "structlearn doctor", env={"PMI_SIZE": "2"}, apart=True),
-    command("srun without its MPI plugin", DIGITS, "SLURM_NTASKS=4: the launcher promised 4 rank(s)", "srun --mpi=pmi2",
+    command("srun without its MPI plugin", DIGITS, "SLURM_NTASKS=4: the launcher promised 4 ranks", "srun --mpi=pmi2",
             "--ranks N", env={"SLURM_NTASKS": "4", "SLURM_PROCID": "0"}, apart=True),
     command("ranks in ranks", f"{DIGITS} --ranks 4", "--ranks: got 4", "already started 2", "leave --ranks out",
             env={"PMI_SIZE": "2", "PMI_RANK": "0"}),

@@ -59,7 +59,7 @@ def test_paused_runs_lose_nothing_even_by_clean(structlearn, tmp_path) -> None:
     assert differences(halved / best.id, whole / best.id) == []
 
     structlearn("collect halved")  # ends with 0: nothing is missing
-    assert "2 paused run(s) keep" in structlearn("clean halved --all")
+    assert "kept the last checkpoint of 2 paused runs" in structlearn("clean halved --all")
     assert [len(list(complete_checkpoints(halved / each.id))) for each in states] == [1, 0, 0, 1]
     assert "resumed at epoch 1" in structlearn(f"train halved/{poor.id}/config.yaml")
     assert "resumed at epoch 1" in structlearn("submit s.yaml --cluster debug --sweep.halving null")

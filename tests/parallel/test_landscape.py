@@ -95,7 +95,7 @@ def test_stopped_on_two_ranks_and_killed_on_one_it_ends_on_two_with_the_numbers_
 def test_a_rank_that_is_killed_ends_the_other(command, tmp_path):
     killed = command(f"a --points 5 --out {tmp_path} --ranks 2", "1 2 9")  # in its first point: no round ends
     assert killed.returncode == 75, killed.stderr
-    assert "stopped with 0 point(s) done; run the same command again" in killed.stderr
+    assert "stopped with 0 points done; run the same command again" in killed.stderr
 
 
 def test_ranks_of_a_launcher_share_a_bent_path_and_one_of_them_answers(command, ranks, tmp_path):

@@ -63,7 +63,7 @@ def test_what_a_cluster_without_accounting_offers(doctor, slurm):
     code, found, err = doctor(slurm)
     assert code == 0, (found, err)
     assert found["partition main"]["finding"] == (
-        "default; 2 node(s), 2 idle; 2 core(s), 3.9 GB, no GPU each; at most 1:00:00"
+        "default; 2 nodes, 2 idle; 2 cores, 3.9 GB, no GPU each; at most 1:00:00"
     )
     assert "(requeue, 10 s after the notice)" in found["partition low"]["finding"]
     assert found["srun"]["status"] == "ok"

@@ -56,7 +56,7 @@ def test_a_script_that_cannot_finish_in_time_fails(slurm, tmp_path, cold):
     sweep.submit({"command": "sleep 600", "max_requeues": 0, "resources": {"timeout_min": 1, "signal_s": 50}})
     (run,) = sweep.runs
     slurm.wait(lambda: read_attempts(sweep.folder / run) and not sweep.ask("squeue", "-h"), "the job goes on", 600)
-    assert "reached its time limit 1 time(s)" in read_status(sweep.folder / run)["error"]
+    assert "reached its time limit 1 time" in read_status(sweep.folder / run)["error"]
     assert [each["kind"] for each in sweep.states()] == ["failed"]
 
 

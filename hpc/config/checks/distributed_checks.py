@@ -8,6 +8,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Easgd, Gossip
 from structlearn.hpc.machine.gpus import count_cuda_devices
 from structlearn.hpc.machine.launcher import needs_mpi_message
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import collect_problems
 
 
@@ -20,8 +21,8 @@ def device_problems(config: Config, local_ranks: int | None) -> Iterator[str]:
         yield "compute.device: got cuda, but no CUDA device was found here; use cpu or auto"
     elif 0 < found < local_ranks and not config.compute.share_devices:
         yield (
-            f"compute.device: {local_ranks} ranks on this machine, but {found} CUDA device(s); start {found} rank(s), "
-            f"or set compute.share_devices: true, or compute.device: cpu"
+            f"compute.device: {local_ranks} ranks on this machine, but {format_count(found, 'CUDA device')}; "
+            f"start {format_count(found, 'rank')}, or set compute.share_devices: true, or compute.device: cpu"
         )
 
 

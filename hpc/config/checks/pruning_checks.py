@@ -8,6 +8,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import NoExchange
 from structlearn.hpc.config.sections.pruning import MaskFile
 from structlearn.hpc.run_folder import is_resumable
+from structlearn.hpc.runtime.console import format_count
 from structlearn.methods.method import Method
 from structlearn.methods.size_target import SizeTarget
 from structlearn.methods.sparsity import ticket
@@ -41,8 +42,8 @@ def unit_pruning_problems(config: Config, world_size: int) -> Iterator[str]:
         return
     if pruning.every_epochs > config.epochs and pruning.target is None:
         yield (
-            f"pruning.every_epochs: got {pruning.every_epochs}, but the run has {config.epochs} epoch(s), and nothing "
-            f"would be cut; make it smaller"
+            f"pruning.every_epochs: got {pruning.every_epochs}, "
+            f"but the run has {format_count(config.epochs, 'epoch')}, and nothing would be cut; make it smaller"
         )
     if world_size > 1 and isinstance(config.exchange, NoExchange):
         yield (

@@ -6,6 +6,7 @@ The configuration checks call these functions before any rank starts, with the c
 
 from structlearn.hpc.config.sections.data import CustomData, DataConfig, InMemoryImages, Tabular
 from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
 DEFAULT_TEST_FRACTION = 0.2  # scikit-learn has only the published test part: a fifth of it is the test set here
@@ -70,16 +71,19 @@ def steps_per_epoch(samples: int, batch_size: int, world_size: int, accumulate: 
         ConfigError: there is not even one full global batch.
     """
     steps = samples // (batch_size * world_size * accumulate)
+    ranks = "1 rank" if world_size == 1 else f"each of {world_size} ranks"
     if steps == 0 and accumulate > 1:
         raise ConfigError(
-            f"accumulate: {accumulate} batches of {batch_size} on each of {world_size} rank(s) need "
+            f"accumulate: {accumulate} batches of {batch_size} on {ranks} need "
             f"{batch_size * world_size * accumulate} training samples, but there are {samples}; accumulate fewer"
         )
     if steps == 0:
         most = samples // world_size
-        advice = f"lower data.batch_size to {most} or less" if most else f"start at most {samples} rank(s)"
+        advice = (
+            f"lower data.batch_size to {most} or less" if most else f"start at most {format_count(samples, 'rank')}"
+        )
         raise ConfigError(
-            f"data.batch_size: {batch_size} on each of {world_size} rank(s) needs {batch_size * world_size} "
+            f"data.batch_size: {batch_size} on {ranks} needs {batch_size * world_size} "
             f"training samples, but there are {samples}; {advice}"
         )
     return steps

@@ -6,6 +6,7 @@ from torch import nn
 
 from structlearn.hpc.exchange.messages.exchanged_tensors import is_left_out, leave_out_of_exchange
 from structlearn.hpc.methods.optim.name_patterns import check_patterns_match, matches_any, names_by_parameter
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.model_traits import model_traits
 
@@ -48,7 +49,9 @@ def describe_frozen(model: nn.Module) -> Iterator[str]:
     if frozen := sum(each.numel() for each in model.parameters() if is_left_out(each)):
         total = sum(each.numel() for each in model.parameters())
         norms = sum(not each.training for each in _norms_by_statistics(model).values())
-        statistics = f", and so are the running statistics of {norms} normalization layer(s)" if norms else ""
+        statistics = (
+            f", and so are the running statistics of {format_count(norms, 'normalization layer')}" if norms else ""
+        )
         yield f"model.freeze: {frozen:,} of {total:,} parameters are frozen{statistics}"
 
 

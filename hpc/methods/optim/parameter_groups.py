@@ -9,6 +9,7 @@ from torch import nn
 
 from structlearn.hpc.config.sections.optimizer import OptimizerConfig, ParamGroup, group_optimizer
 from structlearn.hpc.methods.optim.name_patterns import check_patterns_match, matches_any, names_by_parameter
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.inspection.weight_decay import no_decay_parameters
 
@@ -102,15 +103,15 @@ def describe_groups(config: OptimizerConfig, parts: list[OptimizerPart]) -> Iter
         selection = ", ".join(entry.patterns) + ("" if entry.ndim is None else f" with ndim {entry.ndim}")
         options = [*filter(None, [entry.name]), *(f"{name} {each}" for name, each in entry.optimizer_options().items())]
         if taken:
-            size = f"{sum(each.numel() for each in taken):,} parameters in {len(taken)} tensor(s)"
+            size = f"{sum(each.numel() for each in taken):,} parameters in {format_count(len(taken), 'tensor')}"
             yield f"{key}: {selection} ({size}): {', '.join(options) or 'the options of the section'}"
         else:
             yield f"{key}: has no effect, because all of {selection} is frozen or in an earlier group"
     if config.layer_decay:
         factors = {group.lr_factor for group in groups}
         yield (
-            f"optimizer.layer_decay: {len(factors)} learning rate factor(s), from {max(factors):.3g} at the top to "
-            f"{min(factors):.3g} in the lowest layer that is trained"
+            f"optimizer.layer_decay: {format_count(len(factors), 'learning rate factor')}, "
+            f"from {max(factors):.3g} at the top to {min(factors):.3g} in the lowest layer that is trained"
         )
 
 
@@ -128,7 +129,7 @@ def _check_entry_matches(key: str, entry: ParamGroup, names: dict[nn.Parameter, 
     if entry.ndim not in {None, *ndims}:
         raise ConfigError(
             f"{key}.ndim: got {entry.ndim}, but the parameters that match {', '.join(entry.patterns)} have "
-            f"{' or '.join(map(str, ndims))} dimension(s); give one of these, or another match"
+            f"{' or '.join(map(str, ndims))} dimensions; give one of these, or another match"
         )
 
 

@@ -20,7 +20,7 @@ from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.recovery.abort import abort_command
 from structlearn.hpc.run_folder import LOCK_FILE
-from structlearn.hpc.runtime.console import message_stream, print_line, print_notice
+from structlearn.hpc.runtime.console import format_count, message_stream, print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.startup.process_setup import set_up_process
@@ -105,7 +105,10 @@ def _measure_landscape(
         result.marks, result.scores = list(map(tuple, marks)), {tuple(point): score for point, score in done}
         if not result.missing():
             return True
-        notify(f"{len(result.missing()):,} points to measure, on {result.samples:,} samples and {comm.size} rank(s)")
+        notify(
+            f"{len(result.missing()):,} points to measure, on {result.samples:,} samples and "
+            f"{format_count(comm.size, 'rank')}"
+        )
         if evaluator.bend and not work_sharing.train_path(evaluator, folder, notify, comm, stop):
             return False
         return work_sharing.measure_in_rounds(

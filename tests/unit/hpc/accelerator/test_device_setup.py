@@ -151,7 +151,7 @@ def test_devices_that_torch_cannot_use_are_told_and_not_passed_over_in_silence(c
     monkeypatch.setattr(device_setup, "count_cuda_devices", lambda: 4)
     monkeypatch.setattr(torch.version, "cuda", "13.0")
     assert device_setup.select_device(Compute(), SingleProcess()).type == "cpu"
-    assert "finds 4 CUDA device(s) here, which torch cannot use" in capsys.readouterr().err
+    assert "finds 4 CUDA devices here, which torch cannot use" in capsys.readouterr().err
     assert device_setup.select_device(Compute(device="cpu"), SingleProcess()).type == "cpu"
     monkeypatch.setattr(torch.version, "cuda", None)  # a torch without CUDA was installed on purpose
     assert device_setup.select_device(Compute(), SingleProcess()).type == "cpu"

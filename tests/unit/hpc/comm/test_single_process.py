@@ -113,7 +113,7 @@ def test_a_kept_promise_gives_the_ranks_with_their_deadline(monkeypatch, mpi, na
 def test_a_broken_promise_is_an_error_and_not_silent_runs_of_one_rank(monkeypatch, mpi, name, found):
     mpi(found)
     monkeypatch.setenv(name, "3")
-    with pytest.raises(ConfigError, match=rf"{name}=3: the launcher promised 3 rank\(s\), but MPI found {found}"):
+    with pytest.raises(ConfigError, match=rf"{name}=3: the launcher promised 3 ranks, but MPI found {found}"):
         connect_ranks(60)
 
 

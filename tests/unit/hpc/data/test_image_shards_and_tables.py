@@ -144,7 +144,7 @@ def test_unsuitable_shards_are_refused(photos, tmp_path):
     every = list(samples(root, rows))
     for members, message in (
         (every[::2], "have no labels; needed"),
-        (every[:-1], r"1 image\(s\) have no label"),
+        (every[:-1], "no label for 1 image:"),
         (samples(root, rows.assign(label=rows.file), ".txt"), "too many for classes"),
         (every[1::2], "hold no images"),
         ([(every[0][0], b"text"), *every[1:]], "1 of 30 images cannot be read: .* in .*one.tar"),
@@ -220,7 +220,7 @@ def test_class_folders_take_precedence_over_a_table_beside_them(photos, expected
         (lambda rows: rows.drop(columns="file"), "none of its columns"),
         (lambda rows: rows.rename(columns={"label": "a"}).assign(b=rows.id % 2), "any of a, b may hold the classes"),
         (lambda rows: rows.assign(label=rows.id / 7), "too many for classes"),
-        (lambda rows: rows.assign(label=rows.label.where(rows.id != 1)), "1 image(s) have no label"),
+        (lambda rows: rows.assign(label=rows.label.where(rows.id != 1)), "no label for 1 image"),
         (lambda rows: rows.assign(label=rows.label.where(rows.id != 3, "dog")), "dog: no such class"),
         (lambda rows: rows.replace({"val": "other"}), "has 'other', but a split is train, val or test"),
         (lambda rows: pd.concat([rows, rows[:1].assign(label="dog")]), "give each image one class"),

@@ -102,7 +102,7 @@ def test_test_images_without_labels_are_left_out_and_it_is_said(tmp_path: Path) 
     listing = open_images(tmp_path).listing
     assert listing.parts == {"train": range(2)}
     assert len(listing.notes) == 3
-    assert any("test: 2 image(s)" in note and "no labels" in note for note in listing.notes)
+    assert any("test: left out 2 images" in note and "no labels" in note for note in listing.notes)
 
 
 def test_a_class_that_is_only_trained_on_is_told(tmp_path: Path) -> None:
@@ -114,10 +114,10 @@ def test_a_class_that_is_only_trained_on_is_told(tmp_path: Path) -> None:
     ("files", "message"),
     [
         ((), "no images and no folders"),
-        (("1.jpg", "2.jpg"), r"2 image\(s\), but no folders of classes; needed: one folder for each class"),
+        (("1.jpg", "2.jpg"), r"2 images, but no folders of classes; needed: one folder for each class"),
         (("a/1.jpg",), "one class only, a"),
         (("a/1.jpg", "b/1.txt"), "b: no images in the folder of a class"),
-        (("train/1.jpg", "test/2.jpg"), r"there is|image\(s\), but no folders"),
+        (("train/1.jpg", "test/2.jpg"), r"there is|images?, but no folders"),
         (("val/a/1.jpg", "val/b/1.jpg", "test/a/1.jpg"), "but no train/"),
         (("train/a/1.jpg", "train/b/1.jpg", "val/a/1.jpg", "val/c/1.jpg"), "val/c: no such class in train/"),
         (("train/a/1.jpg", "train/b/1.jpg", "val/1.jpg"), "no folders of classes"),

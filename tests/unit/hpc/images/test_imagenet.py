@@ -94,7 +94,7 @@ def test_some_of_the_classes(tmp_path: Path) -> None:
     flat(tmp_path / "val")
     table(tmp_path / KAGGLE)
     check(tmp_path, IDS[:2])
-    assert "1 image(s) of classes without training images" in open_images(tmp_path, imagenet=True).listing.notes[0]
+    assert "1 image of classes without training images" in open_images(tmp_path, imagenet=True).listing.notes[0]
 
 
 def test_what_is_missing_is_named(tmp_path: Path) -> None:

@@ -53,9 +53,9 @@ def test_splits_are_found_under_other_names(tmp_path, folders, wrapper):
         (["train/", "val/", "eval/", "test/"], ["train", "valid", "test"], ": eval/"),
         (["seg_train/", "seg_test/", "seg_pred/seg_pred/1.jpg"], ["train", "test"], "seg_pred/"),
         (["Training/", "single_prediction/1.jpg"], ["train"], "single_prediction/"),
-        (["train/", "test1/1.jpg"], ["train"], "1 image(s) in no class folder"),
-        (["train/", "val/", "test/images/1.jpg"], ["train", "valid"], "they have no labels"),
-        (["train/", "test/", "preview.jpg"], ["train", "test"], "1 image(s) beside the split folders"),
+        (["train/", "test1/1.jpg"], ["train"], "1 image in no class folder"),
+        (["train/", "val/", "test/images/1.jpg"], ["train", "valid"], "in no class folder: no labels"),
+        (["train/", "test/", "preview.jpg"], ["train", "test"], "1 image beside the split folders"),
         (["set/train/", "more/1.jpg"], ["train"], "left out beside it: more/"),
         (["./", "test/1.jpg"], ["train"], "test/ is taken as a class"),
         (["fold1/", "fold2/"], ["train"], "the former are taken as the classes"),
@@ -106,7 +106,7 @@ def test_other_endings_are_read_by_content_or_counted(tmp_path):
     listing = open_images(tmp_path).listing
     assert listing.labels.tolist() == [0, 0, 0, 0, 0, 1]
     assert listing.skipped == {".heic": 2, ".xml": 1, ".bak": 1}
-    assert "4 file(s) are left out, which are not read as images: 2 .heic" in listing.notes[0]
+    assert "left out 4 files, not read as images: 2 .heic" in listing.notes[0]
 
 
 @pytest.mark.parametrize("level", ["", "train/", "train/cat/"])

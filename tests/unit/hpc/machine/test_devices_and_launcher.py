@@ -123,5 +123,5 @@ def test_a_number_of_ranks_that_is_none_is_told(size: str) -> None:
 )
 def test_a_broken_promise_says_how_to_mend_it(variable: str, remedy: str) -> None:
     message = str(world_size_mismatch(LaunchInfo(variable, 4, 0), 1))
-    assert message.startswith(f"{variable}=4: the launcher promised 4 rank(s), but MPI found 1")
+    assert message.startswith(f"{variable}=4: the launcher promised 4 ranks, but MPI found 1")
     assert remedy in message

@@ -93,7 +93,5 @@ def made(folder, **sections):
 
 def test_too_few_samples_for_one_step_are_told_before_it_starts(tmp_path):
     config = configured(tmp_path, data={"name": "digits"}, accumulate=99)
-    with pytest.raises(
-        ConfigError, match=r"accumulate: 99 batches of 32 on each of 1 rank\(s\) need 3168 .* accumulate fewer"
-    ):
+    with pytest.raises(ConfigError, match=r"accumulate: 99 batches of 32 on 1 rank need 3168 .* accumulate fewer"):
         check_config(config, 1, 1)

@@ -211,4 +211,4 @@ def test_the_commands_average_the_seeds_of_each_setting(capsys):
 
     Path(second, "status.json").unlink()
     code, out, err = command("evaluate", "s", "--ensemble")
-    assert (code, "1 of the 2 seed(s)" in err, "ensemble of 2 runs: data.batch_size=64" in out) == (1, True, True)
+    assert (code, "finished 1 of 2 seeds" in err, "ensemble of 2 runs: data.batch_size=64" in out) == (1, True, True)

@@ -106,10 +106,10 @@ def test_what_is_said_for_people(folder, capsys) -> None:
     path, freed = folder.path, size(folder.run_dir("a") / "checkpoints" / OLD)
     stays = "the last of each is kept: structlearn export reads it (--all removes it, too)\n"
     assert clean_sweep(path, everything=False, dry_run=True, as_json=False) == 0
-    said = f"{path}: would free {freed} bytes: 1 checkpoint(s) of 1 run(s) that are done\n{stays}"
-    assert capsys.readouterr().out == f"{said}not touched: 1 run(s) that are not done\n"
+    said = f"{path}: would free {freed} bytes: 1 checkpoint of 1 run (done)\n{stays}"
+    assert capsys.readouterr().out == f"{said}not touched: 1 unfinished run\n"
     assert clean_sweep(path, everything=False, dry_run=False, as_json=False) == 0
-    assert capsys.readouterr().out.startswith(f"{path}: freed {freed} bytes: 1 checkpoint(s) of 1 run(s)")
+    assert capsys.readouterr().out.startswith(f"{path}: freed {freed} bytes: 1 checkpoint of 1 run")
     clean_sweep(path, everything=True, dry_run=False, as_json=False)
     assert "their models cannot be exported any more, only retrained in another run_dir" in capsys.readouterr().out
 
@@ -180,8 +180,8 @@ def test_many_runs(tmp_path, capsys) -> None:
             (folder.run_dir(name) / "checkpoints" / NEW / "shared.h5").unlink()
     assert clean_sweep(folder.path, everything=False, dry_run=False, as_json=False) == 1
     said = capsys.readouterr().out
-    assert "150 checkpoint(s) of 150 run(s)" in said
-    assert "not cleaned: 150 run(s) that are done\n" in said
+    assert "150 checkpoints of 150 runs" in said
+    assert "not cleaned: 150 runs (done)\n" in said
     assert said.endswith("  and 110 more; --json lists them all\n")
 
 
@@ -334,7 +334,7 @@ def test_a_run_stays_done(tmp_path, capsys, monkeypatch) -> None:
     for options in ([], ["--all"]):
         record = (run_dir / "record.h5").read_bytes()
         code, out, _ = call("clean", str(folder.path), *options)
-        assert (code, "1 checkpoint(s) of 1 run(s)" in out) == (0, True)
+        assert (code, "1 checkpoint of 1 run" in out) == (0, True)
         assert "nothing to submit" in call("submit", str(sweep), "--cluster", "debug")[1]
         assert json.loads(call("status", str(folder.path), "--json")[1])["counts"] == {"done": 1}
         for way in ([], ["--ranks", "2"]) if options else ([],):

@@ -229,11 +229,11 @@ def test_what_is_missing_is_told_and_is_the_exit_code(folder, tmp_path, capsys) 
     assert collect_sweep(folder.path, out, as_json=False) == 1
     assert capsys.readouterr().out == (
         f"{out}: 6 of 9 records, {out.stat().st_size:,} bytes\n"
-        "without a record: 3 run(s)\n"
+        "without a record: 3 runs\n"
         "  run1  lr=1  done  no record\n"
         "  run7  lr=6  failed  no record: no data\n"
         "  run10  lr=8  new  no record\n"
-        "not done: 2 run(s)\n"
+        "not done: 2 runs\n"
         "  run5  lr=4  failed  as far as epoch 2 of 3: rank 1: it broke\n"
         "  run6  lr=5  stopped  as far as epoch 1 of 3\n"
         "skipped, because they are not part of the sweep: by_hand\n"

@@ -62,7 +62,7 @@ def test_of_a_sweep_all_is_evaluated_that_can_be(runs, capsys):
     assert json.loads((whole / "inference.json").read_text()) == {"epochs": 1, "answer_epoch": 1, **scored["inference"]}
     for run in (whole, cleaned):
         (run / "status.json").unlink()
-    with pytest.raises(RunError, match="none of its 3"):
+    with pytest.raises(RunError, match="none of its runs is done"):
         evaluate_command(whole.parent, [], as_json=False)
 
 

@@ -60,7 +60,7 @@ def test_what_cannot_be_read_is_named(images: Path, tmp_path: Path, run: Run) ->
         (images / "train" / "a" / f"bad{number}.jpg").write_text("text")
     code, text = run("pack", images, "--out", tmp_path / "x.h5")
     assert code == 0
-    assert "skipped, because they cannot be read: 7 image(s)" in text
+    assert "skipped, because they cannot be read: 7 images" in text
     assert "bad0.jpg: is no image" in text
     assert f"and 2 more; structlearn data verify {images} lists them all" in text
     code, text = run("verify", images)
@@ -127,6 +127,6 @@ def test_classes_splits_and_skipped_files_are_reported(images: Path, tmp_path: P
     out = ["--out", str(tmp_path / "x.h5")] if command == "pack" else []
     done = CliRunner().invoke(app, ["data", command, str(images), *out])
     assert "2 classes (a, b); training: 8 images in train/, validation: 4 images in val/" in done.output
-    assert "1 file(s) are left out, which are not read as images: 1 .heic" in done.output
+    assert "left out 1 file, not read as images: 1 .heic" in done.output
     found = json.loads(CliRunner().invoke(app, ["data", command, str(images), *out, "--json"]).stdout)
     assert (found["names"], found["parts"], found["skipped"]) == (["a", "b"], {"train": 8, "valid": 4}, {".heic": 1})

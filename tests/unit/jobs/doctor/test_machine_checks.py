@@ -125,16 +125,16 @@ def test_devices_under_rocm(name: str, answers: Any, monkeypatch: Any) -> None:
     answers({TORCH_PROBE: {"version": "2.9", "built_for": "6.4", "devices": [["MI250", 2**36]] * 2}})
     assert found("torch")["devices"].status == "ok"
     monkeypatch.setenv(name, "1")
-    assert "the driver shows 1 device(s)" in found("torch")["devices"].finding
+    assert "the driver shows 1 device" in found("torch")["devices"].finding
     monkeypatch.setenv(name, "-1")
-    assert found("environment")["environment"].finding == f"{name}='-1' hides all 2 device(s)"
+    assert found("environment")["environment"].finding == f"{name}='-1' hides this machine's 2 devices"
 
 
 def test_devices_that_torch_does_not_see_are_a_warning(answers: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(machine_checks, "count_cuda_devices", lambda: 4)
     answers({TORCH_PROBE: {"version": "2.9", "built_for": None, "devices": []}})
     assert found("torch")["devices"].status == "warn"
-    assert "the driver shows 4 CUDA device(s), torch none" in found("torch")["devices"].finding
+    assert "the driver shows 4 CUDA devices, torch none" in found("torch")["devices"].finding
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_devices_that_torch_does_not_see_are_a_warning(answers: Any, monkeypatch
         ("4", None, "ok", "OMP_NUM_THREADS 4"),
         ("5", None, "warn", "OMP_NUM_THREADS=4"),
         (None, 1.5, "warn", "OMP_NUM_THREADS=1"),
-        ("1", 8.0, "ok", "4 core(s)"),
+        ("1", 8.0, "ok", "4 cores"),
     ],
 )
 def test_threads_and_cores(
@@ -201,7 +201,7 @@ def test_files(changes: dict[str, Any], what: str, words: str, answers: Any) -> 
         ({"SLURM_NTASKS": "4"}, 0, "inside a SLURM job of 4 tasks"),
         ({"SLURM_NTASKS": "1", "SLURM_JOB_ID": "7"}, 0, None),
         ({"CUDA_VISIBLE_DEVICES": ""}, 0, None),
-        ({"CUDA_VISIBLE_DEVICES": ""}, 2, "hides all 2 device(s)"),
+        ({"CUDA_VISIBLE_DEVICES": ""}, 2, "hides this machine's 2 devices"),
         ({"CUDA_VISIBLE_DEVICES": "0"}, 2, None),
     ],
 )

@@ -121,7 +121,7 @@ def test_a_small_cluster(cluster: Fakes) -> None:
     assert {each.status for each in found.values()} == {"ok"}
     assert found["slurm"].finding == "slurm-wlm 22.05.8: Slurmctld(primary) at head is UP"
     main, low = found["partition main"].finding, found["partition low"].finding
-    assert main == "default; 2 node(s), 2 idle; 2 core(s), 3.9 GB, no GPU each; at most 1:00:00"
+    assert main == "default; 2 nodes, 2 idle; 2 cores, 3.9 GB, no GPU each; at most 1:00:00"
     assert low.endswith("jobs may be preempted (requeue, 10 s after the notice)")
     assert list(found).index("partition main") < list(found).index("partition low")
     assert found["srun"].finding == "--mpi=cray_shasta, pmi2, pmix, pmix_v4; the MPI library here needs pmi2"
@@ -137,10 +137,10 @@ def test_a_large_cluster(cluster: Fakes) -> None:
     found = cluster(LARGE)
     assert found["partitions"].remedy == "name one: resources.partition"
     assert found["partition cpu"].finding == (
-        "770 node(s), 50 idle, 10 out of service; 96+ core(s), 250+ GB, no GPU each; any time; "
+        "770 nodes, 50 idle, 10 out of service; 96+ cores, 250+ GB, no GPU each; any time; "
         "jobs may be preempted (cancel, 0 s after the notice)"
     )
-    assert "64 core(s), 502.9 GB, 4 a100 or 8 h100 each; at most 2-00:00:00; at most 8 node(s) a job" in (
+    assert "64 cores, 502.9 GB, 4 a100 or 8 h100 each; at most 2-00:00:00; at most 8 nodes a job" in (
         found["partition gpu"].finding
     )
     old = found["partition old"]
@@ -154,8 +154,8 @@ def test_a_large_cluster(cluster: Fakes) -> None:
     assert "gets SIGTERM, and is killed after the partition's grace time and 30 s" in found["preemption"].finding
     assert found["accounting"].finding.startswith("sacct responds")
     assert found["accounts"].finding == (
-        "physics, chemistry; QOS long, normal; at most 500 job(s) of physics (MaxSubmitJobs); "
-        "QOS normal: at most 1000 job(s) of 1-00:00:00; QOS long: at most 7-00:00:00"
+        "physics, chemistry; QOS long, normal; at most 500 jobs of physics (MaxSubmitJobs); "
+        "QOS normal: at most 1,000 jobs of 1-00:00:00; QOS long: at most 7-00:00:00"
     )
     assert "resources.account" in found["accounts"].remedy
     assert "wckey" not in found
@@ -292,7 +292,7 @@ def test_cpus_that_are_not_whole_cores_are_told(cluster: Fakes) -> None:
     lines = "".join(f"{name}|up|1:00|1|0/1/0/1|{cpus}|4000|OFF|(null)\n" for name, cpus in nodes)
     found = cluster(SMALL | {SINFO: lines})
     assert "8 CPUs (2 to a core)" in found["partition halves"].finding
-    assert "4 core(s)" in found["partition whole"].finding
+    assert "4 cores" in found["partition whole"].finding
     assert found["hyperthreading"].finding.startswith("in halves, mixed, resources.cpus_per_rank counts")
     assert "{threads-per-core: 1}" in found["hyperthreading"].remedy
     assert "hyperthreading" not in cluster(SMALL)

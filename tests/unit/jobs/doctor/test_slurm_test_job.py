@@ -74,12 +74,12 @@ def device(number: int, identity: str, visible: str = "0") -> str:
         ("srun: error: Invalid MPI type 'pmi2'", TWO, "ranks", "fail", "Invalid MPI type", "srun --mpi=list"),
         ("RuntimeError: cannot load MPI library", TWO, "ranks", "fail", "cannot load", "module load"),
         ("", TWO, "ranks", "fail", "srun ended with code 7", "see the ranks' output"),
-        (device(0, "a") + device(1, "b"), GPUS, "gpus", "ok", "rank 1: 1 device(s) (H100), CUDA_VISIBLE_DEVICES 0", ""),
-        (device(0, "a") + device(1, "b"), TWO, "gpus", "ok", "rank 0: 1 device(s)", ""),
-        (rank(0) + rank(1), GPUS, "gpus", "fail", "0 device(s), CUDA_VISIBLE_DEVICES not set", "gpus-per-node"),
+        (device(0, "a") + device(1, "b"), GPUS, "gpus", "ok", "rank 1: 1 device (H100), CUDA_VISIBLE_DEVICES 0", ""),
+        (device(0, "a") + device(1, "b"), TWO, "gpus", "ok", "rank 0: 1 device", ""),
+        (rank(0) + rank(1), GPUS, "gpus", "fail", "0 devices, CUDA_VISIBLE_DEVICES not set", "gpus-per-node"),
         (device(0, "a") + rank(1, node="n1", devices=[["H", "a"]]), GPUS, "gpus", "fail", "share", "bind"),
         (rank(0, devices=[["H", "a"], ["H", "b"]]) + device(1, "a"), GPUS, "gpus", "warn", "more than the 1", "Cons"),
-        (rank(0, devices=BOTH) + rank(1, devices=BOTH), ONE_NODE, "gpus", "ok", "rank 0: 2 device(s)", ""),
+        (rank(0, devices=BOTH) + rank(1, devices=BOTH), ONE_NODE, "gpus", "ok", "rank 0: 2 devices", ""),
         (device(0, "a") + device(1, "b"), ONE_NODE, "gpus", "warn", "do not see each other's", "--gpu-bind=none"),
         (rank(0, transport="NCCL from GPU memory") + rank(1), TWO, "tensors", "ok", "go through NCCL", ""),
         (rank(0, slingshot="no provider") + rank(1), TWO, "network", "warn", "no provider", "Cray MPICH"),
@@ -408,5 +408,5 @@ Trial(Path({str(tmp_path)!r}), Resources(ranks=2, nodes=2, gpus_per_rank=1), "pm
     assert "--gpu" in found["exchange"].remedy
     assert found["gpus"].status == "ok"
     assert found["gpus"].finding == (
-        "rank 0: 1 device(s) (H900), CUDA_VISIBLE_DEVICES 0; rank 1: 1 device(s) (H900), CUDA_VISIBLE_DEVICES 1"
+        "rank 0: 1 device (H900), CUDA_VISIBLE_DEVICES 0; rank 1: 1 device (H900), CUDA_VISIBLE_DEVICES 1"
     )

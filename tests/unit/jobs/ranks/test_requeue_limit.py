@@ -27,7 +27,7 @@ def stop(tmp_path, monkeypatch):
 
 def test_the_third_timeout_is_final_until_a_retry(stop, tmp_path):
     assert [stop(), stop(timed_out=False), stop(), stop(timed_out=False), stop()] == [True] * 4 + [False]
-    assert "time limit 3 time(s)" in read_status(tmp_path)["error"]
+    assert "time limit 3 times" in read_status(tmp_path)["error"]
     append_mark(tmp_path, RETRIED)
     assert [stop() for _ in range(3)] == [True, True, False]
 

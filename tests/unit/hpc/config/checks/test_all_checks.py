@@ -218,14 +218,14 @@ def test_every_rank_needs_a_device(
     monkeypatch.setattr(module, "count_cuda_devices", lambda: devices)
     found = problems({"compute": more}, ranks)
     assert (found == ()) is fine
-    assert fine or f"{ranks} ranks on this machine, but {devices} CUDA device(s)" in found[0]
+    assert fine or f"{ranks} ranks on this machine, but {devices} CUDA device" in found[0]
 
 
 @pytest.mark.parametrize(("ranks", "fine"), [(1, True), (13, True), (14, False)])
 def test_all_ranks_together_need_samples(ranks: int, fine: bool) -> None:
     found = problems({"data": {"batch_size": 99}}, world_size=ranks)
     assert (found == ()) is fine
-    assert fine or found[0].startswith("data.batch_size: 99 on each of 14 rank(s) needs 1386 training samples, but")
+    assert fine or found[0].startswith("data.batch_size: 99 on each of 14 ranks needs 1386 training samples, but")
 
 
 def test_options_of_the_other_form_are_told_where_images_are_large(tmp_path: Path) -> None:

@@ -70,9 +70,9 @@ def test_more_than_there_is(config: DataConfig, published: tuple[int, int | None
 
 def test_a_step_takes_a_whole_global_batch() -> None:
     assert steps_per_epoch(100, 25, 4) == 1
-    with pytest.raises(ConfigError, match=r"26 on each of 4 rank\(s\) needs 104 .* lower data.batch_size to 25"):
+    with pytest.raises(ConfigError, match=r"26 on each of 4 ranks needs 104 .* lower data.batch_size to 25"):
         steps_per_epoch(100, 26, 4)
-    with pytest.raises(ConfigError, match=r"start at most 3 rank\(s\)"):
+    with pytest.raises(ConfigError, match=r"start at most 3 ranks"):
         steps_per_epoch(3, 1, 4)
 
 

@@ -69,11 +69,11 @@ def test_the_order_stays_what_it_was() -> None:
 def test_too_few_samples() -> None:
     with pytest.raises(
         RunError,
-        match=r"data.batch_size: 32 on each of 4 rank\(s\) needs 128 training samples, but there are 100; "
+        match=r"data.batch_size: 32 on each of 4 ranks needs 128 training samples, but there are 100; "
         r"lower data.batch_size to 25 or less",
     ):
         steps_per_epoch(100, 32, 4)
-    with pytest.raises(RunError, match=r"start at most 3 rank\(s\)"):
+    with pytest.raises(RunError, match=r"start at most 3 ranks"):
         steps_per_epoch(3, 1, 4)
 
 

@@ -258,7 +258,7 @@ def test_invalid_settings_are_skipped_until_the_space_is_used_up(lab, capsys) ->
     lab.send(random={"optimizer.lr": {"integer": [-3, 11]}}, runs=14)
     assert "are invalid, and such settings are skipped; the first: optimizer.lr" in capsys.readouterr().err
     assert lab.finish() == {"done": 12}
-    assert "12 setting(s) drawn; the space has no other valid one" in lab.status(capsys)
+    assert "12 settings drawn; the space has no other valid one" in lab.status(capsys)
 
 
 @pytest.mark.parametrize("halving", [None, {}])
@@ -270,10 +270,10 @@ def test_a_cancelled_search_draws_nothing_and_does_not_look_finished(lab, capsys
     cancel_sweep(lab.folder.path, [])
     lab.finish()
     said = lab.status(capsys)
-    assert "12 setting(s) drawn, 4 to come" in said
+    assert "12 settings drawn, 4 to come" in said
     assert said.count("structlearn retry") == 1
     assert collect_sweep(lab.folder.path, None, as_json=False) == 1
-    assert "4 setting(s)" in capsys.readouterr().out
+    assert "4 settings" in capsys.readouterr().out
     lab.retry()
     assert sum(lab.finish().values()) == 16
 
