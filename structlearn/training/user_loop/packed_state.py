@@ -4,7 +4,7 @@ torch.distributed.checkpoint drops all but "state" and "param_groups", and loads
 optimizer has. So copies of weights join the state of one parameter, and the rest is one `bytes` in the first group.
 Its option `flatten_optimizer_state_dict` drops these too, and the next step warns.
 
-A sharded model always has this layout. Others have it only for that library, because it takes copies of the tensors.
+A sharded model always has this layout. Others have it only with `auto` and for that library, since it takes copies.
 """
 
 import json

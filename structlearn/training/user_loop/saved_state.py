@@ -155,8 +155,8 @@ class SavedState:
         if self._is_optimizer_plain:
             return
         model = self._core.model
-        # Other optimizers keep their keys, since that library refuses an earlier checkpoint that lacks one.
-        is_packed = has_shards(model) or (self._loop.evaluation is not None and is_called_by_distributed_checkpoint())
+        # Without auto the keys stay as released, since that library refuses an earlier checkpoint that lacks one.
+        is_packed = has_shards(model) or (self._core.rate_control.chooses_lr and is_called_by_distributed_checkpoint())
         with self._loop.training_weights(detaches=False):
             plain[METHODS_KEY] = {
                 **self._methods_state(),
