@@ -90,7 +90,7 @@ def _trial_outputs(model: nn.Module, inputs: Tensor) -> Iterator[Any]:
         for device in ("meta", None):
             try:
                 with torch.no_grad(), seeded_global_rngs(0):
-                    output = copy_model(model, device, training=training)(
+                    output = copy_model(model, device, training=training, lazy=True)(
                         *arguments_to_device((inputs,), device or "cpu")
                     )
             except Exception as error:

@@ -71,7 +71,7 @@ class SizeCounter:
         # A function in the copy may still refer to the original.
         with warnings.catch_warnings(action="ignore"), use_buffer_copies(self._model):
             is_copy = self._export is not None and device is None
-            copy = model if is_copy else copy_model(model, device)
+            copy = model if is_copy else copy_model(model, device, lazy=True)
             _drop_custom_hooks(copy)
             place = next(copy.parameters()).device
             with torch.compiler.set_stance("force_eager"):

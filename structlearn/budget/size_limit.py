@@ -83,7 +83,8 @@ class SizeLimit:
     ) -> None:
         ranks = ranks or Replicas(structure.model)
         self.structure, self.sizes, self._multiple = structure, list(sizes), multiple
-        last, pruned_copy = sizes[-1], pruned_copy or partial(_pruned_copy, structure)
+        last = sizes[-1]
+        pruned_copy = pruned_copy or partial(_pruned_copy, structure, lazy=last.measure != "latency")
         self.measure: Measure
         if last.measure == "latency":
             relative = any(each.relative for each in sizes)
@@ -282,7 +283,7 @@ def _unreached_note(structure: Structure) -> str:
     )
 
 
-def _pruned_copy(structure: Structure, plan: Plan) -> nn.Module:
-    trial = structure.of(copy_model(structure.model))
+def _pruned_copy(structure: Structure, plan: Plan, *, lazy: bool) -> nn.Module:
+    trial = structure.of(copy_model(structure.model, lazy=lazy))
     trial.apply(plan)
     return trial.model

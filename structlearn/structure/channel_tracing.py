@@ -227,7 +227,7 @@ def trace_channels(model: nn.Module, example: Example) -> TraceResult:
             traced = _trace_model(copy_model(model, "meta"), arguments_to_device(arguments, "meta"))
             return replace(traced, on_meta=True)
         except Exception:  # noqa: BLE001  a forward pass may raise any error when tensors hold no values
-            trial = copy_model(model)
+            trial = copy_model(model, lazy=True)
         try:
             return _trace_model(trial, place_arguments(model, arguments, device))
         except Exception as error:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from structlearn.torch_utils.lazy_weights import LazyWeight
 from structlearn.torch_utils.shards import full_tensor, is_sharded, shard_like
 
 if TYPE_CHECKING:
@@ -107,18 +109,14 @@ class Cut:
             return shard_like(self.select(name, full_tensor(value)), value)
         if name in self._emptied:
             return value.new_empty([0] * value.dim()) if value.dim() else value
-        indices, shape = self._index.get(name, {}), value.shape
-        axes = [axis for axis in indices if shape[axis] > 1]
-        if not axes:
+        indices = {axis: index for axis, index in self._index.get(name, {}).items() if value.shape[axis] > 1}
+        if not indices:
             return value
-        if len(axes) > 1:
-            axes.sort(key=lambda axis: indices[axis].numel() / shape[axis])
-        last = {4: torch.channels_last, 5: torch.channels_last_3d}.get(len(shape), torch.contiguous_format)
-        keeps = not value.is_contiguous() and value.is_contiguous(memory_format=last)
-        for axis in axes:
-            index = indices[axis]
-            value = value.index_select(axis, index if value.is_cpu else self._index_on_device(index, value.device))
-        return value.contiguous(memory_format=last) if keeps else value
+        if isinstance(value, LazyWeight) and value.can_defer:
+            return value.selected(partial(_select_entries, indices))
+        if not value.is_cpu:
+            indices = {axis: self._index_on_device(index, value.device) for axis, index in indices.items()}
+        return _select_entries(indices, value)
 
     def carry(self, name: str, value: Tensor) -> Tensor:
         """Prune and rescale `value`, an older version of the tensor `name`: a message, an average, a center variable.
@@ -135,6 +133,16 @@ class Cut:
         if id(index) not in there:
             there[id(index)] = index.to(device)
         return there[id(index)]
+
+
+def _select_entries(indices: Mapping[int, Tensor], value: Tensor) -> Tensor:
+    """Return these entries of each axis, in the same memory format. The axis that shrinks most comes first."""
+    shape = value.shape
+    last = {4: torch.channels_last, 5: torch.channels_last_3d}.get(len(shape), torch.contiguous_format)
+    keeps = not value.is_contiguous() and value.is_contiguous(memory_format=last)
+    for axis in sorted(indices, key=lambda axis: indices[axis].numel() / shape[axis]):
+        value = value.index_select(axis, indices[axis].to(value.device))
+    return value.contiguous(memory_format=last) if keeps else value
 
 
 def _gather_index(units: Labels, source: Labels, number: Labels) -> tuple[Tensor | None, Labels]:

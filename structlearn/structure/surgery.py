@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from structlearn.structure.layer_sizes import update_layer_sizes
 from structlearn.structure.uncut_sizes import record_uncut_sizes
+from structlearn.torch_utils.lazy_weights import dominant_weights
 from structlearn.torch_utils.model_copy import DetachedCopies, copied_option_dicts
 from structlearn.torch_utils.shards import is_sharded, memo_without_shards
 
@@ -62,6 +63,7 @@ def cut_tensors(model: nn.Module, cut: Cut, state: OptimizerStates) -> None:
     """Cut parameters, gradients, buffers and an optimizer's state in place; parameters stay the same objects."""
     parameters = dict(model.named_parameters())
     buffers, owners = dict(model.named_buffers()), _buffer_owners(model)
+    dominant = dominant_weights(model)
     for name in cut.names:
         if (parameter := parameters.get(name)) is not None:
             gradient, parameter.grad = parameter.grad, None
@@ -69,13 +71,23 @@ def cut_tensors(model: nn.Module, cut: Cut, state: OptimizerStates) -> None:
                 if isinstance(value, Tensor) and (shaped := _like_parameter(value, parameter)) is not None:
                     selected = cut.select(name, shaped)
                     state[name][key] = selected if shaped is value else selected.flatten()
-            replace_data(parameter, cut.select(name, parameter.data))
+            if parameter in dominant:
+                _cut_on_host(parameter, name, cut)
+            else:
+                replace_data(parameter, cut.select(name, parameter.data))
             if gradient is not None:
                 parameter.grad = cut.select(name, gradient)
         else:
             smaller = cut.select(name, buffers[name])
             for module, key in owners[id(buffers[name])]:
                 setattr(module, key, smaller)
+
+
+def _cut_on_host(parameter: nn.Parameter, name: str, cut: Cut) -> None:
+    """Cut a parameter so that its device frees the old values before it gets the new ones."""
+    smaller = cut.select(name, parameter.data.cpu())
+    parameter.data = parameter.new_empty(0)
+    replace_data(parameter, smaller.to(parameter.device))
 
 
 def _buffer_owners(model: nn.Module) -> dict[int, list[tuple[nn.Module, str]]]:

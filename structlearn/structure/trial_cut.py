@@ -74,7 +74,7 @@ def skippable_blocks(
     """Return blocks without which the model runs. It may need more of one than a trace shows, such as a size."""
     if not blocks:
         return {}
-    trial = copy_model(model, "meta" if traced.on_meta else None)
+    trial = copy_model(model, "meta" if traced.on_meta else None, lazy=True)
     arguments = place_arguments(model, arguments, model_device(trial))
 
     # `trial` is an argument, because a recursive closure is a cycle that would keep the copy alive.
@@ -109,7 +109,7 @@ class TrialCut:
     def __init__(self, model: nn.Module, arguments: tuple[Any, ...], layout: Layout, widths: Mapping[str, int]) -> None:
         traced = layout.traced
         self.layout, self.widths = layout, widths
-        self.model = copy_model(model, "meta" if traced.on_meta else None)
+        self.model = copy_model(model, "meta" if traced.on_meta else None, lazy=True)
         self._device = model_device(model)
         self._arguments = place_arguments(model, arguments, "meta" if traced.on_meta else self._device)
         plan = Plan({name: tuple(range(width)) for name, width in widths.items()})

@@ -6,6 +6,7 @@ Scalars that the forward pass multiplies or divides by, such as the root of a la
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -20,6 +21,7 @@ from structlearn.structure.reasons import Reason, failure_reason
 from structlearn.structure.structure import Structure
 from structlearn.torch_utils.backend_precision import full_precision
 from structlearn.torch_utils.example_inputs import Example, call_with_arguments, place_example
+from structlearn.torch_utils.lazy_weights import LazyWeight, edit_weight
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_python_rng_state, preserve_rng_state, trial_pass
 
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from structlearn.structure.label_tracker import Labels
 
 _SCALING_OPS: Final = frozenset({"aten.mul", "aten.mul_", "aten.div", "aten.div_"})
+_NOISE_BLOCK_ENTRIES: Final = 1 << 18
 
 
 class ScalarFactorMode(TorchDispatchMode):
@@ -124,12 +127,12 @@ def _check_sets(structure: Structure, names: list[str], arguments: tuple[Any, ..
 @torch.no_grad()
 def _used_copy(model: nn.Module, arguments: tuple[Any, ...], seed: int) -> nn.Module:
     """Return a copy with perturbed weights after one call, so that it has what it keeps from one call to the next."""
-    trial = copy_model(model)
+    trial = copy_model(model, lazy=True)
     _perturb_weights(trial, seed)
     with suppress(Exception):  # a parameter may have left its range, as the scale of a distribution
         if not any(output.isnan().any() for output in output_tensors(call_with_arguments(trial, arguments))):
             return trial
-    trial = copy_model(model)
+    trial = copy_model(model, lazy=True)
     call_with_arguments(trial, arguments)
     return trial
 
@@ -185,8 +188,32 @@ def _perturb_weights(model: nn.Module, seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     for parameter in model.parameters():
         if parameter.is_floating_point() and parameter.numel():
-            noise = torch.randn(parameter.shape, generator=generator, device="cpu").to(parameter)
-            parameter.add_(noise * max(float(parameter.square().mean().sqrt()), 0.1) / 4)
+            if isinstance(parameter, LazyWeight):
+                edit_weight(parameter, partial(_add_noise_from, generator.get_state()))
+                for block in _row_blocks(parameter):  # so the next weights get the noise that they get in a full copy
+                    torch.randn(block.shape, generator=generator, device="cpu")
+            else:
+                _add_noise(generator, parameter)
+
+
+def _add_noise_from(state: Tensor, weight: Tensor) -> Tensor:
+    return _add_noise(torch.Generator().set_state(state), weight)
+
+
+def _add_noise(generator: torch.Generator, weight: Tensor) -> Tensor:
+    blocks = _row_blocks(weight)
+    mean_square = sum(float(block.square().mean()) * block.numel() for block in blocks) / weight.numel()
+    for block in blocks:
+        noise = torch.randn(block.shape, generator=generator, device="cpu").to(block)
+        block.add_(noise.mul_(max(mean_square**0.5, 0.1) / 4))
+    return weight
+
+
+def _row_blocks(weight: Tensor) -> Sequence[Tensor]:
+    """Split a large weight. Torch draws normal numbers 16 at a time, so the blocks get the noise of a single draw."""
+    if weight.numel() <= _NOISE_BLOCK_ENTRIES:
+        return [weight]
+    return torch.split(weight, 16 * max(1, _NOISE_BLOCK_ENTRIES * len(weight) // weight.numel() // 16))
 
 
 def random_plan(structure: Structure, chance: np.random.Generator, *, every: float = 0.9, least: float = 0.0) -> Plan:
@@ -224,7 +251,11 @@ def outgoing_entries(structure: Structure, plan: Plan) -> list[tuple[Tensor, int
 def zero_entries(entries: Sequence[tuple[Tensor, int, Tensor]]) -> None:
     """Zero the entries that :func:`outgoing_entries` returned, so that no layer uses these units."""
     for tensor, axis, which in entries:
-        tensor.index_fill_(axis, which, 0.0)
+        edit_weight(tensor, partial(_zero_along, axis, which))
+
+
+def _zero_along(axis: int, entries: Tensor, weight: Tensor) -> Tensor:
+    return weight.index_fill_(axis, entries.to(weight.device), 0.0)
 
 
 def cannot_cut_message(what: str) -> str:

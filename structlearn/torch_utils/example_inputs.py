@@ -95,7 +95,7 @@ def find_host_positions(model: nn.Module, arguments: tuple[Any, ...], device: An
         candidates += map(list, combinations(vectors, size))
     for positions in candidates:
         with suppress(Exception), torch.no_grad(), preserve_rng_state(model):
-            call_with_arguments(copy_model(model), _move_others(arguments, positions, device))
+            call_with_arguments(copy_model(model, lazy=True), _move_others(arguments, positions, device))
             return positions
     return candidates[0]  # the caller's own call will show the error
 
@@ -151,7 +151,7 @@ def call_on_copy(model: nn.Module, arguments: tuple[Any, ...]) -> Any:
     Raises:
         ValueError: the model cannot be copied, or fails on the arguments.
     """
-    trial = copy_model(model)
+    trial = copy_model(model, lazy=True)
     device = next((each.device for each in trial.parameters()), torch.device("cpu"))
     with preserve_rng_state(device):
         try:

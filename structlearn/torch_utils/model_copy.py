@@ -11,16 +11,18 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from structlearn.torch_utils.fsdp_modules import without_fsdp
+from structlearn.torch_utils.lazy_weights import memo_with_lazy_weights
 from structlearn.torch_utils.shards import full_tensor, memo_without_shards
 from structlearn.torch_utils.train_eval_modes import eval_modules, set_train_mode
 
 _IMMUTABLE_TYPES: Final = frozenset({bool, int, float, str, type(None)})
 
 
-def copy_model(model: nn.Module, device: str | None = None, *, training: bool = False) -> nn.Module:
+def copy_model(model: nn.Module, device: str | None = None, *, training: bool = False, lazy: bool = False) -> nn.Module:
     """Return a copy of a model, in evaluation mode by default. With `device="meta"` no values are copied.
 
-    With `training`, the copy is in training mode, except for modules that the user has put in `eval()`.
+    With `training`, the copy is in training mode, except for modules that the user has put in `eval()`. With `lazy`,
+    large frozen weights take no memory, and passes are slower (:mod:`structlearn.torch_utils.lazy_weights`).
 
     Hooks that are methods of an object with `structural = False` are dropped: they act only in training, and do not
     affect the structure. The copy of a sharded model has only its shapes.
@@ -29,6 +31,8 @@ def copy_model(model: nn.Module, device: str | None = None, *, training: bool = 
         ValueError: the model cannot be copied.
     """
     memo = copied_option_dicts(model) | memo_without_shards(model)
+    if lazy and device is None:
+        memo |= memo_with_lazy_weights(model)
     modules = list(model.modules())
     for module in modules:
         _seed_memo(module, device, memo)

@@ -9,6 +9,8 @@ import torch
 from torch import Tensor
 
 _BLOCK_SIZE: Final = 1 << 17  # numbers: half a megabyte
+_MAX_SQUARED: Final = 1 << 22
+_SLICE_MULTIPLE: Final = 64
 
 
 def accumulation_dtype(*tensors: Tensor) -> torch.dtype:
@@ -39,8 +41,11 @@ def sum_squares_except_axis(tensor: Tensor, axis: int) -> Tensor:
     """Return the sums of squares over all axes but one, in float32 or wider.
 
     On a CPU rows are squared and added block by block, in memory that stays in the cache. This takes two fifths of the
-    time of squaring all weights at once.
+    time of squaring all weights at once. On a device, a large tensor is squared in slices of the axis, to save memory.
     """
+    if not tensor.is_cpu and tensor.numel() > _MAX_SQUARED:
+        width = _SLICE_MULTIPLE * max(1, _MAX_SQUARED * tensor.shape[axis] // tensor.numel() // _SLICE_MULTIPLE)
+        return torch.cat([sum_except_axis(upcast(part).square(), axis) for part in torch.split(tensor, width, axis)])
     if axis == 0 or tensor.device.type != "cpu" or tensor.numel() <= _BLOCK_SIZE:
         return sum_except_axis(upcast(tensor).square(), axis)
     rows = tensor.flatten(1)

@@ -22,6 +22,7 @@ import copy
 import logging
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
@@ -270,9 +271,10 @@ class TrainingCore:
             example, typical = self.example_on_device(), self._samples()
             warn_of_sets = warn if method.size_target is None else lambda _: None  # StepCuts says more about them
             self.structure = checked_structure(self.model, example, typical, method.units, warn_of_sets)
+            only_counts = method.size_target is not None and method.size_target.measure != "latency"
             setting = replace(
                 self.setting,
-                pruned_copy=self.pruned_copy,
+                pruned_copy=partial(self.pruned_copy, lazy=only_counts),
                 typical_inputs=self._samples,
                 ranks=self.replicas.to("hear the latency of rank 0"),
             )
@@ -527,10 +529,13 @@ class TrainingCore:
         example = None if self.setting.inputs is None else self.example_on_device()
         return self._exporter.export(self.step_hooks(), example, cut)
 
-    def pruned_copy(self, plan: Plan | None = None) -> nn.Module:
-        """Return a model with the layers and sizes of an export, after one more cut if a plan is given."""
+    def pruned_copy(self, plan: Plan | None = None, *, lazy: bool = True) -> nn.Module:
+        """Return a model with the layers and sizes of an export, after one more cut if a plan is given.
+
+        With `lazy`, its frozen weights take no memory: it can be counted, but not timed.
+        """
         assert self.structure is not None
-        return self._exporter.pruned_copy(self.structure, plan or Plan())
+        return self._exporter.pruned_copy(self.structure, plan or Plan(), lazy=lazy)
 
     # --- state -----------------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from structlearn.scala import Scaled
 from structlearn.shrinknets import Switch
 from structlearn.structure.surgery import deep_copy
 from structlearn.torch_utils.fsdp_modules import is_under_fsdp
+from structlearn.torch_utils.lazy_weights import memo_with_lazy_weights
 from structlearn.torch_utils.model_copy import gathered_copy
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.training.plain import export_or_warn, plain
@@ -63,9 +64,9 @@ class ModelExporter:
         regularizers.remove()
         return export_or_warn(model, example)
 
-    def pruned_copy(self, structure: Structure, plan: Plan) -> nn.Module:
+    def pruned_copy(self, structure: Structure, plan: Plan, *, lazy: bool) -> nn.Module:
         """Return a model with the layers and sizes that an export would have after one more cut."""
-        model, regularizers = self._copy()
+        model, regularizers = self._copy(lazy=lazy)
         structure.of(model).apply(plan)
         regularizers.remove()
         model.eval()
@@ -76,10 +77,14 @@ class ModelExporter:
         model.eval()
         return model
 
-    def _copy(self) -> tuple[nn.Module, Regularizers]:
-        copy = gathered_copy if is_under_fsdp(self._model) else deep_copy
+    def _copy(self, *, lazy: bool = False) -> tuple[nn.Module, Regularizers]:
+        holder = self._model, self._regularizers
         with self._copyable():
-            model, regularizers = copy((self._model, self._regularizers), self._model)
+            if is_under_fsdp(self._model):
+                model, regularizers = gathered_copy(holder, self._model)
+            else:
+                memo = memo_with_lazy_weights(self._model) if lazy else None
+                model, regularizers = deep_copy(holder, self._model, memo)
         if not self._has_forward:  # accelerate has set one on the instance, which would still call the original
             vars(model).pop("forward", None)
             vars(model_traits(model).model).pop("forward", None)

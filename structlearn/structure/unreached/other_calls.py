@@ -132,7 +132,7 @@ class Trials:
 
     def cut_copy(self, plan: Plan) -> nn.Module:
         """Return a copy in evaluation mode after this plan."""
-        trial = copy_model(self.model, self._meta)
+        trial = copy_model(self.model, self._meta, lazy=True)
         self._cut(trial, plan)
         use_prunable_attention(trial)
         return trial

@@ -12,8 +12,8 @@ def test_trial_copies_are_freed_at_once(monkeypatch):
     model, example = transformer("plain")
     copied, copy_model = [], trial_cut.copy_model
 
-    def watched(*arguments):
-        copy = copy_model(*arguments)
+    def watched(*arguments, **options):
+        copy = copy_model(*arguments, **options)
         copied.extend(map(weakref.ref, copy.modules()))
         return copy
 
