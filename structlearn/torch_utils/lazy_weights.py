@@ -113,7 +113,8 @@ class LazyWeight(Tensor):
     """A lazy copy of a weight, or a view of one. An operator that writes to it gives it memory of its own.
 
     Attributes:
-        stand_in: An ordinary tensor of this shape, strides and device in the original's memory. Its values are unused.
+        stand_in: An ordinary tensor of this shape, strides and device in the original's memory. Only a kernel that
+            bypasses torch's operators sees its values.
         recipe: Gives the values of the whole weight.
         views: Lead from these to this tensor.
     """
@@ -167,6 +168,10 @@ class LazyWeight(Tensor):
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name, kwargs = str(func.overloadpacket), kwargs or {}
         if name == "aten._has_compatible_shallow_copy_type":  # asked before an assignment to `data`
+            target, value = args
+            if not isinstance(target, cls):  # it would get the original's memory
+                value.recipe.keep()
+                value.data = value.read()
             return True
         if name in {"aten.empty_like", "aten.new_empty"}:
             return func(args[0].stand_in, *args[1:], **kwargs)
@@ -174,22 +179,28 @@ class LazyWeight(Tensor):
             return _lazy_weight(args[0].stand_in, args[0].recipe, args[0].views)
         if func.is_view and isinstance(args[0], cls):
             return _lazy_view(args[0], lambda tensor: func(tensor, *args[1:], **kwargs))
-        if name == "aten.embedding" and isinstance(args[0], cls):
-            table = args[0].read(anywhere=True)
-            return func(table, args[1].to(table.device), *args[2:], **kwargs).to(args[0].device)
-        if name in {"aten.mm", "aten.addmm"} and isinstance(args[-1], cls) and not kwargs:
-            return _product(func, *args)
-        written = [kwargs, args[0]] if name.endswith("_") else [kwargs]  # outputs are keyword arguments
-        if func.namespace != "aten":  # its name does not tell
-            written.append(args)
-        for tensor in tree_leaves(written):
-            if isinstance(tensor, cls):
-                tensor.recipe.keep()
-        given, options = tree_map_only(cls, cls.read, (args, kwargs))
-        result = func(*given, **options)
-        if torch.Tag.inplace_view in func.tags:
-            args[0].data = result
-        return result
+        return _run_on_values(func, args, kwargs)
+
+
+def _run_on_values(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Run an operator that reads or writes lazy weights."""
+    name = str(func.overloadpacket)
+    if name == "aten.embedding" and isinstance(args[0], LazyWeight):
+        table = args[0].read(anywhere=True)
+        return func(table, args[1].to(table.device), *args[2:], **kwargs).to(args[0].device)
+    if name in {"aten.mm", "aten.addmm"} and isinstance(args[-1], LazyWeight) and not kwargs:
+        return _product(func, *args)
+    written = [kwargs, args[0]] if name.endswith("_") else [kwargs]  # outputs are keyword arguments
+    if func.namespace != "aten":  # its name does not tell
+        written.append(args)
+    for tensor in tree_leaves(written):
+        if isinstance(tensor, LazyWeight):
+            tensor.recipe.keep()
+    given, options = tree_map_only(LazyWeight, LazyWeight.read, (args, kwargs))
+    result = func(*given, **options)
+    if torch.Tag.inplace_view in func.tags:
+        args[0].data = result
+    return result
 
 
 def _lazy_weight(stand_in: Tensor, recipe: _Recipe, views: tuple[Change, ...] = ()) -> LazyWeight:

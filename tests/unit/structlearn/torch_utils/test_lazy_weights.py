@@ -44,6 +44,11 @@ def assign(layer):
     layer.weight.data = layer.weight.data[:2] * 2
 
 
+def hand_over(layer):
+    layer.bias.data = layer.weight.data
+    return layer.bias.add_(1)
+
+
 USES = {
     "in place": lambda layer: layer.weight.mul_(2),
     "through data": lambda layer: layer.weight.data.clamp_(min=0),
@@ -54,6 +59,7 @@ USES = {
     "in inference mode": torch.inference_mode()(lambda layer: layer(torch.ones(4)) + layer.weight.T.contiguous()),
     "with autocast": lambda layer: torch.autocast(layer.weight.device.type)(layer)(torch.ones(2, 4)),
     "assigned": assign,
+    "handed over": hand_over,
     "cast": lambda layer: layer.double().weight,
     "copied": lambda layer: copy.deepcopy(layer).weight.add_(1),
     "as lists": lambda layer: layer.weight.tolist(),
