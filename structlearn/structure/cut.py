@@ -113,7 +113,7 @@ class Cut:
         if not indices:
             return value
         if isinstance(value, LazyWeight) and value.can_defer:
-            return value.selected(partial(_select_entries, indices))
+            return value.selected(partial(_select_entries, indices), keeps_rows=0 not in indices)
         if not value.is_cpu:
             indices = {axis: self._index_on_device(index, value.device) for axis, index in indices.items()}
         return _select_entries(indices, value)

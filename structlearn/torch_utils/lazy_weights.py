@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
@@ -128,9 +129,14 @@ class LazyWeight(Tensor):
         """Whether this is a whole weight without memory of its own."""
         return not self.views and not self.recipe.is_own
 
-    def selected(self, select: Change) -> LazyWeight:
-        """Return the lazy result of a function that takes some of a tensor's entries, on any device."""
+    def selected(self, select: Change, *, keeps_rows: bool) -> LazyWeight:
+        """Return the lazy result of a function that copies some of a tensor's entries, on any device.
+
+        With `keeps_rows`, it leaves the first axis alone.
+        """
         like = select(torch.empty_like(self.stand_in, device="meta"))
+        if keeps_rows and self.recipe.is_edited and self.is_contiguous():  # the edit has made a copy already
+            select = partial(_select_in_place, select, like.shape)
         recipe = replace(self.recipe, changes=(*self.recipe.changes, select))
         return _lazy_weight(self.stand_in.as_strided(like.shape, like.stride()), recipe)
 
@@ -218,6 +224,14 @@ def _lazy_view(weight: LazyWeight, view: Callable[[Tensor], Any]) -> LazyWeight 
         _lazy_weight(part, weight.recipe, (*weight.views, view, itemgetter(number)))
         for number, part in enumerate(stand_in)
     ]
+
+
+def _select_in_place(select: Change, shape: torch.Size, values: Tensor) -> Tensor:
+    result = values.flatten()[: shape.numel()].view(shape)
+    # Rows only move towards the front, so none is overwritten before it is read.
+    for target, rows in zip(result.chunk(PARTS), values.chunk(PARTS), strict=True):
+        target.copy_(select(rows))
+    return result
 
 
 def _product(multiply: Callable[..., Tensor], *arguments: Any) -> Tensor:
