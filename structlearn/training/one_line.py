@@ -63,9 +63,7 @@ def optimizer(
     - When another optimizer takes over, from this function or from torch, it begins at the final weights.
     - In a torch.distributed group, all ranks call this, and train one model.
     - With FSDP2, call this after `fully_shard`. All ranks then call ``eval()``, `state_dict` and `load_state_dict`
-      together.
-    - torch.distributed.checkpoint resumes `auto` too, with or without shards. Give it the optimizer itself, or use its
-      `get_state_dict` without `flatten_optimizer_state_dict`. Its `load` does not take the shapes of a pruned model.
+      together. torch.distributed.checkpoint resumes the training too, except with `flatten_optimizer_state_dict`.
     - With `gossip` or `local_sgd`, the ranks hold one model after `steps`; see :class:`DistributedTraining`.
     - Methods that replace layers, change the loss, or need data or validation scores are refused. So are `ema` and
       `swa`: `auto` averages the weights itself. They work with :func:`prepare`.

@@ -25,7 +25,6 @@ def test_other_methods_and_loops_work_too(tmp_path):
         2,
         "other_methods_equal_ddp",
         "all_ways_resume",
-        "ddp_resumes_by_checkpoint",
         "earlier_weights_are_loaded",
         "evaluation_changes_nothing",
         "divergence_is_undone",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import nn
@@ -16,6 +16,7 @@ from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
 from structlearn.torch_utils.fsdp_modules import fsdp_modules, is_under_fsdp, reshard
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
+from structlearn.torch_utils.shards import total_norm
 from structlearn.training.bypass_guard import ManualUpdateDetector, reserve_until_optimizer
 from structlearn.training.compatibility import methods_needing_optimizer
 from structlearn.training.training_inputs import ScoringData
@@ -26,7 +27,6 @@ from structlearn.training.user_loop.identical_batches import BatchSketch, BatchS
 from structlearn.training.user_loop.late_parameters import LateParameters
 from structlearn.training.user_loop.leftover_schedule import IgnoredSchedule, check_factor_on_rates
 from structlearn.training.user_loop.opponents import watch_for_opponents
-from structlearn.training.user_loop.packed_state import METHODS_KEY, is_allocating_step
 from structlearn.training.user_loop.plain_copies import PlainCopies
 from structlearn.training.user_loop.pruned_weights import PrunedWeights
 from structlearn.training.user_loop.recent_inputs import InputRecorder
@@ -44,6 +44,9 @@ if TYPE_CHECKING:
     from structlearn.sparse.weight_scores import Criterion
     from structlearn.torch_utils.model_hooks import ModelHooks
     from structlearn.training.core import TrainingCore
+
+METHODS_KEY: Final = "structlearn"
+"""The entry of an optimizer's state dict that holds the methods' state."""
 
 
 class UserLoop:
@@ -244,8 +247,8 @@ class UserLoop:
         assert self.late is not None
         groups = optimizer.param_groups
         gradients = (weight.grad for group in groups for weight in group["params"] if weight.grad is not None)
-        if is_allocating_step(optimizer):
-            return True
+        if self._fsdp_modules and not optimizer.state and not any(group["lr"] for group in groups):
+            return not total_norm(list(gradients))  # torch.distributed.checkpoint allocates the state by such a step
         if any(True for _ in gradients):
             return False
         self._check_sharded_first()

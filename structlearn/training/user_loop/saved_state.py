@@ -12,19 +12,12 @@ from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.shards import copy_if_sharded, has_shards
 from structlearn.training.earlier_layers import methods_with_attention, restore_init_std
 from structlearn.training.state_check import check_state_fits
-from structlearn.training.user_loop.packed_state import (
-    METHODS_KEY,
-    can_pack,
-    is_called_by_distributed_checkpoint,
-    pack_methods_state,
-    unpack_methods_state,
-)
+from structlearn.training.user_loop.loop import METHODS_KEY, UserLoop
+from structlearn.training.user_loop.packed_state import pack_methods_state, unpack_methods_state
 from structlearn.training.user_loop.weight_loads import take_fingerprint
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
-
-    from structlearn.training.user_loop.loop import UserLoop
 
 
 class SavedState:
@@ -154,19 +147,16 @@ class SavedState:
     def _add_methods_state(self, optimizer: Optimizer, plain: dict[str, Any]) -> None:
         if self._is_optimizer_plain:
             return
-        model = self._core.model
-        # Without auto the keys stay as released, since that library refuses an earlier checkpoint that lacks one.
-        is_packed = has_shards(model) or (self._core.rate_control.chooses_lr and is_called_by_distributed_checkpoint())
         with self._loop.training_weights(detaches=False):
             plain[METHODS_KEY] = {
                 **self._methods_state(),
                 "hooks": [type(hook).__name__ for hook in self._core.acting],
-                "training_values": self._loop.loads.training_values(all_trained=is_packed),
-                "fingerprint": take_fingerprint(model),
+                "training_values": self._loop.loads.training_values(),
+                "fingerprint": take_fingerprint(self._core.model),
                 **self._loop.exchange_state(),
             }
-        if is_packed and can_pack(plain[METHODS_KEY]):
-            pack_methods_state(plain, optimizer, model)
+        if has_shards(self._core.model):
+            pack_methods_state(plain, optimizer)
 
     def _before_optimizer_loads(self, optimizer: Optimizer, saved: dict[str, Any]) -> None:
         self._loading = None

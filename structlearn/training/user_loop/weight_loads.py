@@ -97,18 +97,14 @@ class WeightLoads(ModelHooks):
 
     # --- resuming --------------------------------------------------------------------------------------
 
-    def training_values(self, *, all_trained: bool) -> dict[str, Tensor]:
-        """Return the tensors for which the model's `state_dict` has averages, by name. Call it with hooks detached.
-
-        Args:
-            all_trained: Add the other trained parameters, so that the keys do not depend on the steps so far.
-        """
+    def training_values(self) -> dict[str, Tensor]:
+        """Return the tensors for which the model's `state_dict` has averages, by name. Call it with hooks detached."""
         average = self._average
-        if average is None or not (average.steps or all_trained):
+        if average is None or not (average.steps or has_shards(self._model)):
             return {}
         parameters = dict(self._model.named_parameters())
         tensors = {name: parameters[name] for name in average.leads()} | fitted_buffers(average)
-        if all_trained:
+        if has_shards(self._model):  # the keys must not depend on the steps so far: see packed_state.py
             tensors |= {name: parameter for name, parameter in parameters.items() if parameter.requires_grad}
         return {name: copy_if_sharded(tensor.detach()) for name, tensor in tensors.items()}
 

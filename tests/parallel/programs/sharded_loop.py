@@ -7,7 +7,6 @@ import sys
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -203,24 +202,6 @@ def all_ways_resume():
     check_resume(methods.auto(), [by_run, by_whole_tensors], stop=7)
     check_resume(methods.auto(), [by_checkpoint], stop=0)
     check_resume(methods.ema(), [by_rank, by_run, by_checkpoint, by_whole_tensors])
-
-
-def ddp_resumes_by_checkpoint():
-    def start(wrap, seed, steps):
-        model = wrap(Net(seed, nn.LayerNorm))
-        optimizer = structlearn.optimizer(model)
-        train(model, optimizer, range(steps))
-        return SimpleNamespace(model=model, active_optimizer=optimizer)
-
-    expected = start(ddp, 0, 9).model.state_dict()
-    for wrap, transfer in [(ddp, by_checkpoint), (ddp, by_whole_tensors), (shard, by_checkpoint)]:
-        new = start(ddp, 1, 0)
-        wrapped = new.model
-        if transfer is by_whole_tensors:  # torch would add DDP's prefix to the keys of rank 0 only
-            new.model = wrapped.module
-        transfer(start(wrap, 0, 3), new)
-        train(wrapped, new.active_optimizer, range(3, 9))
-        assert_close(wrapped.state_dict(), expected, **(EXACT if wrap is ddp else ROUNDING))
 
 
 def large_and_unused_layers_resume():
