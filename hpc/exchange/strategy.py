@@ -257,8 +257,7 @@ class Exchange(ABC):
     def restructure(self, carry: CutTransform) -> None:
         """Prune the strategy's own tensors, after the model and the optimizer state have been pruned.
 
-        Called on all ranks at a pause, with no communication in flight. Only a synchronous strategy may wait for
-        other ranks here.
+        Called on all ranks at a pause, with no communication in flight. It never waits for another rank.
 
         Args:
             carry: applies the same pruning step to other copies of the model.

@@ -53,7 +53,7 @@ class ExchangeMethod(ExchangeOptions, Method):
     def _complete_without_frequency(cls, values: Any) -> Any:
         """Send signs after every step, unless a frequency is given.
 
-        In experiments/compressed_exchange, on 4 ranks with AdamW, local SGD then keeps 87 % of what sync gains over one
+        In experiments/compressed_exchange, on 4 ranks with AdamW, local SGD then keeps 91 % of what sync gains over one
         rank, and gossip 79 %, for a thirtieth of its bytes. Rare exact messages of as many bytes keep 34 and 20 %.
         """
         given = (values.kwargs or {}) if isinstance(values, ArgsKwargs) else values
@@ -95,16 +95,15 @@ class local_sgd(ExchangeMethod):
     Without `compress`, the weights are averaged in parts of 256 MiB. With it:
 
     - Ranks average the changes of their trained weights while the next steps run. What compression leaves out stays in
-      a rank's weights and is sent later. A rank sends less than twice its compressed weights, on any number of ranks.
+      a residual and is sent later. A rank sends less than twice its compressed weights, on any number of ranks.
     - Results do not depend on timing, and a resumed run is bit-identical.
     - Buffers, such as BatchNorm statistics, are averaged only for evaluation. The optimizer's state stays local. Do not
       unfreeze a weight during training.
-    - With more than two ranks, each compresses a part of the sum again, and keeps that error as a residual. Residuals
-      are checkpointed, and pruned after an all-gather in 8 bits. A resume on another number of ranks adds their mean to
-      the weights. A resume without compression drops them, which loses about one round of progress.
+    - Residuals are pruned and checkpointed. A resume on another number of ranks adds their mean to the weights. A
+      resume without compression drops them, which loses about one round of progress.
     - `sign` would move pruned weights, so it is refused with `sparsity`.
-    - It needs 4 bytes per weight on the device, 4 / ranks for the residual, 4 more with `outer_momentum`, and up to
-      three messages. Without NCCL, two messages are pinned in host memory.
+    - It needs 10 bytes per weight on the device, 4 more with `outer_momentum`, and up to three messages. Without NCCL,
+      two messages are pinned in host memory.
 
     Evaluation keeps one more copy of the model, to restore the rank's own weights.
     """

@@ -94,17 +94,15 @@ def fewer_ranks_inherit_the_residuals_and_another_exchange_follows(comm, folder)
     from structlearn.hpc.exchange.compressed.codecs import CODECS
 
     sections = {"exchange": SIGN, "optimizer": {"name": "sgd", "lr": 0.05}}
-    stopped = train(engine_of(comm, folder, sections, stop=2), "stopped")
-    state, own = stopped.components.exchange.state_dict()["compressed"], weights(stopped).cpu()
-    pending = (CODECS["sign"].decode(state["summands"][0]) / 3 - CODECS["sign"].decode(state["sent"])).cpu()
-    residuals = torch.zeros_like(pending)
-    residuals.chunk(3)[comm.rank].copy_(state["shard_residual"])
-    comm.all_reduce_(expected := (own + (pending + residuals).flatten()[: len(own)]) / 3, "average the ranks")
+    state = train(engine_of(comm, folder, sections, stop=2), "stopped").components.exchange.state_dict()
+    pending = CODECS["sign"].decode(state["compressed"]["summands"][0]) / 3
+    comm.all_reduce_(residuals := state["compressed"]["residual"].to("cpu", copy=True), "sum the residuals")
+    expected = (state["outer"]["anchor"] + pending + residuals.to(pending.device) / 3).flatten().double()
     pair = comm.subgroup([0, 1]) if comm.rank < 2 else None
     if pair is not None:
         found = weights(engine := engine_of(pair, folder, sections, stop=2))
         assert residuals.abs().max() > 1e-3
-        torch.testing.assert_close(found.cpu(), expected, rtol=0, atol=1e-6)
+        torch.testing.assert_close(found, expected[: len(found)], rtol=0, atol=2e-4)  # changes are kept in bfloat16
         train(engine, "stopped")
     comm.barrier("wait for the pair")
     train(engine_of(comm, folder, sections | {"exchange": GOSSIP}))

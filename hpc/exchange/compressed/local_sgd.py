@@ -2,6 +2,9 @@
 
 A round is applied after a fixed number of steps, and a pause only completes its transfer. If it were applied on arrival
 or at a pause, results would depend on timing and on checkpoints.
+
+The mean of the compressed blocks is non-blocking, with error feedback. Rejected: leaving the error in the weights, as
+gossip does. That saves 6 bytes a weight, but the CNN of experiments/slow_link needs 9 % more steps (nine seeds).
 """
 
 from collections.abc import Iterator, Mapping
@@ -27,12 +30,12 @@ _LABEL: Final = "average compressed changes of the weights"
 
 
 class CompressedMean:
-    """A mean of encoded blocks in flight.
+    """A mean in flight. What compression leaves out stays in the ranks' residuals, so nothing is lost.
 
     Message order for W ranks, with the blocks split into W shards:
 
-    1. Each rank sends its shard j to rank j.
-    2. It adds what it has received to its residual, and encodes that sum. What the bytes miss stays in the residual.
+    1. Each rank encodes shard j of its residual, and sends it to rank j.
+    2. It adds what it has received to its own shard of its residual, and encodes that sum.
     3. It sends the sum to every other rank.
 
     So a rank sends less than twice its encoded blocks, however many ranks there are (as in 1-bit Adam; Tang et al.
@@ -40,15 +43,17 @@ class CompressedMean:
 
     Args:
         group: the ranks.
+        rank: this rank.
         size: the number of ranks.
         codec: the compression.
-        sent: this rank's encoded blocks, a multiple of ``size`` in number.
-        residual: the blocks of one shard, or none for two ranks. It belongs to the mean until that is done.
+        residual: this rank's summand, (a multiple of ``size``, CODEC_BLOCK). It belongs to the mean until that is done.
     """
 
-    def __init__(self, group: AllToAll, size: int, codec: Codec, sent: Tensor, residual: Tensor) -> None:
-        self._group, self._size, self._codec, self._sent, self._residual = group, size, codec, sent, residual
-        self.summands = sent.new_empty((2 if size == 2 else 1, *sent.shape))
+    def __init__(self, group: AllToAll, rank: int, size: int, codec: Codec, residual: Tensor) -> None:
+        self._group, self._rank, self._size, self._codec, self._residual = group, rank, size, codec, residual
+        self.nbytes = len(residual) * codec.block_bytes
+        """The bytes of the encoded blocks."""
+        self.summands = self._empty_rows(2 if size == 2 else 1, len(residual))
         """The result, for :func:`decode_mean`: encoded summands, (1 or 2, blocks, bytes), the same on all ranks."""
         self._phases = self._swap() if size == 2 else self._reduce_and_gather()
         self._pending: PendingMean | None = next(self._phases)
@@ -80,17 +85,29 @@ class CompressedMean:
             self._pending = next(self._phases, None)
 
     def _swap(self) -> Iterator[PendingMean]:
-        yield self._group.start(self._sent.view(1, -1).expand(2, -1), self.summands.view(2, -1), _LABEL)
+        own = self._encode(self._residual, torch.empty_like(self.summands[0]))
+        yield self._group.start(own.view(1, -1).expand(2, -1), self.summands.view(2, -1), _LABEL)
 
     def _reduce_and_gather(self) -> Iterator[PendingMean]:
-        size, codec = self._size, self._codec
-        received = self.summands.view(size, len(self._residual), -1)  # free until step 3
-        total = torch.empty_like(received[0])
-        yield self._group.start(self._sent.view(size, -1), received.view(size, -1), _LABEL)
-        for chunk in chunks(self._residual, size):
-            residual = self._residual[chunk].add_(_decode_sum(codec, received[:, chunk]))
-            total[chunk] = codec.encode_with_feedback_(residual)
-        yield self._group.start(total.view(1, -1).expand(size, -1), self.summands.view(size, -1), _LABEL)
+        size, rank, length = self._size, self._rank, len(self._residual) // self._size
+        out, into = self._empty_rows(size, length), self._empty_rows(size, length)
+        shards = self._residual.view(size, length, CODEC_BLOCK)
+        for others in (slice(rank), slice(rank + 1, size)):
+            self._encode(shards[others].flatten(0, 1), out[others].flatten(0, 1))
+        out[rank] = 0  # which every codec decodes to zeros: this rank's shard is added without compression
+        yield self._group.start(out.view(size, -1), into.view(size, -1), _LABEL)
+        for rows in chunks(shards[rank], size):
+            shards[rank, rows] += _decode_sum(self._codec, into[:, rows])
+        own = self._encode(shards[rank], out[rank])
+        yield self._group.start(own.view(1, -1).expand(size, -1), self.summands.view(size, -1), _LABEL)
+
+    def _encode(self, blocks: Tensor, into: Tensor) -> Tensor:
+        for rows in chunks(blocks):
+            into[rows] = self._codec.encode_with_feedback_(blocks[rows])
+        return into
+
+    def _empty_rows(self, count: int, blocks: int) -> Tensor:
+        return self._residual.new_empty((count, blocks, self._codec.block_bytes), dtype=torch.uint8)
 
 
 def decode_mean(codec: Codec, summands: Tensor, size: int) -> Tensor:
@@ -111,8 +128,6 @@ class _Round:
 
     step: int
     """The step after which it started."""
-    sent: Tensor
-    """This rank's encoded change."""
     summands: Tensor
     """See :attr:`CompressedMean.summands`."""
     transfer: CompressedMean | None = None
@@ -122,13 +137,10 @@ class _Round:
 class CompressedLocalSgdStrategy(LocalSgdStrategy):
     """Local SGD with compression, error feedback and overlap.
 
-    All ranks hold the same *anchor*. A round encodes each rank's change, its weights minus the anchor, and starts a
-    :class:`CompressedMean`. The rank keeps training. After ``delay`` steps it replaces what it has sent by the mean, in
-    its weights, and adds the mean to the anchor. What the encoding has missed so stays in the weights, and is part of
-    the next change: that is the error feedback. Rejected: a buffer for it, which needs 6 more bytes a weight.
-
-    The error of a shard's sum does have a buffer, the *residual*, because it grows with the number of ranks. The mean
-    of the ranks' weights and residuals is exactly what averaging without compression would give for the same steps.
+    All ranks hold the same *anchor*. A round moves each rank's change, its weights minus the anchor, into its residual,
+    and starts a :class:`CompressedMean` of the residuals. The rank keeps training. After ``delay`` steps it replaces
+    its own change by the mean, in its weights, and adds the mean to the anchor. So the anchor plus the ranks' mean
+    residual is exactly what averaging without compression would give for the same changes.
 
     A round is applied after a fixed step, not when it arrives, and a pause only completes its transfer. Results
     therefore depend neither on timing nor on checkpoints. Only a cut applies a round early.
@@ -151,6 +163,8 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         self._needs_anchor |= comm.size > 1
         self._delay = 1 if config.delay is None and config.has_outer_step else config.delay
         self._residual: Tensor | None = None
+        self._change = torch.empty(0)
+        """This rank's change in the latest round. It is rounded to bfloat16; the rest stays in the weights."""
         self._round: _Round | None = None
         device = next(model.parameters()).device
         self._nccl_stream = torch.cuda.Stream(device) if uses_nccl(comm, device) else None
@@ -161,7 +175,7 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         if self.comm.size == 1:
             return
         if self._residual is None:
-            self._residual = self._zero_residual()
+            self._residual, self._change = self._weights.zeros(), self._weights.zeros(torch.bfloat16)
         self._remove_hooks()
         trained = [each for each in self.model.parameters() if each.requires_grad]
         polling = trained[::-1][:: max(1, len(trained) // POLLS_PER_BACKWARD)]
@@ -171,9 +185,6 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
     def _weights(self) -> FlatWeights:
         assert self._outer is not None, "resume() comes before the first step"
         return self._outer.weights
-
-    def _zero_residual(self) -> Tensor:
-        return self._weights.zeros(blocks=self._weights.blocks // self.comm.size if self.comm.size > 2 else 0)
 
     def _poll(self, _parameter: Tensor | None = None) -> None:
         if self._round is not None and self._round.transfer is not None and self._round.transfer.done():
@@ -195,21 +206,14 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         assert self._outer is not None
         assert self._residual is not None
         self._weights.check_frozen()
-        sent = self._zero_rows()
         for bucket in self._weights.buckets:
             change = self._weights.difference(bucket, self._outer.anchor)
-            for chunk in chunks(change):
-                sent[bucket.rows][chunk] = self._codec.encode(change[chunk])
-        transfer = CompressedMean(self._group, self.comm.size, self._codec, sent, self._residual)
+            self._residual[bucket.rows].add_(change.copy_(self._change[bucket.rows].copy_(change)))
+        transfer = CompressedMean(self._group, self.comm.rank, self.comm.size, self._codec, self._residual)
         if self._nccl_stream is not None:
             transfer.queue_all(self._nccl_stream)
-        self._round = _Round(step, sent, transfer.summands, transfer)
-        self.counters.count_all_reduce(sent.nbytes)
-
-    def _zero_rows(self) -> Tensor:
-        """Return bytes for all blocks, which every codec decodes to zeros."""
-        shape = (self._weights.blocks, self._codec.block_bytes)
-        return torch.zeros(shape, dtype=torch.uint8, device=self._weights.device)
+        self._round = _Round(step, transfer.summands, transfer)
+        self.counters.count_all_reduce(transfer.nbytes)
 
     def _apply_round(self) -> None:
         if self._round is None:
@@ -223,13 +227,12 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
     def _outer_step(self, pending: _Round, bucket: Bucket) -> Tensor:
         """Move a bucket of the anchor, and return what this rank must add to its weights."""
         assert self._outer is not None
-        move = self._weights.scratch(bucket)
-        summands, sent = pending.summands[:, bucket.rows], pending.sent[bucket.rows]
+        move, summands = self._weights.scratch(bucket), pending.summands[:, bucket.rows]
         for chunk in chunks(move):
             move[chunk] = decode_mean(self._codec, summands[:, chunk], self.comm.size)
         self._outer.step(bucket, move)
         for chunk in chunks(move):
-            move[chunk].sub_(self._codec.decode(sent[chunk]))
+            move[chunk].sub_(self._change[bucket.rows][chunk])
         return move
 
     def _complete_transfer(self) -> None:
@@ -244,13 +247,13 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         super().quiesce()
 
     def restructure(self, carry: CutTransform) -> None:
-        """Prune the residuals, and apply the pending round: its bytes do not fit the pruned model. Collective."""
+        """Prune the residual, and apply the pending round: its bytes do not fit the pruned model."""
         if self._outer is None or self._residual is None:
             super().restructure(carry)
             return
         before, move = self._weights, None
         if self._round is not None:
-            move = torch.zeros_like(self._outer.anchor, device="cpu")
+            move = torch.zeros_like(self._residual, device="cpu")
             for bucket in before.buckets:
                 move[bucket.rows] = self._outer_step(self._round, bucket)
         super().restructure(carry)
@@ -259,22 +262,8 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
             move = weights.carry(move, before, carry, is_change=True)
             for bucket in weights.buckets:
                 weights.add_(bucket, move[bucket.rows])
-        self._round = move = None
-        if len(self._residual):  # the shards get other bounds
-            residuals = weights.carry(self._gather_shards(self._residual), before, carry, is_change=True)
-            self._residual = self._zero_residual().copy_(residuals.chunk(self.comm.size)[self.comm.rank])
-
-    def _gather_shards(self, shard: Tensor) -> Tensor:
-        """Return the shards of all ranks on the host, rounded to 8 bits. Collective."""
-        codec, size = CODECS["int8"], self.comm.size
-        own = torch.cat([codec.encode(shard[chunk]) for chunk in chunks(shard)])
-        gathered = own.new_empty((size * len(shard), codec.block_bytes))
-        with self._count_blocked_time():
-            self._group.start(own.view(1, -1).expand(size, -1), gathered.view(size, -1), "gather residuals").wait()
-        blocks = shard.new_empty((len(gathered), CODEC_BLOCK), device="cpu")
-        for chunk in chunks(gathered):
-            blocks[chunk] = codec.decode(gathered[chunk])
-        return blocks
+        self._residual = weights.carry(self._residual, before, carry, is_change=True)
+        self._change, self._round = weights.zeros(torch.bfloat16), None
 
     def reset_to_model(self) -> None:
         """Drop the residual and the pending round: they belong to weights that were discarded."""
@@ -285,9 +274,9 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         """Return the state, including the residual and the pending round. Call :meth:`quiesce` first."""
         if self._residual is None:
             return super().state_dict()
-        own: dict[str, Any] = {"codec": self._codec.name, "shard_residual": self._residual}
+        own: dict[str, Any] = {"codec": self._codec.name, "residual": self._residual}
         if self._round is not None:
-            own |= {"step": self._round.step, "summands": self._round.summands, "sent": self._round.sent}
+            own |= {"step": self._round.step, "summands": self._round.summands, "change": self._change}
         return {**super().state_dict(), "compressed": own}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -295,32 +284,10 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         super().load_state_dict(state)
         if (own := state.get("compressed")) is None:
             return
-        if "residual" in own:
-            own = self._migrate(own)
-        self._residual = self._zero_residual().copy_(own["shard_residual"])
+        self._residual, self._change = self._weights.zeros().copy_(own["residual"]), self._weights.zeros(torch.bfloat16)
         if "step" in own:
-            sent, summands = (own[key].to(self._weights.device, copy=True) for key in ("sent", "summands"))
-            self._round = _Round(own["step"], sent, summands)
-
-    def _migrate(self, saved: dict[str, Any]) -> dict[str, Any]:
-        """Convert a state of c17e1dc, which has a residual for all blocks and the change in bfloat16.
-
-        What this state has no place for is added to the weights.
-        """
-        rest, sent = saved["residual"].to("cpu", copy=True), self._zero_rows()
-        residual = self._zero_residual()
-        if len(residual):
-            shard = rest.chunk(self.comm.size)[self.comm.rank]
-            residual.copy_(shard)
-            shard.zero_()
-        if "step" in saved:
-            for chunk in chunks(rest):
-                error = saved["change"][chunk].to(rest)
-                sent[chunk] = self._codec.encode_with_feedback_(error)
-                rest[chunk] -= error
-        for bucket in self._weights.buckets:
-            self._weights.add_(bucket, rest[bucket.rows])
-        return {**saved, "shard_residual": residual, "sent": sent}
+            self._round = _Round(own["step"], own["summands"].to(self._weights.device, copy=True))
+            self._change.copy_(own["change"])
 
     def inherit_states(self, states: Iterator[Mapping[str, Any]], ranks: int) -> None:
         """Add to the weights what the earlier ranks had not applied: their mean residual, and the pending round."""
@@ -330,7 +297,7 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
                 self._load_outer_state(state)
             if "compressed" not in state:
                 return
-            _add_unapplied(weights, dict(state["compressed"]), rank, ranks)
+            _add_unapplied(weights, dict(state["compressed"]), ranks)
 
     def close(self) -> None:
         """Shut down, and remove the hooks from the model. Collective."""
@@ -338,23 +305,10 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         super().close()
 
 
-def _add_unapplied(weights: FlatWeights, saved: dict[str, Any], rank: int, ranks: int) -> None:
-    """Add one rank's share. The keys `residual` and `change` are those of c17e1dc."""
-    codec = CODECS[saved["codec"]]
-    if "residual" in saved:
-        residual, first = saved["residual"], 0
-    else:
-        residual, first = saved["shard_residual"], rank * len(saved["shard_residual"])
+def _add_unapplied(weights: FlatWeights, saved: dict[str, Any], ranks: int) -> None:
     for bucket in weights.buckets:
-        rows = bucket.rows
-        rest = residual.new_zeros((rows.stop - rows.start, CODEC_BLOCK))
-        start, stop = max(rows.start, first), min(rows.stop, first + len(residual))
-        if start < stop:
-            rest[start - rows.start : stop - rows.start] = residual[start - first : stop - first]
+        rest = saved["residual"][bucket.rows]
         if "step" in saved:
-            for chunk in chunks(rest):
-                rest[chunk] += decode_mean(codec, saved["summands"][:, rows][:, chunk], ranks)
-                rest[chunk] -= (
-                    codec.decode(saved["sent"][rows][chunk]) if "sent" in saved else saved["change"][rows][chunk]
-                )
-        weights.add_(bucket, rest.div_(ranks))
+            mean = decode_mean(CODECS[saved["codec"]], saved["summands"][:, bucket.rows], ranks)
+            rest = rest + mean - saved["change"][bucket.rows]
+        weights.add_(bucket, rest / ranks)

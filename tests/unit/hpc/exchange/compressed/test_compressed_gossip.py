@@ -85,6 +85,17 @@ def test_the_sum_of_the_weights_is_exact_and_every_message_arrives(size, options
     assert [each.mass for each in counters] == [1 / size] * size
 
 
+@pytest.mark.cpu
+def test_the_length_of_the_chunks_changes_no_bit(monkeypatch):
+    found = []
+    for numel in (512, 256):
+        monkeypatch.setattr("structlearn.hpc.exchange.messages.flat_weights.CPU_CHUNK_NUMEL", numel)
+        ranks = Ranks(3, spread=1.0)
+        ranks.run(10, noise=0.1)
+        found.append(ranks.weights)
+    assert torch.equal(*found)
+
+
 def test_large_messages_share_one_buffer_on_the_device(monkeypatch):
     monkeypatch.setattr(message_format, "_needs_staging", lambda _device: True)
     monkeypatch.setattr(gossip, "MAX_MESSAGE_BYTES", 64)

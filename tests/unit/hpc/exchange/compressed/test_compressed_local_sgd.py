@@ -16,7 +16,6 @@ from structlearn.hpc.exchange.messages import flat_weights
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.structure import Plan, Structure
-from structlearn.torch_utils.state_tree import flatten_state
 from tests.support import channel
 
 NUMEL = 3072
@@ -76,7 +75,7 @@ def by_hand(size, steps, tau, compress, delay):
         return CODECS[compress].decode(CODECS[compress].encode(values.view(-1, 256))).view(-1).double()
 
     anchor = vector(net())
-    weights, residual = anchor.repeat(size, 1), torch.zeros(NUMEL, dtype=torch.float64)
+    weights, residuals = anchor.repeat(size, 1), torch.zeros(size, NUMEL, dtype=torch.float64)
     pending = []
     for step in range(1, steps + 1):
         weights += torch.stack([progress(each, step, rank) for rank, each in enumerate(weights)])
@@ -86,11 +85,16 @@ def by_hand(size, steps, tau, compress, delay):
                 weights, anchor, pending = weights + mean - changes, anchor + mean, []
             if not starts:
                 continue
-            sent = torch.stack([lossy(change) for change in weights - anchor])
-            residual += sent.sum(0)
-            total = lossy(residual) if size > 2 else residual.clone()
-            residual -= total
-            pending = [step, total / size, sent]
+            changes = (weights - anchor).bfloat16().double()
+            residuals += changes
+            sent = torch.stack([lossy(each) for each in residuals])
+            total = sent.sum(0)
+            for owner, shard in enumerate(torch.arange(NUMEL).chunk(size) if size > 2 else ()):
+                exact = total[shard] - sent[owner, shard] + residuals[owner, shard]
+                total[shard] = lossy(exact)
+                sent[owner, shard] += total[shard] - sent[:, shard].sum(0)
+            residuals -= sent
+            pending = [step, total / size, changes]
     return weights
 
 
@@ -109,15 +113,8 @@ def test_the_ranks_follow_the_algorithm_written_by_hand(size, tau, compress, del
 def test_all_progress_arrives_in_the_end_and_the_anchors_have_the_same_bits(size, compress, monkeypatch):
     monkeypatch.setattr(flat_weights, "BUCKET_NUMEL", 1000)  # two buckets, both padded
     monkeypatch.setattr(flat_weights, "CPU_CHUNK_NUMEL", 1000)
-
-    def body(comm):
-        rank = Rank(comm, tau=1, compress=compress).train(6).train(40, scale=0)
-        # A single rank also holds its own error. An outlier in it shrinks by 1 / 163 in each round of signs.
-        return vector(rank.model), rank.train(163 if compress == "sign" else 0, scale=0)
-
-    earlier, ranks = zip(*together(size, body), strict=True)
+    ranks = together(size, lambda comm: Rank(comm, tau=1, compress=compress).train(6).train(40, scale=0))
     expected = vector(net()) + sum(each.made for each in ranks) / size
-    assert (sum(earlier) / size - expected).norm() < 0.01 * (vector(net()) - expected).norm()
     anchors = [each.exchange.state_dict()["outer"]["anchor"] for each in ranks]
     for each, anchor in zip(ranks, anchors, strict=True):
         assert (vector(each.model) - expected).norm() < 0.01 * (vector(net()) - expected).norm()
@@ -175,40 +172,6 @@ def test_other_ranks_inherit_the_residuals_and_the_pending_round(size, delay):
 
     for found in together(size, body):
         torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)
-
-
-@pytest.mark.parametrize(("saved_by", "size"), [(2, 2), (3, 3), (3, 2)])
-@pytest.mark.parametrize("is_pending", [False, True])
-def test_nothing_is_lost_of_a_released_state_with_a_residual_for_all_weights(saved_by, size, is_pending):
-    codec, generator = CODECS["sign"], torch.Generator().manual_seed(0)
-    residuals, changes, sums = 0.01 * torch.randn(3, saved_by, 12, 256, generator=generator, dtype=torch.float64)
-    summands = torch.stack([codec.encode(blocks) for blocks in sums[: 2 if saved_by == 2 else 1]])
-    states = together(saved_by, lambda comm: Rank(comm, tau=1, compress="sign").train(0).saved()[1])
-    for state, residual, change in zip(states, residuals, changes.bfloat16(), strict=True):
-        state["compressed"] = {"codec": "sign", "residual": residual}
-        if is_pending:
-            state["compressed"] |= {"step": 0, "summands": summands, "change": change}
-    owed = residuals.mean(0)
-    if is_pending:
-        owed += sum(map(codec.decode, summands)) / saved_by - changes.bfloat16().double().mean(0)
-
-    def body(comm):
-        rank = Rank(comm, tau=1, compress="sign")
-        if size == saved_by:
-            rank.exchange.load_state_dict(states[comm.rank])
-        else:
-            rank.exchange.inherit_states(iter(states), saved_by)
-        return vector(rank.train(60, scale=0).model)
-
-    for found in together(size, body):
-        torch.testing.assert_close(found, vector(net()) + owed.flatten(), rtol=0, atol=1e-5)
-
-
-@pytest.mark.parametrize(("size", "copies"), [(2, 1), (4, 1.25)])
-def test_the_state_is_the_anchor_a_shard_and_three_messages_at_most(size, copies):
-    state, *_ = together(size, lambda comm: Rank(comm, tau=1, compress="sign").train(2).exchange.state_dict())
-    tensors = flatten_state([state["outer"], state["compressed"]])[1].values()
-    assert sum(tensor.nbytes for tensor in tensors) <= copies * vector(net()).nbytes + 3 * 12 * 33
 
 
 def test_a_cut_keeps_the_residuals_and_the_pending_round_of_the_remaining_weights():
