@@ -23,10 +23,10 @@ NONE = $(if $(PYTEST),|| test $$? = 5)
 
 # Steps share the compiled files, so Python must write them. Each process uses one core.
 unexport PYTHONDONTWRITEBYTECODE
-ranks slurm methods hpc others lanes shrink device test-gpu likely lowest: export OMP_NUM_THREADS = 1
+ranks slurm hosts methods hpc others lanes shrink device test-gpu likely lowest: export OMP_NUM_THREADS = 1
 
 .PHONY: demo docs reference test test-extended test-gpu quick lint types imports tests likely ranks slurm methods hpc others
-.PHONY: lanes shrink device lowest format clean
+.PHONY: hosts lanes shrink device lowest format clean
 
 demo: $(DEMO_INSTALLED)
 	@rm -rf runs/demo
@@ -48,9 +48,10 @@ reference: $(INSTALLED)
 test: $(INSTALLED) $(OPENMPI)/.installed
 	SUITE=main $(BIN)/python tests/gate.py lint imports types slurm ranks hpc methods others shrink
 
-# All other tests, and the repetitions with other MPI libraries, transports and devices.
+# All other tests, and the repetitions with other MPI libraries, transports and devices. `hosts` mostly waits, so it
+# starts while unit tests are left to fill the cores, but after most of the other ranks have ended.
 test-extended: $(INSTALLED) $(OPENMPI)/.installed
-	SUITE=extended $(BIN)/python tests/gate.py slurm ranks others device lanes hpc methods docs
+	SUITE=extended $(BIN)/python tests/gate.py slurm ranks others device lanes hpc methods hosts docs
 
 # Every test that can use a device: on this machine's GPUs, or else on simulated ones.
 test-gpu: $(INSTALLED)
@@ -61,7 +62,7 @@ quick: $(INSTALLED)
 	$(BIN)/python tests/gate.py lint types likely
 
 tests: $(INSTALLED)
-	$(BIN)/python tests/gate.py slurm ranks methods hpc others
+	$(BIN)/python tests/gate.py slurm ranks methods hpc others hosts
 
 lint: $(INSTALLED)
 	$(BIN)/ruff check .
@@ -83,6 +84,9 @@ ranks: $(INSTALLED)
 slurm: $(INSTALLED)
 	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/slurm $(NONE)
 
+hosts: $(INSTALLED)
+	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/hosts $(NONE)
+
 methods: $(INSTALLED)
 	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/unit/structlearn $(NONE)
 
@@ -90,7 +94,7 @@ hpc: $(INSTALLED)
 	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/unit/hpc $(NONE)
 
 others: $(INSTALLED)
-	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests $(foreach folder,parallel slurm unit/structlearn unit/hpc,--ignore tests/$(folder)) $(NONE)
+	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests $(foreach folder,parallel slurm hosts unit/structlearn unit/hpc,--ignore tests/$(folder)) $(NONE)
 
 # Only Open MPI can continue without a lost rank.
 shrink: $(OPENMPI)/.installed

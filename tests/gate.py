@@ -11,9 +11,11 @@ import sys
 import tempfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from functools import cache
+from pathlib import Path
 
 AT_ONCE = 5
 """For two cores: SLURM tests mostly wait, ranks do at times, and the three steps of unit tests should end together."""
@@ -74,6 +76,12 @@ def results(pool: ThreadPoolExecutor, steps: list[str], warm: str) -> Iterator[R
             steps = [step for step in steps if step != last]
 
 
+def cold_starts(warm: str) -> Counter[str]:
+    """Count the processes that could not be forked, by the variables or modules that prevented it."""
+    logs = "".join(log.read_text(errors="replace") for log in Path(warm).glob("*.log"))
+    return Counter(re.findall(r"cold start: (.*)", logs))
+
+
 def end(number: int, _: object) -> None:
     """End the steps as well: Ctrl-C reaches them by itself, this does not."""
     for process in STARTED:
@@ -90,13 +98,15 @@ def main(steps: list[str]) -> int:
         try:
             for step, code, seconds, said in results(pool, steps, warm):
                 shown = HEADING.sub("", DURATION.sub("", said))
-                print(f"--- {step}\n{shown}", flush=True)
+                print(f"--- {step}\n{said}", flush=True)
                 tests += [(float(each), f"{test} ({step})") for each, test in DURATION.findall(said)]
                 lines.append(f"{seconds:7.0f} s  {step}{' FAILED' if code else ''}")
                 if code:
                     failed.append("\n".join([f"--- the end of {step}, which failed", *shown.splitlines()[-TAIL:]]))
         finally:
             pool.shutdown(cancel_futures=True)  # where the gate is ended, no other step is started
+        for reason, count in cold_starts(warm).most_common():
+            print(f"--- {count} cold start(s) because of {reason}")
     print(f"--- the slowest {SLOWEST} tests")
     print("\n".join(f"{seconds:7.1f} s  {test}" for seconds, test in sorted(tests, reverse=True)[:SLOWEST]))
     print("\n".join([*failed, "--- steps, side by side", *lines, f"{time.monotonic() - start:7.0f} s  in all"]))
