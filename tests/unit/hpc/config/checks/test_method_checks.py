@@ -58,6 +58,8 @@ ALONE = [
     ("shrinknets", {"threshold": 0.1}),
     ("ticket", {"share": 0.5, "rate": 0.2, "rounds": 2}),
 ]
+PARTS = 6
+"""All pairs in one test would come close to its time limit on a busy machine."""
 
 
 def key_of(name):
@@ -148,8 +150,9 @@ def test_both_entries_judge_prodigy_alike(choice, is_refused):
 
 
 @pytest.mark.slow
-def test_both_entries_refuse_the_same_among_all_pairs():
-    assert list(disagreements(cases())) == []
+@pytest.mark.parametrize("part", range(PARTS))
+def test_both_entries_refuse_the_same_among_all_pairs(part):
+    assert list(disagreements(list(cases())[part::PARTS])) == []
 
 
 def test_a_configuration_names_keys_and_prepare_names_arguments():
