@@ -191,9 +191,6 @@ class Trial:
         lab, local = self.lab, self.scenario.ranks_per_host
         train = ["-m", "structlearn.jobs", "train", "run.yaml", "--run_dir", "run", "--progress", "plain"]
         if self.scenario.launcher.startswith("torchrun"):
-            # These variables would make the workers load torch anew.
-            unset = [f"--unset=TORCHELASTIC_{name}" for name in ("ERROR_FILE", "MAX_RESTARTS", "RESTART_COUNT")]
-            unset += ["--unset=TORCHELASTIC_SIGNALS_TO_HANDLE", "--unset=TORCH_NCCL_ASYNC_ERROR_HANDLING"]
             torchrun = [sys.executable, "-m", "torch.distributed.run", "--no-python"]
             if self.scenario.elastic:  # with a shared store, torchrun fails when a host joins late
                 torchrun = ["env", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1", *torchrun]
@@ -203,7 +200,7 @@ class Trial:
                     node += ["--rdzv-backend", "c10d", "--rdzv-endpoint", hosts[0]]
                 else:
                     node = ["--nnodes", len(hosts), "--master-addr", hosts[0], "--node-rank", number]
-                self.launchers[host] = lab.start(host, [*torchrun, *node, "env", *unset, sys.executable, *train])
+                self.launchers[host] = lab.start(host, [*torchrun, *node, sys.executable, *train])
             return
         python = mpiexec_python(lab, self.scenario.launcher, hosts, local, tolerant="shrink" in self.scenario.exchange)
         self.launchers[hosts[0]] = lab.start(hosts[0], [*python, *train])

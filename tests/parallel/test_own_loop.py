@@ -19,7 +19,7 @@ NAMES = re.findall(r"^def (body_\w+)", BODIES.read_text(), re.MULTILINE)
 
 @pytest.fixture
 def without_mpi(environment):
-    """Run a file with the variables that torchrun sets. Under torchrun itself, each process would import torch."""
+    """Run a file with the variables that torchrun sets."""
 
     def run(size, *program):
         with socket.create_server(("127.0.0.1", 0)) as free:

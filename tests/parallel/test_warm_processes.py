@@ -81,6 +81,19 @@ def test_what_libraries_put_into_the_environment_makes_no_start_cold(environment
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="warm processes need Linux")
+def test_files_that_are_no_modules_make_no_start_cold(environment, tmp_path):
+    for name in ("structlearn", "random.csv"):
+        (tmp_path / name).touch()
+    line = [sys.executable, "-c", "import sys; print('torch' in sys.modules)"]
+    assert subprocess.check_output(line, env=environment, cwd=tmp_path, text=True) == "True\n"
+
+
+def test_a_worker_of_torchrun_starts_warm_and_unbuffered(environment, tmp_path):
+    (tmp_path / "worker.py").write_text("import os, sys; print('torch' in sys.modules, end=''); os._exit(0)")
+    line = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "worker.py"]
+    assert subprocess.check_output(line, env=environment, cwd=tmp_path, text=True) == "True"
+
+
 def test_a_parent_outlives_a_process_that_is_killed_before_it_reads_the_answer(cold, tmp_path):
     folder = hanging.ROOT / "tests" / "support" / "warm"
     subprocess.run([sys.executable, "-c", KILLED_EARLY, tmp_path / "socket"], env=cold, cwd=folder, check=True)

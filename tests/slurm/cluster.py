@@ -178,8 +178,13 @@ class Cluster:
             raise self._error(f"{command} ended with {done.returncode}: {done.stderr}")
         return done.stdout
 
-    def sbatch(self, script: str, *options: str) -> str:
-        """The id of a batch job of these lines of shell; ``output`` has what it says."""
+    def sbatch(self, script: str, *options: str, environment: dict[str, str] | None = None) -> str:
+        """The id of a batch job of these lines of shell; ``output`` has what it says.
+
+        With the fixture ``environment``, its Python processes start with their libraries loaded.
+        """
+        if environment:
+            options = (*options, f"--export=ALL,OMP_NUM_THREADS=1,PYTHONPATH={environment['PYTHONPATH']}")
         file = self.folder / f"{secrets.token_hex(4)}.sh"
         file.write_text(f"#!/bin/bash\n{script}\n")
         return self.run("sbatch", "--parsable", "--open-mode=append", "--output=job-%A.%a.out", *options, file).strip()

@@ -7,6 +7,7 @@ Reads a JSON list of [folder, arguments of python, whether it is a rank]. Prints
 """
 
 import argparse
+import gc
 import importlib.util
 import json
 import os
@@ -129,4 +130,5 @@ if __name__ == "__main__":
     for library in INSTALLED_BY_HAND:
         if importlib.util.find_spec(library) is None:
             sys.modules[library] = MagicMock(__spec__=importlib.util.spec_from_loader(library, None))
+    gc.freeze()  # a collection in a fork would copy all that is loaded
     print(json.dumps([start(*command) for command in json.load(sys.stdin)]))

@@ -14,6 +14,8 @@ import fcntl
 import gc
 import importlib
 import importlib.util
+import inspect
+import io
 import marshal
 import os
 import resource
@@ -31,7 +33,7 @@ import types
 import weakref
 from pathlib import Path
 
-from shown import COMMAND, ENVIRONMENT, TAKEN, address, show
+from shown import COMMAND, ENVIRONMENT, TAKEN, address, show, without_unbuffered
 
 LIBRARIES = ("torch._dynamo", "torch.export", "torch.profiler", "mpi4py", "pytest")
 OURS = (
@@ -51,7 +53,7 @@ _READ = ("HDF5_", "KMP_", "MKL_", "MPI4PY_LIBMPI", "OMP_", "OPENBLAS_", "PYTHON"
 """How variables begin that Python and its libraries read when they are loaded."""
 _NOT_SETTINGS = (
     *("PYTHONPATH", "KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK", "TORCHINDUCTOR_CACHE_DIR"),
-    *("TORCHELASTIC_RUN_ID", "TORCHELASTIC_USE_AGENT_STORE"),
+    *("TORCHELASTIC_", "TORCH_NCCL_ASYNC_ERROR_HANDLING"),
 )
 """Where to look, what scikit-learn and torch set in any process that uses them, and what is read only later."""
 _ASKED_BY = "PYTEST_WARM_ASKED_BY"
@@ -161,7 +163,7 @@ def _take(descriptors, places):
 
 def _settings(environ):
     """What Python and its libraries read when they are loaded."""
-    return {key: value for key, value in environ.items() if key.startswith(_READ) and key not in _NOT_SETTINGS}
+    return {key: value for key, value in environ.items() if key.startswith(_READ) and not key.startswith(_NOT_SETTINGS)}
 
 
 SETTINGS = _settings(os.environ)
@@ -173,20 +175,25 @@ def suits(request):
     cwd = request["cwd"]
     before = [_first(request["argv"], cwd), *(os.path.join(cwd, path) for path in request["path"])]
     before = before[: next((place for place, path in enumerate(before) if path in sys.path[1:]), len(before))]
-    masked = any(name.partition(".")[0] in loaded for path in before if path != sys.path[0] for name in _names(path))
-    return _settings(request["environ"]) == SETTINGS and not masked
+    reasons = loaded & {name for path in before if path != sys.path[0] for name in _module_names(path)}
+    reasons |= {key for key, _ in _settings(request["environ"]).items() ^ SETTINGS.items()}
+    if reasons:
+        print("cold start:", *sorted(reasons), flush=True)  # gate.py counts these lines
+    return not reasons
 
 
-def _names(folder):
+def _module_names(folder):
+    """What Python could import from a folder: neither a program `structlearn` nor a table `random.csv`."""
     try:
-        return os.listdir(folder)
+        return [path.name if path.is_dir() else inspect.getmodulename(path) for path in Path(folder).iterdir()]
     except OSError:
         return []
 
 
 def _first(argv, cwd):
     """Where Python looks first for what a program imports."""
-    return cwd if argv[1] in {"-c", "-m"} else os.path.dirname(os.path.normpath(os.path.join(cwd, argv[1])))
+    program = without_unbuffered(argv)[1]
+    return cwd if program in {"-c", "-m"} else os.path.dirname(os.path.normpath(os.path.join(cwd, program)))
 
 
 def become(request):
@@ -244,9 +251,17 @@ def _started_by(pid):
     return next((int(each.partition(b"=")[2]) for each in variables if each.startswith(_ASKED_BY.encode())), pid)
 
 
+def _unbuffered(stream):
+    file = io.FileIO(stream.fileno(), "w", closefd=False)
+    return io.TextIOWrapper(file, stream.encoding, stream.errors, write_through=True)
+
+
 def run(argv, path):
     """The program, as ``python`` runs it."""
-    kind, *rest = argv[1:]
+    if argv[1] == "-u":
+        sys.stdout = sys.__stdout__ = _unbuffered(sys.stdout)
+        sys.stderr = sys.__stderr__ = _unbuffered(sys.stderr)
+    kind, *rest = without_unbuffered(argv)[1:]
     if kind in {"-c", "-m"}:
         program, *rest = rest
     sys.argv = [kind, *rest]

@@ -15,6 +15,11 @@ def address(path):
     return f"/proc/self/fd/{os.open(folder, os.O_PATH)}/{name}"
 
 
+def without_unbuffered(argv):
+    """A command line of Python without its option ``-u``."""
+    return [argv[0], *argv[2:]] if argv[1:2] == ["-u"] else argv
+
+
 def show(what, words):
     """Have others read these words where ``ps`` finds them, as many of them as there is room for."""
     with open("/proc/self/stat", "rb") as file:

@@ -9,10 +9,14 @@ program, Python starts again, as it always does.
 import os
 import sys
 
+from shown import COMMAND, ENVIRONMENT, TAKEN, address, show, without_unbuffered
+
 
 def _plain():
-    """Is this a program without options for Python itself?"""
-    program = "".join(sys.orig_argv[1:2])
+    """Is this a program without options for Python itself, except for torchrun's ``-u``?"""
+    is_worker = "TORCHELASTIC_RUN_ID" in os.environ  # submitit passes -u too, and SLURM must see all of its job
+    argv = without_unbuffered(sys.orig_argv) if is_worker else sys.orig_argv
+    program = "".join(argv[1:2])
     return program in {"-c", "-m"} or program.endswith(".py")
 
 
@@ -33,8 +37,6 @@ def _hand_over(folder):
     import _socket
     import marshal
     import resource
-
-    from shown import COMMAND, ENVIRONMENT, TAKEN, address, show
 
     signals = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT)
     ignored = [number for number in signals if signal.getsignal(number) == signal.SIG_IGN]

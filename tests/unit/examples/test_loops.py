@@ -68,7 +68,7 @@ def learnt(printed):
 def on_two_ranks(environment, body, folder):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    # The variables that torchrun sets. Under torchrun itself, three processes would each import torch.
+    # The variables that torchrun sets.
     world = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "WORLD_SIZE": "2"}
     ranks = [environment | world | {"RANK": rank, "LOCAL_RANK": rank} for rank in "01"]
     with ThreadPoolExecutor(2) as pool:
