@@ -24,7 +24,7 @@ def release_pages() -> None:
 
 
 class MappedFile:
-    """A file without a name, which lasts as long as its tensors. Close it after the last :meth:`copy`.
+    """A file without a name, which lasts as long as its tensors. Close it after the last is written.
 
     Args:
         folder: where it is created; None: under `TMPDIR`.
@@ -45,9 +45,14 @@ class MappedFile:
 
     def copy(self, tensor: Tensor) -> Tensor:
         """Return a copy of a dense tensor on the CPU: in the file, or in memory if it is small or the disk fails."""
+        mapped = self.write(tensor)
+        return tensor.clone() if mapped is None else mapped
+
+    def write(self, tensor: Tensor) -> Tensor | None:
+        """Like :meth:`copy`, but return None in place of a copy in memory."""
         offset = self._used + -self._used % mmap.PAGESIZE
         if self._file is None or not MIN_BYTES <= tensor.nbytes <= len(self._mapping) - offset:
-            return tensor.clone()
+            return None
         try:
             self._file.seek(offset)
             self._file.write(tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
@@ -55,11 +60,10 @@ class MappedFile:
             os.fsync(self._file.fileno())  # a network file system reports a full disk only now
         except OSError:
             self.close()
-            return tensor.clone()
+            return None
         self._used = offset + tensor.nbytes
-        return torch.frombuffer(self._mapping, dtype=tensor.dtype, count=tensor.numel(), offset=offset).view(
-            tensor.shape
-        )
+        values = torch.frombuffer(self._mapping, dtype=tensor.dtype, count=tensor.numel(), offset=offset)
+        return values.view(tensor.shape)
 
     def close(self) -> None:
         """Stop writing. The tensors stay valid."""

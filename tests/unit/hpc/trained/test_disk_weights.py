@@ -8,7 +8,6 @@ import torch
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from structlearn.hpc.trained import disk_weights
 from structlearn.hpc.trained.disk_weights import move_to_disk
 
 
@@ -42,7 +41,7 @@ def test_on_a_full_disk_the_weights_stay_in_memory(model, monkeypatch):
     def fail(_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(disk_weights, "to_array", fail)
+    monkeypatch.setattr("os.fsync", fail)
     address, memo = model[1].weight.data_ptr(), {}
     move_to_disk(model, memo)
     assert (model[1].weight.data_ptr(), memo) == (address, {})

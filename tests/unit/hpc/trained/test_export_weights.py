@@ -16,11 +16,11 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 import structlearn
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.files import safetensors_state
+from structlearn.hpc.files.checkpoints import mapped_tensors
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
-from structlearn.hpc.trained import disk_weights
 from structlearn.hpc.trained.export_model import export_run
 
 HERE = "adapted_models"
@@ -58,7 +58,7 @@ def _in_a_folder(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(Path(__file__).parents[3] / "support")
         patch.chdir(tmp_path_factory.mktemp("runs"))
-        patch.setattr(disk_weights, "MIN_BYTES", 256)  # so that these matrices count as large
+        patch.setattr(mapped_tensors, "MIN_BYTES", 256)  # so that these matrices count as large
         patch.setattr(safetensors_state, "_MIN_REUSED_BYTES", 256)
         __import__(HERE).save_bases()
         yield
