@@ -87,9 +87,9 @@ CASES = [(contract, file, line) for contract, plants in PLANTED.items() for file
 LINT = """
 import contextlib, io, json, sys
 from importlinter.cli import lint_imports
-for _ in sys.stdin:
+for line in sys.stdin:
     with contextlib.redirect_stdout(io.StringIO()) as said:
-        code = lint_imports(no_cache=True)
+        code = lint_imports(limit_to_contracts=tuple(line.split()), no_cache=True)
     print(json.dumps([code, said.getvalue()]), flush=True)
 """
 
@@ -105,16 +105,16 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def broken(tree: Path) -> Iterator[Callable[[], list[str]]]:
-    """The names of the contracts that the tree breaks now: as lint-imports finds them, in one process."""
+def broken(tree: Path, rules: dict[str, dict[str, Any]]) -> Iterator[Callable[..., list[str]]]:
+    """Which of the named contracts, or else of all, the tree breaks now: as lint-imports finds, in one process."""
     env = os.environ | {"PYTHONPATH": str(tree), "COLUMNS": "200"}
     line = [sys.executable, "-c", LINT]
     with subprocess.Popen(line, cwd=tree, env=env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
 
-        def ask() -> list[str]:
+        def ask(*contracts: str) -> list[str]:
             assert process.stdin is not None
             assert process.stdout is not None
-            print(file=process.stdin, flush=True)
+            print(*(rules[name]["id"] for name in contracts), file=process.stdin, flush=True)
             assert select([process.stdout], [], [], 300)[0], "no answer"
             code, said = json.loads(process.stdout.readline())
             assert "Contracts: " in said, said
@@ -126,7 +126,7 @@ def broken(tree: Path) -> Iterator[Callable[[], list[str]]]:
         process.kill()
 
 
-def test_the_rules_hold(broken: Callable[[], list[str]]) -> None:
+def test_the_rules_hold(broken: Callable[..., list[str]]) -> None:
     assert broken() == []
 
 
@@ -134,7 +134,7 @@ def test_the_rules_hold(broken: Callable[[], list[str]]) -> None:
 def rules() -> dict[str, dict[str, Any]]:
     written = ConfigParser()
     written.read(ROOT / ".importlinter", encoding="utf-8")
-    return {rule["name"]: dict(rule) for rule in written.values() if "name" in rule}
+    return {rule["name"]: dict(rule, id=rule.name.split(":")[-1]) for rule in written.values() if "name" in rule}
 
 
 def test_every_rule_is_tried(rules: dict[str, dict[str, Any]]) -> None:
@@ -171,12 +171,12 @@ def test_no_file_is_named_for_nothing(package: str) -> None:
 
 
 @pytest.mark.parametrize(("contract", "file", "line"), CASES)
-def test_a_rule_notices(contract: str, file: str, line: str, tree: Path, broken: Callable[[], list[str]]) -> None:
+def test_a_rule_notices(contract: str, file: str, line: str, tree: Path, broken: Callable[..., list[str]]) -> None:
     path = tree / file
     before = path.read_bytes() if path.exists() else None
     with path.open("a", encoding="utf-8") as planted:
         planted.write(f"\n{line}\n")
     try:
-        assert contract in broken()
+        assert contract in broken(contract)
     finally:
         path.unlink() if before is None else path.write_bytes(before)
