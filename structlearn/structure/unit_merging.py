@@ -32,7 +32,11 @@ MERGING_SAMPLES: Final = 128
 MAX_INPUTS: Final = 8192
 """A layer with more inputs is left as it is: their covariance would take over 256 MiB."""
 MAX_COVARIANCE_ENTRIES: Final = 2**27
-"""The entries that are held at a time. Beyond that, the model runs again for the next layers."""
+"""The most entries that are held at a time. Beyond that, the model runs again for the next layers."""
+MIN_COVARIANCE_ENTRIES: Final = 2**23
+"""So many may be held however small the model is."""
+FROZEN_SHARE: Final = 0.15
+"""Between these limits, the entries for each frozen weight. A trained one gives one: the room of its gradient."""
 MAX_ROWS: Final = 8192
 """The positions that are used of each call of a layer."""
 RIDGE: Final = 0.3
@@ -62,9 +66,11 @@ def merging_shifts(structure: Structure, plan: Plan, run_model: Callable[[], obj
     leaving = removed_inputs(structure, plan)
     waiting = [name for name in leaving if _can_merge(model.get_submodule(name), own)]
     found: dict[str, Tensor] = {}
+    room = sum(weight.numel() * (1 if weight.requires_grad else FROZEN_SHARE) for weight in uses)
+    room = min(max(room, MIN_COVARIANCE_ENTRIES), MAX_COVARIANCE_ENTRIES)
     while waiting:
         sizes = list(accumulate(len(leaving[name]) ** 2 for name in waiting))
-        count = max(1, bisect_right(sizes, MAX_COVARIANCE_ENTRIES))
+        count = max(1, bisect_right(sizes, room))
         group = {name: _Regression(model.get_submodule(name), leaving[name], own) for name in waiting[:count]}
         observe_calls(model, [(each.layer, each.observe) for each in group.values()], run_model)
         found |= {f"{name}.{key}": shift for name, each in group.items() for key, shift in each.shifts().items()}
@@ -136,14 +142,16 @@ class _Regression:
     def _solve(self, weight: Tensor) -> dict[str, Tensor]:
         gone, kept, axis = self._removed, ~self._removed, input_axis(self.layer)
         mean = self._sums / self._rows * self._has_intercept
-        covariance = (self._products / self._rows - torch.outer(mean, mean))[kept]
-        gram = covariance[:, kept]
+        covariance = (self._products / self._rows).sub_(torch.outer(mean, mean))[kept]
+        gram, with_gone = covariance[:, kept], covariance[:, gone]
+        del covariance
         variances = gram.diagonal()
         ridge = (MIN_RIDGE + RIDGE * len(gram) / self._rows) * variances + MIN_RIDGE / 10 * variances.mean()
-        factor, failed = torch.linalg.cholesky_ex(gram + torch.diag(ridge))
+        gram.diagonal().add_(ridge)
+        factor, failed = torch.linalg.cholesky_ex(gram)
         if failed:
             return {}
-        slopes = torch.cholesky_solve(covariance[:, gone], factor)  # [kept, gone]
+        slopes = torch.cholesky_solve(with_gone, factor)  # [kept, gone]
         weight = upcast(weight).movedim(axis, -1)
         shift, leaving = torch.zeros_like(weight), weight[..., gone]
         shift[..., kept] = leaving @ slopes.T

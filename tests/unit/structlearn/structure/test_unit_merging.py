@@ -97,6 +97,18 @@ def test_layers_may_be_fitted_in_groups_and_a_shared_bias_is_left_alone(monkeypa
     torch.testing.assert_close(merging_shifts(*arguments), together, rtol=0, atol=0)
 
 
+def test_a_mostly_frozen_model_holds_fewer_covariances_at_a_time(monkeypatch):
+    monkeypatch.setattr(unit_merging, "MIN_COVARIANCE_ENTRIES", 0)
+    model = nn.Sequential(nn.Linear(10, 6), nn.Tanh(), nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 1))
+    inputs, outputs = torch.randn(30, 10), []
+    arguments = Structure(model, inputs), Plan({"0": (0, 1), "2": (2, 3)}), lambda: outputs.append(model(inputs))
+    together = merging_shifts(*arguments)
+    assert len(outputs) == 1
+    model[0].requires_grad_(False)
+    torch.testing.assert_close(merging_shifts(*arguments), together, rtol=0, atol=0)
+    assert len(outputs) == 3
+
+
 def test_a_synchronized_batch_norm_uses_only_this_ranks_batch(monkeypatch):
     model, inputs = nn.Sequential(nn.Linear(5, 6), nn.BatchNorm1d(6), nn.Linear(6, 3)), torch.randn(30, 5)
     expected = merging_shifts(Structure(model, inputs), FIRST_FOUR, lambda: model(inputs))
