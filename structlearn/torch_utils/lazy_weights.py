@@ -171,7 +171,7 @@ class LazyWeight(Tensor):
         return self.clone().tolist()
 
     @classmethod
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         name, kwargs = str(func.overloadpacket), kwargs or {}
         if name == "aten._has_compatible_shallow_copy_type":  # asked before an assignment to `data`
             target, value = args
