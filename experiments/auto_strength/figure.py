@@ -35,12 +35,12 @@ DEFAULTS: Final = {"shade": "0.001", "reve": "0.0001", "dropout": "0.5", "l2": "
 LOWEST_SHOWN: Final = -5
 
 
-def gains(results: Path) -> pd.DataFrame:
+def gains(file: Path) -> pd.DataFrame:
     """Return a row for each task and regularizer, with each side's mean gain in test accuracy over no regularizer.
 
     "last" compares the last models of `auto` and of no regularizer. All other sides compare best models.
     """
-    runs = pd.read_csv(results / "runs.csv", dtype={"strength": str})
+    runs = pd.read_csv(file, dtype={"strength": str})
     runs = runs.merge(runs[runs.regularizer == "none"], on=["task", "seed"], suffixes=("", "_none"))
     runs["gain"] = runs.test_accuracy - runs.test_accuracy_none
     runs["last_gain"] = runs.last_test_accuracy - runs.last_test_accuracy_none
@@ -148,8 +148,9 @@ def draw(table: pd.DataFrame) -> Figure:
 def main() -> None:
     """Write the tables and the figure."""
     results, out = parse_figure_folders(__doc__, Path(__file__).parent)
-    table = gains(results)
-    publish_results({"table": summary(table), "table-tasks": by_task(table)}, {"figure": draw(table)}, out)
+    table, rule_2 = gains(results / "runs.csv"), gains(results / "runs-rule-2.csv")
+    tables = {"table": summary(table), "table-tasks": by_task(table), "table-rule-2": summary(rule_2)}
+    publish_results(tables, {"figure": draw(table)}, out)
 
 
 if __name__ == "__main__":
