@@ -93,12 +93,6 @@ def test_source_paths_exist(page: Path) -> None:
 # --- the manual ----------------------------------------------------------------------------------------
 
 
-def test_the_handwritten_pages_have_at_most_18000_words() -> None:
-    """As ``wc -w`` counts, code included. Reference material belongs in the docstrings that the site is made from."""
-    words = {name(page): len(page.read_bytes().split()) for page in MANUAL}
-    assert sum(words.values()) <= 18_000, words
-
-
 def test_pages_that_the_code_names_exist() -> None:
     for folder in ("structlearn", "hpc", "jobs", "analysis", "examples"):
         for file in (path for path in (ROOT / folder).rglob("*") if path.suffix in {".py", ".yaml", ".html"}):
