@@ -70,6 +70,7 @@ from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.state.components import Components, StopFlag
 from structlearn.hpc.state.training_state import LAZY_PARTS
 from structlearn.regularizers.label_smoothing import IGNORE_INDEX
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
 
 EXIT_DONE: Final = 0
 
@@ -348,6 +349,7 @@ def _build_rank_components(
         if state == "done":
             custom_loss = config.loss is not None
             failed = detect_learning_failure(about, record.selected_row(), ended_by, custom_loss=custom_loss)
+        account = optimizer_traits(optimizer).explain()
         return {
             **constant(),
             "world_size": len(record["exchange"]),
@@ -355,6 +357,7 @@ def _build_rank_components(
             "ended_by": ended_by,
             "failed": failed,
             "outputs": about["outputs"],
+            **({"optimizer_account": account} if account else {}),
         }
 
     build_exchange = (

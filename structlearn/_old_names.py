@@ -1153,6 +1153,7 @@ RENAMED_ATTRIBUTES: Final = {
         "wanted_variance": "target_variance",
     },
     "structlearn.torch_utils.seeding": {"generator": "make_generator", "uniforms": "per_sample_uniforms"},
+    "structlearn.schedule_free.auto_rate": {"CHECK_EVERY": "structlearn.schedule_free.rules.base:CHECK_EVERY"},
     "structlearn.schedule_free.optimizer": {
         "BATCH_NORM_SAMPLES": "structlearn.interfaces.averaging_optimizer:BATCH_NORM_SAMPLES",
     },
@@ -1291,7 +1292,11 @@ RENAMED_ATTRIBUTES: Final = {
         "blaming": "attribute_errors_to",
         "refuse_others": "structlearn.training.bypass_guard:refuse_others",
     },
-    "structlearn.training.core": {"OptimizedModel": "TrainingCore", "PreparedModel": "TrainingCore"},
+    "structlearn.training.core": {
+        "MAX_FIRST_BATCHES": "structlearn.inspection.is_pretrained:MAX_UNTRAINED_BATCHES",
+        "OptimizedModel": "TrainingCore",
+        "PreparedModel": "TrainingCore",
+    },
     "structlearn.training.method_setup": {
         "Evidence": "EvidenceAllReduce",
         "agree": "structlearn.interfaces.process_group:broadcast_value",

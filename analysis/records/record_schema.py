@@ -59,6 +59,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
     "outputs": 0,  # of the network: number of classes, in a regression of targets
     "added_keys": "",  # JSON: the settings that older records may lack, with the values that then stand for them
+    "optimizer_account": "",  # what `auto` has decided, as text
     METRICS: "",
     MONITOR: "",
     EXCHANGE_CHOICE: "",

@@ -118,10 +118,11 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Changed("optimizer.weight_decay", before=0.0, names=("auto",)),
         Changed("exchange.tau", before=None, names=("persyn",)),
     ),
-    10: (
+    10: (  # release 6c92362
         Changed("pruning.init_std", before=1.0, names=("scalp",)),  # it is still that without a target
         Derived("auto_for_scalp_with_target"),
     ),
+    11: (Changed("optimizer.rule", before=2, names=("auto",)),),
 }
 """What each set changed from the one before."""
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 from structlearn import methods
 from structlearn.arguments import method_defaults as defaults
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.default_sets import active_rules
+from structlearn.hpc.config.default_sets import active_rules, restore_earlier_defaults
 from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import IMAGE_FILES, CustomData, SequenceFiles, Tabular
@@ -122,7 +122,10 @@ def auto_for_scalp_with_target(config: Config, given: Collection[str]) -> Mappin
     if any(key.partition(".")[0] in {"optimizer", "schedule"} for key in given):
         return {}
     others = [method for key, method in config.method_sections.items() if key != "optimizer"]
-    return {"optimizer": Auto()} if defaults_to_auto(others) else {}
+    if not defaults_to_auto(others):
+        return {}
+    with_auto = replace_dotted_key(config, "optimizer", Auto())
+    return {"optimizer": restore_earlier_defaults(with_auto, config.defaults_version, {}).optimizer}
 
 
 @_rule

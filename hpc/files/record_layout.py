@@ -84,6 +84,9 @@ ATTRIBUTES: Final = {
     "answer_epoch": Field(int, "Epoch of the selected model (see the key `answer`); 0 before the first epoch."),
     "metrics": Field(str, "Only with metrics or a monitor. JSON: `min`, `max` or an empty string for each metric."),
     "monitor": Field(str, "Only with metrics or a monitor. The column that selects the model, or empty."),
+    "optimizer_account": Field(
+        str, "Only with `optimizer.name: auto`. The text of `optimizer.explain()`: each parameter's rate, and why."
+    ),
     "exchange_choice": Field(
         str,
         "Only if `exchange.name: auto` has chosen. JSON: `exchange` (the section), `label`, `reason`, and `measured` "

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import logging
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from structlearn.interfaces.replicas import Replicas
     from structlearn.torch_utils.model_hooks import ModelHooks
+
+NOTICE: Final = logging.INFO + 5
+"""The level of a reported message that is no warning, but shows without any setup of `logging`."""
 
 
 class RateControl:
@@ -21,6 +25,8 @@ class RateControl:
 
     chooses_lr = False
     """Whether the hook sets the learning rate. It then needs the gradients before they are clipped."""
+    looks_for_opponents = False
+    """Whether the hook wants :meth:`meet_opponent` to be called."""
     pretrained: bool | None = None
     """Whether the weights are pretrained, for when the hook inspects them again. None: it detects that."""
     model_hooks: ModelHooks | None = None

@@ -70,6 +70,11 @@ class MethodFacts:
         return getattr(self, "scaling", None) is not None
 
     @property
+    def declares_pretrained(self) -> bool | None:
+        """Whether its options say that the model has trained layers; None if they say nothing."""
+        return None
+
+    @property
     def prefers_auto(self) -> bool:
         """Whether `auto` replaces SGD as the default optimizer of a new model, if the other methods allow it."""
         return False

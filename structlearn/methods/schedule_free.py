@@ -1,14 +1,26 @@
 """The `auto` and `schedule_free` methods: Schedule-Free training, with a learning rate that it chooses or is given."""
 
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+
+from pydantic import Field
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import Setting
 from structlearn.methods.optimizer_method import OptimizerMethod, mark_auto_decay
-from structlearn.methods.options import Fraction, Natural, NonNegative, OneOrTwo, Positive, initial_decay, section
+from structlearn.methods.options import (
+    Flag,
+    Fraction,
+    Int,
+    Natural,
+    NonNegative,
+    Positive,
+    Text,
+    initial_decay,
+    section,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from torch import nn
 
@@ -95,11 +107,30 @@ class auto(ScheduleFreeMethod):
     weight_decay: NonNegative | Literal["auto"] | None = None  # type: ignore[assignment]
     """Decoupled weight decay, for the parameters that `decay` names. null: 0.1 for the weight matrices of layers, but
     none for embeddings and pretrained models. `auto` raises that by the validation loss."""
-    rule: OneOrTwo = 2
-    """1 is for trainings that began with it: Adam's direction, no default weight decay, and a rate from the first
-    losses (those of `run.loss`) and gradients. A stored run or state brings its own rule."""
+    pretrained: Flag | tuple[Text, ...] | None = None
+    """The layers that count as trained. true: all, even a new head; false: none; a list: those within these modules,
+    named as in `model.named_modules()` or by patterns with `*`. null: each layer is judged by its weights."""
+    adversarial: Flag | None = None
+    """Whether the model trains against another one, as in a GAN. null: in your own loop, this is detected."""
+    lr_scale: Positive = 1.0
+    """A factor on all the learning rates that `auto` chooses."""
+    rule: Annotated[Int, Field(ge=1, le=3)] = 3
+    """1 and 2 are for trainings that began with them; a stored run or state brings its own rule. 2 judges the model
+    as a whole, by the majority of its weights. 1 also has Adam's direction, no default weight decay, and a rate from
+    the first losses (those of `run.loss`) and gradients."""
 
     chooses_lr = True
+
+    @property
+    def declares_pretrained(self) -> bool | None:
+        """Whether `pretrained` names any layer."""
+        return None if self.pretrained is None else bool(self.pretrained)
+
+    def overridden_options(self) -> "Iterator[tuple[str, str]]":
+        """Yield the declarations that an earlier rule cannot follow."""
+        for option, first_rule in (("pretrained", 3), ("adversarial", 2)):
+            if getattr(self, option) is not None and self.rule < first_rule:
+                yield option, f"rule {self.rule} does not have this option; leave it out, or give rule 3"
 
     def _create_optimizer(self, parameters: "Iterable[Any]", weight_decay: Any) -> "ScheduleFreeAdamW":
         from structlearn.schedule_free.auto_optimizer import AutoOptimizer
@@ -112,8 +143,10 @@ class auto(ScheduleFreeMethod):
     def act(self, model: "nn.Module", setting: Setting) -> "AutoRate":
         """Return the hook that chooses the rate, recovers from divergence, and provides the average."""
         from structlearn.schedule_free import AutoRate
+        from structlearn.schedule_free.rules.base import Declarations
 
-        return AutoRate(model, pretrained=setting.trained, ranks=setting.ranks)
+        declared = Declarations(self.pretrained, self.adversarial, self.lr_scale)
+        return AutoRate(model, pretrained=setting.trained, ranks=setting.ranks, declared=declared, rule=self.rule)
 
 
 @section

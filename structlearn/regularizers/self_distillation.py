@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.inspection.is_pretrained import has_learned_structure
+from structlearn.inspection.is_pretrained import is_trained_matrix
 from structlearn.interfaces.replicas import Replicas
 from structlearn.regularizers.distillation import Distillation, FrozenTeacher, Prediction, has_teacher
 from structlearn.regularizers.feature_matching import FeatureMatching, remove_feature_hooks
@@ -273,7 +273,7 @@ def _class_labels(kwargs: Mapping[str, Any], logits: Tensor) -> Tensor | None:
 def _has_trained_output_layer(model: nn.Module) -> bool:
     """Return whether the output layer shows that it was trained. A small one may not, and then counts as new."""
     try:
-        return has_learned_structure(find_output_layer(model).weight())
+        return is_trained_matrix(find_output_layer(model).weight())
     except ValueError:
         return False
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
@@ -13,17 +13,21 @@ from torch.optim.adamw import adamw
 from structlearn.arguments import method_defaults as defaults
 from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.interfaces.replicas import Replicas, SingleReplica
+from structlearn.schedule_free.low_precision import RESIDUAL, as_float32, has_low_precision, in_float32
 from structlearn.schedule_free.matrix_steps import MatrixStack, choose_blocks
 from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
+from structlearn.schedule_free.row_steps import ROW_STEPS, has_sparse_rows, step_rows
 from structlearn.torch_utils.reductions import accumulation_dtype
 from structlearn.torch_utils.shards import local_shard, total_norm
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
 FULL_SHARE: Final = 0.2
 """The first value of 1 - beta, and without an opponent the highest."""
 DEFAULT_DECAY: Final = 0.1
+TABLE_DECAY_FACTOR: Final = 3.0
+"""A table's default decay is this much higher, and acts only on the rows in use. Otherwise rare rows would vanish."""
 MAX_SPIKE: Final = 2.0
 """A gradient is clipped at this many times the peak norm: the highest recent one, after clipping."""
 PEAK_FADING: Final = 0.002
@@ -56,6 +60,15 @@ def _split_by_size(parameters: list[Tensor]) -> Iterator[list[Tensor]]:
     yield batch
 
 
+def _shrink_used_rows(
+    tables: list[Any], averages: list[Tensor], leads: list[Tensor], share: float, shrink: float
+) -> None:
+    """Multiply z by 1 - shrink in the rows that have a gradient. `share` times z is the lead plus `share` times x."""
+    for table, average, lead in zip(tables, averages, leads, strict=True):
+        fractions = local_shard(table.grad).to_dense().any(-1, keepdim=True).to(lead.dtype) * shrink
+        lead.mul_(1 - fractions).addcmul_(average, fractions, value=-share)
+
+
 class AutoOptimizer(ScheduleFreeAdamW):
     """Takes the steps that `methods.auto` describes. :class:`AutoRate` sets its attributes.
 
@@ -66,16 +79,21 @@ class AutoOptimizer(ScheduleFreeAdamW):
         params: Parameters or parameter groups.
         weight_decay: Decoupled weight decay.
         has_default_decay: Whether the parameters in :attr:`decayed` get at least :data:`DEFAULT_DECAY`.
-        rule: 1 takes the steps of :class:`ScheduleFreeAdamW`. A state that is loaded brings its own rule.
+        rule: 1 takes the steps of :class:`ScheduleFreeAdamW`. 3 has steps of their own for 16-bit weights and for
+            sparse gradients. A state that is loaded brings its own rule.
 
     Attributes:
         matrices: The parameters that may take matrix steps.
+        decayed_tables: The embeddings whose rows decay in the steps that use them, and so lose their random start.
         rows: The number of rows that these multiply in a step.
         lead_share: 1 - beta for the next steps. A group's entry of this name is the one that its leads have.
         decay_factor: A factor on the default weight decay.
         replicas: The ranks that have the same gradients.
         peak_norm: The peak norm of the gradient; 0 before the first.
+        explainer: Returns the text of :meth:`explain`.
     """
+
+    explainer: Callable[[], str] | None = None
 
     def __init__(self, params: Iterable[Any], *, weight_decay: float, has_default_decay: bool, rule: int) -> None:
         self.rule = rule
@@ -83,6 +101,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         super().__init__(params, weight_decay=weight_decay, **defaults.AUTO_SETTING)
         self.matrices: set[Tensor] = set()
         self.decayed: set[Tensor] = set()
+        self.decayed_tables: set[Tensor] = set()
         self.rows = 0.0
         self.lead_share = FULL_SHARE
         self.decay_factor = 1.0
@@ -93,14 +112,21 @@ class AutoOptimizer(ScheduleFreeAdamW):
         self._batches: dict[str, _Batch] = {}
 
     def __getstate__(self) -> dict[str, Any]:
-        names = ("_default_decay", "matrices", "decayed", "rows", "lead_share", "decay_factor", "peak_norm")
-        own = {name: getattr(self, name) for name in names}
+        names = ("rule", "_default_decay", "matrices", "decayed", "rows", "lead_share", "decay_factor", "peak_norm")
+        own = {name: getattr(self, name) for name in (*names, "decayed_tables")}
         return {**super().__getstate__(), **own, "replicas": SingleReplica(), "_layout": [], "_batches": self._batches}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Take the rule of the groups. `load_state_dict` calls this too."""
+        """Take rule 1 from the groups; only the hook's state tells the others apart. `load_state_dict` calls this."""
         super().__setstate__(state)
-        self.rule = 2 if "lead_share" in self.param_groups[0] else 1
+        vars(self).setdefault("decayed_tables", set())
+        self.rule = max(getattr(self, "rule", 2), 2) if "lead_share" in self.param_groups[0] else 1
+
+    def explain(self) -> str:
+        """Return what `auto` has decided: for each parameter, whether it counts as trained, why, and its rate."""
+        if self.explainer is None:
+            return "auto has not seen the model's weights yet, and has decided nothing."
+        return self.explainer()
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group. If it has a `weight_decay`, that replaces the default one."""
@@ -120,6 +146,61 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Return the peak norm. Rule 1 has none, and takes the gradients as they are."""
         return float(self.peak_norm) or 1.0
 
+    # --- 16-bit weights and sparse gradients -----------------------------------------------------------
+
+    def _is_compensated(self, parameter: Tensor) -> bool:
+        return self.rule >= 3 and has_low_precision(parameter)
+
+    def _takes_row_steps(self, parameter: Tensor) -> bool:
+        return self.rule >= 3 and has_sparse_rows(parameter) and parameter not in self.matrices
+
+    def new_state(self, parameter: Tensor) -> dict[str, Tensor]:
+        """Return the state without a residual: torch.distributed.checkpoint would miss that in earlier checkpoints."""
+        state = super().new_state(parameter)
+        if self._is_compensated(parameter):
+            state["exp_avg_sq"] = state["exp_avg_sq"].float()
+        return state
+
+    def state_of(self, parameter: Tensor) -> dict[str, Tensor]:
+        """Return a parameter's state as its dtype and the rule need it. A cast or a load may have changed either."""
+        state = super().state_of(parameter)
+        if self._is_compensated(parameter):
+            state["exp_avg_sq"] = state["exp_avg_sq"].float()
+            if RESIDUAL not in state:
+                state[RESIDUAL] = torch.zeros_like(parameter)
+        elif RESIDUAL in state or state["exp_avg_sq"].dtype != parameter.dtype:
+            state["exp_avg_sq"] = state["exp_avg_sq"].to(parameter.dtype)
+            state.pop(RESIDUAL, None)
+        return state
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state. What is stored in float32 stays so, although torch casts it to each parameter's dtype."""
+        saved: dict[str, Any] = {}  # as the other hooks have left it
+        with self.register_load_state_dict_pre_hook(lambda _, state: saved.update(state)):
+            super().load_state_dict(state_dict)
+        for group, saved_group in zip(self.param_groups, saved["param_groups"], strict=True):
+            for parameter, index in zip(group["params"], saved_group["params"], strict=True):
+                entries = saved["state"].get(index, {})
+                if self._is_compensated(parameter):
+                    for key in entries.keys() & {"exp_avg_sq", ROW_STEPS}:
+                        self.state[parameter][key] = entries[key].to(parameter.device, copy=True)
+
+    def _weights_and_leads(self, parameters: list[Tensor]) -> AbstractContextManager[tuple[list[Tensor], list[Tensor]]]:
+        """Return a context with this rank's weights and leads of a batch, in at least float32, to change in place."""
+        states = list(map(self.state_of, parameters))
+        leads = [local_shard(state[LEAD]) for state in states]
+        residuals = [local_shard(state[RESIDUAL]) for state in states if RESIDUAL in state]
+        return in_float32(list(map(local_shard, parameters)), leads, residuals)
+
+    def describe_step(self, parameter: Tensor) -> str:
+        """Return the kind of step that a parameter takes."""
+        kind = "Adam"
+        if ROW_STEPS in self.state.get(parameter, {}):
+            kind = "sparse Adam"
+        elif self._blocks(parameter) or (parameter in self.matrices and not self.rows):
+            kind = "matrix"
+        return f"{kind}, in float32" if self._is_compensated(parameter) else kind
+
     # --- batches ---------------------------------------------------------------------------------------
 
     def forget_batches(self) -> None:
@@ -130,6 +211,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Sort the parameters into batches, if they have changed. A batch that stays the same keeps its bases."""
         layout = [[(id(parameter), parameter.shape) for parameter in group["params"]] for group in self.param_groups]
         choices = [self.rows, len(self.matrices), len(self.decayed), list(map(id, self.factors))]
+        choices.append(list(self.factors.values()))
         if [layout, choices] == self._layout:
             return
         self._layout = [layout, choices]
@@ -152,7 +234,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         kinds = defaultdict(list)
         for parameter in parameters:
             shape = parameter.shape if self._blocks(parameter) else None
-            options = parameter in self.decayed, parameter in self.factors
+            options = parameter in self.decayed, parameter in self.decayed_tables, self.factors.get(parameter)
             kinds[parameter.device, parameter.dtype, shape, options].append(parameter)
         for members in kinds.values():
             yield from _split_by_size(members)
@@ -175,9 +257,10 @@ class AutoOptimizer(ScheduleFreeAdamW):
             if not group["lr"] * self.scale:
                 continue
             lr, newest = self._advance(group)
-            self._rescale_leads(group)
+            ratio, group["lead_share"] = self.lead_share / group["lead_share"], self.lead_share
             for batch in self._batches.values():
                 if batch.group == index:  # the first step shares the average with the initial weights
+                    self._rescale_leads(batch, ratio)
                     self._step_batch(batch, group, lr * self.scale, newest if newest < 1 else 0.5, unit)
 
     def _measure(self, gradients: list[Tensor]) -> Tensor:
@@ -192,49 +275,77 @@ class AutoOptimizer(ScheduleFreeAdamW):
         unit = self.peak_norm.maximum(norm)
         return unit.masked_fill_(unit == 0, 1.0)
 
-    def _rescale_leads(self, group: dict[str, Any]) -> None:
+    def _rescale_leads(self, batch: _Batch, ratio: float) -> None:
         """Move y to where a new beta puts it. x and z stay."""
-        ratio = self.lead_share / group["lead_share"]
-        if ratio != 1 and group["params"]:
-            leads = [local_shard(self.state_of(parameter)[LEAD]) for parameter in group["params"]]
-            torch._foreach_add_(list(map(local_shard, group["params"])), leads, alpha=ratio - 1)
-            torch._foreach_mul_(leads, ratio)
-        group["lead_share"] = self.lead_share
+        if ratio == 1:
+            return
+        parameters = [parameter for parameter in batch.parameters if ROW_STEPS not in self.state_of(parameter)]
+        if parameters:
+            with self._weights_and_leads(parameters) as (weights, leads):
+                torch._foreach_add_(weights, leads, alpha=ratio - 1)
+                torch._foreach_mul_(leads, ratio)
 
     def _step_batch(self, batch: _Batch, group: dict[str, Any], lr: float, newest: float, unit: Tensor) -> None:
         """Take the step z = (1 - lr decay) z - lr direction, and give the new z the share `newest` of the average x.
 
         The lead is (1 - beta) (z - x). It is updated while the parameters hold x, which then gain a multiple of it.
         """
-        parameters = [parameter for parameter in batch.parameters if parameter.grad is not None]
+        first, share = batch.parameters[0], group["lead_share"]
+        lr *= self.factors.get(first, 1.0)
+        shrink = min(lr * self.decay_of(first, group), 0.5)
+        kept, rate = (1 - newest) * (1 - shrink), (1 - newest) * share * lr
+        unit = unit.to(first.device)
+        parameters = []
+        for parameter in batch.parameters:
+            if self._takes_row_steps(parameter):
+                row_shrink = min(shrink + lr * self.row_decay_of(parameter, group), 0.5)
+                step_rows(parameter, self.state_of(parameter), group, lr=lr, shrink=row_shrink, unit=unit)
+            elif parameter.grad is not None:
+                parameters.append(parameter)
         if not parameters:
             return
-        weights = list(map(local_shard, parameters))
-        leads = [local_shard(self.state_of(parameter)[LEAD]) for parameter in parameters]
-        share = group["lead_share"]
-        lr *= self.factors.get(parameters[0], 1.0)
-        shrink = min(lr * self._decay(parameters[0], group), 0.5)
-        kept, rate = (1 - newest) * (1 - shrink), (1 - newest) * share * lr
-        unit = unit.to(parameters[0].device)
 
-        torch._foreach_add_(weights, leads, alpha=-1.0)
-        if shrink:
-            torch._foreach_add_(leads, weights, alpha=-share * shrink / (1 - shrink))
-        if batch.stack is None:
-            self._adam_step(parameters, group, kept, rate, unit)
-        else:
-            torch._foreach_mul_(leads, kept)
-            torch._foreach_add_(leads, self._matrix_directions(batch.stack, unit), alpha=-rate)
-        torch._foreach_add_(weights, leads, alpha=1 + newest / ((1 - newest) * share))
+        with self._weights_and_leads(parameters) as (weights, leads):
+            torch._foreach_add_(weights, leads, alpha=-1.0)
+            if first in self.decayed_tables:
+                _shrink_used_rows(parameters, weights, leads, share, min(lr * self.row_decay_of(first, group), 0.5))
+            if shrink:
+                torch._foreach_add_(leads, weights, alpha=-share * shrink / (1 - shrink))
+            if batch.stack is None:
+                self._adam_step(parameters, leads, group, kept=kept, rate=rate, unit=unit)
+            else:
+                torch._foreach_mul_(leads, kept)
+                torch._foreach_add_(leads, self._matrix_directions(batch.stack, unit), alpha=-rate)
+            torch._foreach_add_(weights, leads, alpha=1 + newest / ((1 - newest) * share))
 
-    def _decay(self, parameter: Tensor, group: dict[str, Any]) -> float:
+    def decay_of(self, parameter: Tensor, group: dict[str, Any]) -> float:
+        """Return the present weight decay of a parameter in a group."""
         default = group["default_decay"] * self.decay_factor if parameter in self.decayed else 0.0
         return float(max(group["weight_decay"], default))
 
-    def _adam_step(self, parameters: list[Any], group: dict[str, Any], kept: float, rate: float, unit: Tensor) -> None:
+    def row_decay_of(self, parameter: Tensor, group: dict[str, Any]) -> float:
+        """Return the further weight decay of those rows of a table that a step uses."""
+        if parameter not in self.decayed_tables:
+            return 0.0
+        return float(TABLE_DECAY_FACTOR * group["default_decay"] * self.decay_factor)
+
+    def _adam_step(
+        self,
+        parameters: list[Any],
+        leads: list[Tensor],
+        group: dict[str, Any],
+        *,
+        kept: float,
+        rate: float,
+        unit: Tensor,
+    ) -> None:
         """Multiply the leads by `kept`, and subtract `rate` times Adam's direction."""
         operands = [self._operands(parameter, parameter.grad) for parameter in parameters]
-        _, leads, gradients, squares, steps = map(list, zip(*operands, strict=True))
+        _, stored_leads, gradients, squares, steps = map(list, zip(*operands, strict=True))
+        if self._is_compensated(parameters[0]):
+            gradients = as_float32(gradients)
+        else:
+            leads = stored_leads  # as real numbers
         scaled = list(torch._foreach_div(gradients, unit.to(gradients[0].dtype)))  # noqa: SLF001
         adamw(
             leads, scaled, scaled, squares, [], steps, fused=True, amsgrad=False, maximize=False, beta1=0.0,

@@ -2,7 +2,7 @@
 
 Adam moves every weight by about the learning rate. So to first order a step changes the loss by the rate times the
 1-norm of the gradient, and that rule makes this a fixed share of the initial loss: Polyak's step size for sign descent.
-The weights bound it where it misleads. The present rule is in `rate_rule.py`.
+The weights bound it where it misleads. The later rules build on `rate_rule.py`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,12 @@ The distance that gradient noise moves the weights then grows only with the loga
 
 
 def _typical_width(matrices: list[nn.Parameter]) -> int:
-    sizes = sorted((min(len(matrix), matrix.shape[1:].numel()), matrix.numel()) for matrix in matrices)
+    return median_width([(min(len(matrix), matrix.shape[1:].numel()), matrix.numel()) for matrix in matrices])
+
+
+def median_width(sizes: list[tuple[int, int]]) -> int:
+    """Return the width of the matrix that holds the median weight, given each one's width and number of weights."""
+    sizes = sorted(sizes)
     totals = list(accumulate(weights for _, weights in sizes))
     return sizes[bisect_left(totals, totals[-1] / 2)][0]
 

@@ -1,9 +1,14 @@
-"""How many rows (samples, tokens or pixels) a model's weight matrices multiply in one optimizer step."""
+"""How many rows (samples, tokens or pixels) a model's weight matrices multiply in one optimizer step.
+
+For a linear probe it also measures the norm of these rows, for which the first step waits for the device.
+"""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from functools import partial
+from statistics import fmean
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
@@ -27,6 +32,17 @@ def own_matrices(layer: nn.Module) -> list[nn.Parameter]:
     return [weight for weight in layer.parameters(recurse=False) if weight.dim() > 1 and weight.is_floating_point()]
 
 
+def linear_probe(model: nn.Module) -> nn.Linear | None:
+    """Return the linear layer that holds a model's only trainable matrix or table, if there is such a layer."""
+    found = None
+    for layer in model.modules():
+        if any(weight.requires_grad and weight.dim() > 1 for weight in layer.parameters(recurse=False)):
+            if found is not None or not isinstance(layer, nn.Linear):
+                return None
+            found = layer
+    return found
+
+
 def _applied_matrices(layer: nn.Module) -> list[nn.Parameter]:
     """Return the matrices that a layer applies to its input. A parametrization holds them for its layer."""
     if isinstance(layer, parametrize.ParametrizationList):
@@ -45,6 +61,10 @@ class RowCounter(ModelHooks):
         self._rows: Counter[nn.Module] = Counter()
         self._shards = {layer: list(filter(is_sharded, _applied_matrices(layer))) for layer in model.modules()}
         """These hold the gradients, while a layer computes with what FSDP has gathered."""
+        self._squares: dict[nn.Module, Tensor] = {}
+        """The sum of the squared inputs of a linear probe."""
+        self.input_norm = 0.0
+        """After :meth:`finish`, the root mean square norm of a linear probe's input rows; 0 for other models."""
 
     def _register(self) -> list[Handle]:
         hook = EagerHook(self._after_call, self._is_needed)
@@ -56,7 +76,7 @@ class RowCounter(ModelHooks):
             return False
         return self.is_active and torch.is_grad_enabled()
 
-    def _after_call(self, layer: nn.Module, _inputs: Any, output: Any) -> None:
+    def _after_call(self, layer: nn.Module, inputs: Any, output: Any) -> None:
         while isinstance(output, tuple) and output:  # attention, recurrent layers, packed sequences
             output = output[0]
         if not isinstance(output, Tensor) or not output.requires_grad or output.is_nested or not output.dim():
@@ -65,12 +85,22 @@ class RowCounter(ModelHooks):
         leaves = [weight for weight in matrices if weight.is_leaf]  # functional_call gives it others
         if leaves and all(weight.grad is None for weight in leaves):  # earlier gradients were discarded
             del self._rows[layer]
+            self._squares.pop(layer, None)
         width = getattr(layer, "out_channels", output.shape[-1])
         if isinstance(width, int) and width > 0:
-            output.register_hook(partial(self._add, layer, output.numel() // width))
+            squares = self._squared_inputs(layer, inputs)
+            output.register_hook(partial(self._add, layer, output.numel() // width, squares))
 
-    def _add(self, layer: nn.Module, rows: int, _gradient: Tensor) -> None:
+    def _squared_inputs(self, layer: nn.Module, inputs: tuple[Any, ...]) -> Tensor | None:
+        if not inputs or layer is not linear_probe(self._model) or inputs[0].layout != torch.strided:
+            return None
+        squares: Tensor = inputs[0].detach().float().square().sum()
+        return squares
+
+    def _add(self, layer: nn.Module, rows: int, squares: Tensor | None, _gradient: Tensor) -> None:
         self._rows[layer] += rows
+        if squares is not None:
+            self._squares[layer] = squares + self._squares.get(layer, 0.0)
 
     def finish(self, ranks: Collectives) -> float:
         """Stop counting, and return the rows of the average weight, summed over the ranks. Collective."""
@@ -80,5 +110,10 @@ class RowCounter(ModelHooks):
             self._is_attached = False
         weights = {layer: sum(map(torch.numel, _applied_matrices(layer))) for layer in self._rows}
         products = sum(self._rows[layer] * count for layer, count in weights.items())
+        rows = products / sum(weights.values()) if products else UNKNOWN_ROWS
+        mean_square = sum(float(squares) / max(1, self._rows[layer]) for layer, squares in self._squares.items())
         self._rows.clear()
-        return float(sum(ranks.gather(products / sum(weights.values()) if products else UNKNOWN_ROWS)))
+        self._squares.clear()
+        of_ranks = ranks.gather([rows, mean_square if math.isfinite(mean_square) else 0.0])
+        self.input_norm = math.sqrt(fmean(square for _, square in of_ranks))
+        return float(sum(count for count, _ in of_ranks))

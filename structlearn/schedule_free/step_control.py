@@ -68,6 +68,7 @@ class StepControl:
         weights = {weight for name, weight in self._model.named_parameters() if _is_layer_weight(name)}
         self.optimizer.matrices = set() if pretrained else set(matrices - tied)
         self.optimizer.decayed = set() if pretrained else set(weights & matrices)
+        self.optimizer.decayed_tables = set()
 
     def watch_first_step(self) -> None:
         """Count the rows of the coming step, unless they are known."""

@@ -37,6 +37,10 @@ class OptimizerTraits:
         """Return what the gradients are divided by before they enter the state. This may wait for the device."""
         return 1.0
 
+    def explain(self) -> str:
+        """Return an account of what the optimizer has decided by itself; empty if it decides nothing."""
+        return ""
+
     def amending_step(self) -> AbstractContextManager[None]:
         """Return a context in which changes of the parameters count as part of the last step."""
         return nullcontext()

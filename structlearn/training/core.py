@@ -23,13 +23,12 @@ import logging
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 
 from structlearn.budget import BudgetPruner, StepPruner
-from structlearn.inspection.is_pretrained import looks_pretrained
 from structlearn.interfaces.rate_control import RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.interfaces.weight_average import WeightAverage
@@ -82,8 +81,18 @@ if TYPE_CHECKING:
     from structlearn.structure import Cut
     from structlearn.training.training_inputs import TrainingInputs
 
-MAX_FIRST_BATCHES: Final = 100
-"""A BatchNorm may have seen this many batches in the first step, with accumulated gradients."""
+
+def _with_declaration(setting: Setting, methods: Sequence[Method]) -> Setting:
+    """Let all methods know what the user has declared to `auto` about the weights.
+
+    `pretrained=False` also asks for a high rate on trained weights. So it must not let other methods draw new weights,
+    and counts only for `structlearn.optimizer`, which has no such methods and no argument `trained`.
+    """
+    for method in methods:
+        declared = method.declares_pretrained
+        if setting.trained is None and declared is not None and (declared or not setting.has_run):
+            return replace(setting, trained=declared)
+    return setting
 
 
 class TrainingCore:
@@ -114,6 +123,7 @@ class TrainingCore:
     def __init__(self, model: nn.Module, methods: Sequence[Method], setting: Setting, seed: int | None = None) -> None:
         check_methods(methods, criterion=False)
         self.methods = sorted(methods, key=lambda method: method.last - method.first)
+        setting = _with_declaration(setting, methods)
         self.setting, self._seed = setting, seed
         is_redrawn = any(method.adds_scaling for method in methods)
         self._first_setting = replace(setting, trained=setting.keeps(model)) if is_redrawn else setting
@@ -241,8 +251,7 @@ class TrainingCore:
         """Create the pruner of a training that has begun without an example."""
         assert self.unit_removal is not None
         assert self._optimizer is not None
-        trained = looks_pretrained(self.model, MAX_FIRST_BATCHES)
-        self.setting = replace(self.setting, inputs=example, trained=trained)
+        self.setting = replace(self.setting, inputs=example, trained=self.setting.keeps(self.model))
         if knows_uncut_sizes(self.model):  # the model is pruned in place, and the script's line has run again
             self.setting = replace(self.setting, restore_uncut=restore_uncut)
         with self._copyable(), preserve_rng_state(self.model):
@@ -331,10 +340,7 @@ class TrainingCore:
                 self._choose_masks_again(self.sparsifier)
             # With an exchange, a rank cannot tell here what the others have loaded, and all must cut alike.
             if isinstance(self.pruner, BudgetPruner) and self.unit_removal is not None and self.replicas.replicated:
-                pretrained = self.setting.trained
-                if pretrained is None:  # BatchNorm has already counted the batches of this step
-                    pretrained = looks_pretrained(self.model, MAX_FIRST_BATCHES)
-                self.pruner.adapt(pretrained=pretrained)
+                self.pruner.adapt(pretrained=self.setting.keeps(self.model))
                 if self.distillation is not None:
                     self.distillation.remove()
                     self.distillation.decide(pretrained=self.pruner.merges, example=self.setting.inputs)

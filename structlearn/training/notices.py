@@ -1,10 +1,10 @@
 """Messages that are no warnings, but that a script shows even if it has not set up `logging`."""
 
 import logging
-from typing import Final
 
-NOTICE: Final = logging.INFO + 5
-"""Their level within the training core. They are logged as INFO."""
+from structlearn.interfaces.rate_control import NOTICE
+
+__all__ = ["NOTICE", "log_message"]
 
 
 def log_message(level: int, text: str) -> None:

@@ -129,7 +129,7 @@ class UserLoop:
         if core.rate_control.chooses_lr:
             self.schedule = IgnoredSchedule(optimizer, core.warn)
             optimizer.register_step_post_hook(self.schedule.after_step)
-            watch_for_opponents(optimizer, core.rate_control)
+            watch_for_opponents(optimizer, core.rate_control, self.model)
         core.rate_control.watch_first_step()
         if self._compares_batches:
             self._sketcher.attach()

@@ -3,6 +3,10 @@
 A generator's backward pass goes through the discriminator, which takes no step with those gradients. Other optimizers
 rarely do that: an encoder and its decoder both step after their pass, and unrelated models have passes of their own.
 Some loops freeze the discriminator for the generator's step, which counts as such a pass.
+
+Models that cooperate can have such passes too. But a discriminator is called on the generator's outputs and on data,
+while a peer never gets the other's outputs, and a decoder gets nothing else. This shows only in a model that `auto`
+trains and that is not compiled. `auto(adversarial=...)` replaces the whole guess.
 """
 
 from __future__ import annotations
@@ -16,9 +20,10 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from structlearn.training.user_loop.late_parameters import held_parameters
+from structlearn.training.user_loop.upstream_weights import UpstreamWatch
 
 if TYPE_CHECKING:
-    from torch import Tensor
+    from torch import Tensor, nn
     from torch.optim import Optimizer
 
     from structlearn.interfaces.rate_control import RateControl
@@ -28,6 +33,7 @@ MAX_ROUND_STEPS: Final = 12
 """It must happen so often, at most so many steps apart. Otherwise it is a skipped step, or a new stage."""
 
 _CONTROLS: Final[weakref.WeakKeyDictionary[Optimizer, weakref.ref[RateControl]]] = weakref.WeakKeyDictionary()
+_MODELS: Final[weakref.WeakKeyDictionary[Optimizer, weakref.ref[nn.Module]]] = weakref.WeakKeyDictionary()
 _PLAYERS: Final[weakref.WeakKeyDictionary[Optimizer, _Player]] = weakref.WeakKeyDictionary()
 """All optimizers that have taken a step while one of `_CONTROLS` existed."""
 
@@ -39,6 +45,8 @@ class _Player:
         parameters = held_parameters(optimizer)
         self._held = set(map(id, parameters))
         self.control = _CONTROLS.get(optimizer, lambda: None)
+        self._model = _MODELS.get(optimizer, lambda: None)
+        self._watches: dict[_Player, UpstreamWatch] = {}
         matrices = [weight for weight in parameters if weight.dim() > 1 and weight.grad is not None]
         self._weight = weakref.ref(max(matrices, key=torch.numel)) if matrices else lambda: None
         self._is_hooked = self._is_passed = False
@@ -71,22 +79,39 @@ class _Player:
         self._idle_steps = 0 if self._served else self._idle_steps + 1
         if self._idle_steps == MAX_ROUND_STEPS:
             self._rounds.clear()
+            while self._watches:
+                self._watches.popitem()[1].remove()
         self._rounds.update(self._served)
         # Those that share a pass are partners, also if one of them accumulates its gradients for longer.
         if self._is_passed:
             for other in self._users:
                 self._rounds[other] = other._rounds[self] = 0  # noqa: SLF001  of this class
         for other in self._served:
-            if self._rounds[other] >= MIN_ROUNDS:
+            if self._is_critic_of(other):
                 for control in filter(None, (self.control(), other.control())):
                     control.meet_opponent()
         self._users, self._served, self._is_passed = set(), set(), False
 
+    def _is_critic_of(self, other: _Player) -> bool:
+        """Return whether enough rounds show that this model judges the other's outputs. Until then, watch its calls."""
+        model, watch = self._model(), self._watches.get(other)
+        if self._rounds[other] < MIN_ROUNDS:
+            if self._rounds[other] > 1 and watch is None and model is not None:  # one round may be a skipped step
+                self._watches[other] = UpstreamWatch(model, other._held)
+            return False
+        if watch is None:
+            return True
+        watch.remove()
+        return watch.may_be_critic
 
-def watch_for_opponents(optimizer: Optimizer, control: RateControl) -> None:
+
+def watch_for_opponents(optimizer: Optimizer, control: RateControl, model: nn.Module | None = None) -> None:
     """Call `control.meet_opponent` once the optimizer turns out to have one, which may be any torch optimizer."""
-    _CONTROLS[optimizer] = weakref.ref(control)
-    _watch_steps()
+    if model is not None:
+        _MODELS[optimizer] = weakref.ref(model)
+    if control.looks_for_opponents:
+        _CONTROLS[optimizer] = weakref.ref(control)
+        _watch_steps()
 
 
 @cache

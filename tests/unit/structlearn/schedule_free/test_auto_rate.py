@@ -117,8 +117,8 @@ def pretrained():
     return model
 
 
-def test_new_layers_of_a_pretrained_model_take_longer_steps():
-    run, before = prepared(model=pretrained()), pretrained()
+def test_new_layers_of_a_pretrained_model_take_longer_steps_under_rule_2():
+    run, before = prepared(m.auto(rule=2), model=pretrained()), pretrained()
     train(run, 1)
     body, head = ((run.model[i].weight - before[i].weight).abs().max().item() for i in (0, 3))
     assert head / body == pytest.approx(rule.NEW_LAYER_FACTOR, rel=0.01)
@@ -142,7 +142,8 @@ def test_healthy_training_from_a_zero_head_learns_and_only_states_its_rate(caplo
     model = network()
     nn.init.zeros_(model[3].weight)
     run = train(prepared(model=model), rule.PROBE_STEPS + 2 * CHECK_EVERY)
-    assert caplog.messages == [f"auto: chose the learning rate {run.learning_rate:.2g}"]
+    (message,) = caplog.messages
+    assert message.startswith("auto: chose the learning rate 0.015 for new layers: the whole model\n")
     assert run.export_model()(INPUTS).argmax(-1).equal(CLASSES)
 
 
@@ -219,7 +220,7 @@ def test_the_last_good_state_follows_a_cut():
 
 
 @pytest.mark.parametrize("make", [lambda: network(batch_norm=True), pretrained], ids=["batch_norm", "pretrained"])
-@pytest.mark.parametrize("number", [1, 2], ids=["rule 1", "rule 2"])
+@pytest.mark.parametrize("number", [1, 2, 3], ids=["rule 1", "rule 2", "rule 3"])
 def test_a_training_that_is_resumed_again_and_again_keeps_its_rule_and_ends_with_the_same_bits(number, make):
     """It stops in the probe, with a bad measurement pending, at a recovery, at a snapshot, and after the probe."""
     bad, end = {70}, 226

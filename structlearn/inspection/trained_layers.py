@@ -1,0 +1,163 @@
+"""Tells from a model's weights which of its layers are trained, and which are new. All methods ask this detector.
+
+A layer is a module that holds parameters itself. It is judged in this order:
+
+1. It is trained if a weight matrix has a stronger direction than independent draws can have, or if it is a BatchNorm
+   that has seen data and has left its initial values.
+2. It is new if its values look as an initializer leaves them.
+3. Otherwise it follows a neighbor. This happens to normalizations, and to matrices that are too small to show either.
+"""
+
+from __future__ import annotations
+
+import math
+from fnmatch import fnmatchcase
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.inspection.is_pretrained import is_constant, readable_parameters, sign_of_training
+from structlearn.torch_utils.shards import full_tensor
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+MIN_NORMAL_SAMPLE: Final = 4096
+"""A smaller matrix often passes for normal draws even when it is trained."""
+MAX_SAMPLE: Final = 2**16
+STANDARD_ERRORS: Final = 4.0
+"""A statistic matches an initializer within so many of its standard errors."""
+NORMAL_KURTOSES: Final = (3.0, 2.366)
+"""The kurtosis of a normal distribution, and of one that is truncated at two standard deviations."""
+
+
+class Verdict(NamedTuple):
+    """Whether a layer is trained, with the reason in words for the user."""
+
+    is_trained: bool
+    reason: str
+
+
+_INITIAL: Final = Verdict(is_trained=False, reason="its values look like an initialization")
+_NO_SIGN: Final = Verdict(is_trained=False, reason="it shows no sign of training")
+_DECLARED: Final = Verdict(is_trained=True, reason="the model was given as pretrained")
+
+
+def named_layers(model: nn.Module) -> dict[str, nn.Module]:
+    """Return the modules that hold parameters themselves, by name."""
+    return {name: module for name, module in model.named_modules() if list(module.parameters(recurse=False))}
+
+
+def judge_layers(model: nn.Module, *, pretrained: bool | None = None) -> dict[str, Verdict]:
+    """Return a verdict on each layer, by name. Collective for a sharded model.
+
+    Args:
+        model: The model.
+        pretrained: What is known of the model as a whole. True: some layers are trained; False: none is.
+    """
+    layers = named_layers(model)
+    if pretrained is False:
+        return dict.fromkeys(layers, Verdict(is_trained=False, reason="the model was given as untrained"))
+    signs = {name: sign_of_training(name, layer) for name, layer in layers.items()}
+    shows_training = any(signs.values())
+    if not shows_training and not pretrained:
+        return dict.fromkeys(layers, _NO_SIGN)
+
+    verdicts = {}
+    for name, layer in layers.items():
+        if signs[name]:
+            verdicts[name] = Verdict(is_trained=True, reason=signs[name])
+        elif _looks_initialized(layer):
+            verdicts[name] = _INITIAL
+    if shows_training:
+        return _follow_neighbors(layers, verdicts)
+    if len(verdicts) == len(layers):
+        return dict.fromkeys(layers, _DECLARED)
+    return {name: verdicts.get(name, _DECLARED) for name in layers}
+
+
+def declared_layers(model: nn.Module, modules: Collection[str]) -> set[str]:
+    """Return the layers within some modules, given by names or patterns. Raises ValueError for unknown ones."""
+    known = dict(model.named_modules(remove_duplicate=False))
+    members: set[nn.Module] = set()
+    for pattern in modules:
+        matches = [module for name, module in known.items() if fnmatchcase(name, pattern)]
+        if not matches:
+            examples = ", ".join(repr(name) for name, _ in list(model.named_children())[:8]) or "''"
+            raise ValueError(
+                f"pretrained names the module {pattern!r}, which the model does not have; give names from "
+                f"model.named_modules(), such as {examples}"
+            )
+        for module in matches:
+            members.update(module.modules())
+    return {name for name, layer in named_layers(model).items() if layer in members}
+
+
+# --- signs of an initializer -------------------------------------------------------------------------------
+
+
+@torch.no_grad()
+def _looks_initialized(layer: nn.Module) -> bool:
+    parameters = readable_parameters(layer)
+    weights = [parameter for parameter in parameters.values() if parameter.dim() > 1]
+    if not weights:
+        vectors = [parameter for parameter in parameters.values() if parameter.numel() > 1]
+        return any(map(is_constant, vectors))
+    if "bias" in parameters and not full_tensor(parameters["bias"]).any():
+        return True
+    return all(is_constant(weight) or _looks_drawn(weight) for weight in weights)
+
+
+def _looks_drawn(weight: Tensor) -> bool:
+    """Return whether the nonzero values look like draws from a uniform or a normal distribution."""
+    values = full_tensor(weight).flatten()[:MAX_SAMPLE].float()
+    values = values[values != 0]  # masked weights, or an embedding's padding
+    if len(values) < 2:
+        return False
+    values = values - values.mean()
+    deviation, error = float(values.std()), STANDARD_ERRORS / math.sqrt(len(values))
+    if float(values.max() - values.min()) <= math.sqrt(12) * deviation * (1 + math.sqrt(0.2) * error):
+        return True  # training blurs the sharp edges of a uniform distribution
+    is_standard = abs(deviation - 1) < math.sqrt(0.5) * error  # as in torch's embeddings
+    kurtosis = float((values / deviation).pow(4).mean())
+    is_normal = any(abs(kurtosis - expected) < math.sqrt(24) * error for expected in NORMAL_KURTOSES)
+    return is_normal and (is_standard or len(values) >= MIN_NORMAL_SAMPLE)
+
+
+# --- neighbors ---------------------------------------------------------------------------------------------
+
+
+def _follow_neighbors(layers: dict[str, nn.Module], verdicts: dict[str, Verdict]) -> dict[str, Verdict]:
+    """Give each layer without a verdict that of the one before or after it, whichever is closer in the module tree.
+
+    In a tie, a normalization belongs to the layer before it. A matrix follows the one after it, because what feeds a
+    trained layer was trained with it. The last matrix follows nobody: a new head must not get a trained layer's rate.
+    """
+    matrices = [
+        name for name, layer in layers.items() if any(weight.dim() > 1 for weight in layer.parameters(recurse=False))
+    ]
+    verdicts = dict.fromkeys(matrices[-1:], _NO_SIGN) | verdicts
+    before, after = _nearest_judged(layers, verdicts), _nearest_judged(reversed(layers), verdicts)
+    for name in layers.keys() - verdicts.keys():
+        preferred = (after[name], before[name]) if name in matrices else (before[name], after[name])
+        depths = {other: _shared_depth(name, other) for other in preferred if other is not None}
+        neighbor = max(depths, key=depths.__getitem__)
+        verdicts[name] = Verdict(verdicts[neighbor].is_trained, f"it follows its neighbor {neighbor}")
+    return {name: verdicts[name] for name in layers}
+
+
+def _nearest_judged(names: Iterable[str], judged: Collection[str]) -> dict[str, str | None]:
+    nearest: dict[str, str | None] = {}
+    last = None
+    for name in names:
+        nearest[name] = last
+        if name in judged:
+            last = name
+    return nearest
+
+
+def _shared_depth(name: str, other: str) -> int:
+    pairs = zip(name.split("."), other.split("."), strict=False)
+    return len(list(takewhile(lambda pair: pair[0] == pair[1], pairs)))

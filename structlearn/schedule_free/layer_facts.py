@@ -1,0 +1,94 @@
+"""What `auto` has found out about each parameter at the start of its training."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from statistics import median
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.inspection.trained_layers import Verdict, declared_layers, judge_layers, named_layers
+from structlearn.schedule_free.rate_probe import RateProbe, median_width
+from structlearn.schedule_free.row_count import own_matrices
+from structlearn.torch_utils.shards import full_tensor
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+
+@dataclass
+class ParameterFacts:
+    """A parameter's initial size, and the verdict on its layer, as plain data."""
+
+    is_trained: bool
+    reason: str
+    is_frozen: bool
+    """Whether it has never been among the parameters that take steps."""
+    is_table: bool = False
+    """Whether it is an embedding table that no other layer uses as a matrix."""
+    scale: float = 0.0
+    """The root mean square of a matrix or table; 0 for other parameters."""
+    width: int = 0
+    """The shorter side of a matrix; 0 for other parameters."""
+    size: int = 0
+
+
+def layer_name(parameter_name: str) -> str:
+    """Return the name of the module that holds a parameter."""
+    return parameter_name.rpartition(".")[0]
+
+
+def choose_verdicts(
+    model: nn.Module, *, declared: bool | Collection[str] | None, pretrained: bool | None
+) -> dict[str, Verdict]:
+    """Return the verdict on each layer: as the user has declared it to `auto`, or else the detector's."""
+    if declared is None:
+        return judge_layers(model, pretrained=pretrained)
+    reason = "declared by the option pretrained"
+    if isinstance(declared, bool):
+        return dict.fromkeys(named_layers(model), Verdict(declared, reason))
+    trained = declared_layers(model, declared)
+    return {name: Verdict(name in trained, reason) for name in named_layers(model)}
+
+
+def collect_facts(model: nn.Module, verdicts: dict[str, Verdict]) -> dict[str, ParameterFacts]:
+    """Return the facts of each parameter, by name. Collective for a sharded model."""
+    matrices = {weight for layer in model.modules() for weight in own_matrices(layer) if weight.numel()}
+    embeddings = [layer for layer in model.modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag)]
+    tables = {weight for layer in embeddings for weight in layer.parameters(recurse=False)} - matrices
+    collected = {}
+    for name, parameter in model.named_parameters():
+        facts = collected[name] = ParameterFacts(*verdicts[layer_name(name)], is_frozen=not parameter.requires_grad)
+        facts.is_table, facts.size = parameter in tables, parameter.numel()
+        if parameter in matrices:
+            facts.width = min(len(parameter), parameter.shape[1:].numel())
+        if parameter in matrices or facts.is_table:
+            facts.scale = _root_mean_square(parameter)
+    return collected
+
+
+@torch.no_grad()
+def _root_mean_square(weight: Tensor) -> float:
+    if weight.is_meta or not weight.is_floating_point():
+        return 0.0
+    scale = float(full_tensor(weight).float().square().mean().sqrt())
+    return scale if math.isfinite(scale) else 0.0
+
+
+def rounded_scale(scale: float) -> float:
+    """Return two digits, so that a rate does not depend on how a device rounds."""
+    return float(f"{scale:.2g}")
+
+
+def typical_weights(members: Sequence[ParameterFacts]) -> RateProbe:
+    """Return the typical scale and width of some parameters' matrices. Frozen ones count only if all are frozen."""
+    members = [facts for facts in members if not facts.is_frozen] or members
+    matrices = [facts for facts in members if facts.width]
+    scales = [facts.scale for facts in matrices if facts.scale]
+    if not scales:
+        return RateProbe()
+    width = median_width([(facts.width, facts.size) for facts in matrices])
+    return RateProbe(weight_scale=rounded_scale(median(scales)), matrices=len(matrices), width=width)

@@ -1,0 +1,226 @@
+"""Rule 3: each layer is new or trained, and either kind has a rate from its own weights.
+
+A briefly trained model keeps the low rate of trained layers, and the first message names the option that raises it.
+Rejected: a rate that rises while successive steps agree, which stays far too low for such a model; and one that grows
+with the distance from the start, which rises as far for a well-trained model, and then harms it. Matrix steps gain
+nothing for trained layers.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from structlearn.schedule_free.account import Decision, describe_layers, summarize
+from structlearn.schedule_free.layer_facts import (
+    ParameterFacts,
+    choose_verdicts,
+    collect_facts,
+    layer_name,
+    rounded_scale,
+    typical_weights,
+)
+from structlearn.schedule_free.rate_rule import (
+    DECAY_STEPS,
+    MIN_WARMUP,
+    OPPONENT_FACTOR,
+    WIDTH_RATE,
+    choose_rates,
+    choose_warmup,
+)
+from structlearn.schedule_free.row_count import linear_probe
+from structlearn.schedule_free.rules.controlled import ControlledRule
+from structlearn.torch_utils.averaging_rules import real_view
+from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from structlearn.interfaces.process_group import Collectives
+    from structlearn.schedule_free.rate_probe import RateProbe
+    from structlearn.schedule_free.rules.base import Declarations
+
+TABLE_RATE: Final = 0.03
+"""The least rate of a new embedding table, relative to its initial weights. torch draws these with a deviation of 1."""
+
+
+class LayerRule(ControlledRule):
+    """The rule of new trainings. `methods.auto` states it."""
+
+    number = 3
+    report_step = 1
+
+    def __init__(self, model: nn.Module, declared: Declarations) -> None:
+        super().__init__(model, declared)
+        self._facts: dict[Tensor, ParameterFacts] = {}
+        self._linear_probe_rate = 0.0
+        """The rate of a linear probe; 0 for other models."""
+
+    # --- the layers ------------------------------------------------------------------------------------
+
+    def inspect_weights(self, ranks: Collectives, *, pretrained: bool | None) -> None:
+        """Judge each layer by the weights of rank 0."""
+        verdicts = choose_verdicts(self.model, declared=self.declared.pretrained, pretrained=pretrained)
+        own = {name: asdict(facts) for name, facts in collect_facts(self.model, verdicts).items()}
+        self._load_facts(ranks.agree(own))
+        self._count_batch_norms()
+
+    def _load_facts(self, by_name: dict[str, dict[str, Any]]) -> None:
+        for name, parameter in self.model.named_parameters():
+            if name in by_name:
+                self._facts[parameter] = ParameterFacts(**by_name[name])
+
+    def _named_facts(self) -> list[tuple[str, Tensor, ParameterFacts]]:
+        parameters = self.model.named_parameters()
+        return [(name, weight, self._facts[weight]) for name, weight in parameters if weight in self._facts]
+
+    def _count_batch_norms(self) -> None:
+        """Count the BatchNorms in training mode, except those that are new."""
+        new = {parameter for parameter, facts in self._facts.items() if not facts.is_trained}
+        norms = tracking_batch_norms(self.model).values()
+        self.probe.batch_norms = sum(norm.training and new.isdisjoint(norm.parameters()) for norm in norms)
+
+    def before_first_step(self, ranks: Collectives) -> None:
+        """Take note of the parameters and BatchNorms that the script has frozen, and of a probe's inputs."""
+        for parameter, facts in self._facts.items():
+            facts.is_frozen = not parameter.requires_grad
+        self._count_batch_norms()
+        self.control.before_step(ranks)
+        layer, norm = linear_probe(self.model), self.control.row_counter.input_norm
+        if layer is not None and norm:
+            # A step changes the outputs by the rate times the norm of the inputs, in which the bias counts as a 1.
+            self._linear_probe_rate = rounded_scale(WIDTH_RATE / math.sqrt(1 + min(norm**2, layer.in_features)))
+
+    def parameters_added(self, added: Sequence[Tensor]) -> None:
+        """Judge the layers that the model has got since the start. Unfrozen ones keep their verdicts."""
+        parameters = dict(self.model.named_parameters())
+        if any(parameter not in self._facts for parameter in parameters.values()):
+            found = collect_facts(self.model, choose_verdicts(self.model, declared=None, pretrained=None))
+            self._facts = {weight: self._facts.get(weight, found[name]) for name, weight in parameters.items()}
+            self._apply_declaration()
+        for parameter in self._facts.keys() & set(added):
+            self._facts[parameter].is_frozen = False
+        if linear_probe(self.model) is None:
+            self._linear_probe_rate = 0.0
+        self._count_batch_norms()
+
+    def _apply_declaration(self) -> None:
+        if self.declared.pretrained is not None:
+            verdicts = choose_verdicts(self.model, declared=self.declared.pretrained, pretrained=None)
+            for name, _, facts in self._named_facts():
+                facts.is_trained, facts.reason = verdicts[layer_name(name)]
+
+    def assign_roles(self) -> None:
+        """Give only new layers matrix steps and the default weight decay. That would keep a probe's weights small."""
+        self.control.assign_roles(pretrained=False)
+        optimizer = self.control.optimizer
+        trained = {parameter for parameter, facts in self._facts.items() if facts.is_trained}
+        optimizer.matrices -= trained
+        optimizer.decayed = set() if self._linear_probe_rate else optimizer.decayed - trained
+        optimizer.decayed_tables = set(self._table_rates())
+
+    # --- the rates -------------------------------------------------------------------------------------
+
+    def _typical_of(self, *, trained: bool) -> RateProbe:
+        typical = typical_weights([facts for facts in self._facts.values() if facts.is_trained == trained])
+        return replace(
+            typical, pretrained=trained, batch_norms=self.probe.batch_norms, has_opponent=self.probe.has_opponent
+        )
+
+    def configure_steps(self) -> None:
+        """Let the probe describe the trained layers if any of them takes steps, and otherwise the new ones."""
+        fine_tunes = any(facts.is_trained and not facts.is_frozen for facts in self._facts.values())
+        self.probe = self._typical_of(trained=fine_tunes)
+        super().configure_steps()
+
+    @property
+    def _opponent_factor(self) -> float:
+        return OPPONENT_FACTOR if self.probe.has_opponent else 1.0
+
+    def _rate_of_new_layers(self) -> float:
+        return self._linear_probe_rate * self._opponent_factor or choose_rates(self._typical_of(trained=False), 0)[0]
+
+    def _table_rates(self) -> dict[Tensor, float]:
+        """Return the rates of the new tables whose initial weights are too large for the rate of other new layers."""
+        usual, rates = self._rate_of_new_layers(), {}
+        for parameter, facts in self._facts.items():
+            if facts.is_table and not facts.is_trained:
+                rates[parameter] = TABLE_RATE * rounded_scale(facts.scale) * self._opponent_factor
+        return {table: rate for table, rate in rates.items() if rate > usual}
+
+    def rates(self, step: int) -> tuple[float, dict[Tensor, float]]:
+        """Return the rate of the layers that the probe describes, and the factors of the others."""
+        first = {False: self._rate_of_new_layers(), True: choose_rates(self._typical_of(trained=True), 0)[0]}
+        rates = {parameter: first[facts.is_trained] for parameter, facts in self._facts.items()} | self._table_rates()
+        main = first[self.probe.pretrained]
+        factors = {parameter: rate / main for parameter, rate in rates.items() if rate != main}
+        return main / math.sqrt(1 + step / DECAY_STEPS) * self.control.rate_factor, factors
+
+    def warmup_steps(self) -> int:
+        """Return the number of steps over which the rates rise."""
+        return MIN_WARMUP if self._linear_probe_rate else choose_warmup(self.probe)
+
+    def _norm_of(self, parameter: Tensor, gradient: Tensor) -> Tensor:
+        values = gradient.coalesce().values() if gradient.is_sparse else gradient
+        return real_view(values).abs().sum(dtype=torch.float32)
+
+    def observe_healthy_start(self, norm: float, batch_norms: int) -> None:
+        """Do nothing: the rates are decided before the first step."""
+
+    # --- the account -----------------------------------------------------------------------------------
+
+    def _decisions(self) -> list[Decision]:
+        optimizer = self.control.optimizer
+        groups = {parameter: group for group in optimizer.param_groups for parameter in group["params"]}
+        decisions = []
+        for name, parameter, facts in self._named_facts():
+            if parameter in groups and parameter.requires_grad:
+                rate = optimizer.scale * optimizer.factors.get(parameter, 1.0)
+                decay = optimizer.decay_of(parameter, groups[parameter])
+                decay += optimizer.row_decay_of(parameter, groups[parameter])
+                decisions.append(Decision(name, facts, rate, decay, optimizer.describe_step(parameter)))
+            else:
+                decisions.append(Decision(name, facts))
+        return decisions
+
+    def summary(self) -> str:
+        """Return at most five lines: the trained and the new modules, their rates, and the options."""
+        return summarize(self._decisions())
+
+    def details(self) -> list[str]:
+        """Return the settings that all layers share, and a table of the parameters."""
+        optimizer = self.control.optimizer
+        return [
+            f"The rates rise over the first {self.warmup_steps()} steps, and fall with sqrt(1 + step / {DECAY_STEPS}).",
+            f"Schedule-Free's beta is {1 - optimizer.lead_share:.3g}.",
+            "",
+            *describe_layers(self._decisions()),
+        ]
+
+    # --- state -----------------------------------------------------------------------------------------
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the facts of the parameters too."""
+        facts = {name: asdict(facts) for name, _, facts in self._named_facts()}
+        return super().state_dict() | {
+            "rule": self.number,
+            "parameters": facts,
+            "linear_probe_rate": self._linear_probe_rate,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load the facts of the initial weights. What the user declares now overrides the stored verdicts."""
+        super().load_state_dict(state)
+        self._load_facts(state["parameters"])
+        self._linear_probe_rate = state["linear_probe_rate"]
+        self._apply_declaration()
+
+    def resume(self, state: dict[str, Any]) -> None:
+        """Load the rate as of the last measurement, and the control's state."""
+        if self.probe.pretrained == state["probe"]["pretrained"]:  # otherwise it is the rate of other layers
+            self.optimizer.scale = state["rates"][0]
+        super().resume(state)
