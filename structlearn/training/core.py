@@ -279,7 +279,9 @@ class TrainingCore:
         with self._copyable(), attribute_errors_to(method):
             example, typical = self.example_on_device(), self._samples()
             warn_of_sets = warn if method.size_target is None else lambda _: None  # StepCuts says more about them
-            self.structure = checked_structure(self.model, example, typical, method.units, warn_of_sets)
+            self.structure = checked_structure(
+                self.model, example, typical, method.units, warn_of_sets, method.declared_calls
+            )
             only_counts = method.size_target is not None and method.size_target.measure != "latency"
             setting = replace(
                 self.setting,
@@ -575,7 +577,9 @@ class TrainingCore:
         if saved and self.structure is None and method is not None:  # there is no optimizer yet
             example = self.example_on_device()
             with self._copyable():
-                self.structure = checked_structure(self.model, example, example, method.units, lambda _: None)
+                self.structure = checked_structure(
+                    self.model, example, example, method.units, lambda _: None, method.declared_calls
+                )
         if self.structure is not None:
             saved = self.structure.with_whole_blocks(saved)
         missing = plan_between(self.plan, saved)
