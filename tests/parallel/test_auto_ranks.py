@@ -45,7 +45,8 @@ def references(comm, folder):
 def sync_equals_one_rank(comm, folder):
     from auto_runs import SMALL, Run
 
-    model = {"name": "mlp", "widths": [96], "activation": "tanh"}
+    # Matrix steps amplify rounding: in float32, the outputs differ by about 0.005, depending on the CPU.
+    model = {"name": "auto_runs:Float64MLP"}
     with mock.patch.object(matrix_steps, "_power_iteration", wraps=matrix_steps._power_iteration) as iteration:
         two = Run(folder / "two", comm, epochs=1, model=model).train()
     if RULE == 2:  # each basis is computed by one rank
@@ -58,11 +59,9 @@ def sync_equals_one_rank(comm, folder):
     one = Run(folder / "one", epochs=1, model=model, data=SMALL["data"] | {"batch_size": 32}).train()
     assert two.epochs["lr"] == pytest.approx(one.epochs["lr"], rel=1e-4)
     assert RULE == 2 or one.epochs["lr"][0] < 0.01  # it was measured, and is not the upper limit
-    # Three pixels are constant. With matrix steps, rounding decides how their weights divide a sum.
     images, _ = next(iter(one.parts.loader.epoch_batches(0)))
-    torch.testing.assert_close(two.answer(images.cpu()), one.answer(images.cpu()), rtol=0, atol=5e-3)
-    if RULE == 1:
-        torch.testing.assert_close(two.answer.state_dict(), one.answer.state_dict(), rtol=1e-3, atol=1e-4)
+    torch.testing.assert_close(two.answer(images.cpu()), one.answer(images.cpu()), rtol=0, atol=1e-5)
+    torch.testing.assert_close(two.answer.state_dict(), one.answer.state_dict(), rtol=0, atol=1e-5)
 
 
 def local_sgd_equals_the_package(comm, folder):

@@ -120,3 +120,14 @@ class Branches(nn.Module):
     def forward(self, images):
         flat = images.flatten(1)
         return self.gain * self.main(flat) + (self.extra(flat) if self.uses_extra else 0)
+
+
+class Float64MLP(nn.Sequential):
+    """A network that computes in float64, for comparisons that rounding would spoil."""
+
+    def __init__(self, input_shape, outputs):
+        super().__init__(nn.Linear(math.prod(input_shape), 96), nn.Tanh(), nn.Linear(96, outputs))
+        self.double()
+
+    def forward(self, images):
+        return super().forward(images.flatten(1).double())
