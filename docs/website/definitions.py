@@ -110,9 +110,12 @@ def _annotation(node: ast.expr) -> str:
 
 
 def _is_literal(value: object) -> bool:
+    """Return whether a default is shown by its value. The last digits of a computed float depend on the CPU."""
+    if type(value) is float:
+        return float(f"{value:.9g}") == value
     if isinstance(value, tuple):
         return all(map(_is_literal, value))
-    return value is None or type(value) in {bool, int, float, str}
+    return value is None or type(value) in {bool, int, str}
 
 
 def _string(node: ast.stmt | None) -> str:

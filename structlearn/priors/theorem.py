@@ -57,7 +57,7 @@ def prior_of(
         posterior: The family of posteriors.
         cutoff: For a penalty that is no polynomial: the highest frequency that the regularised candidate keeps.
             None: where dividing by the posterior's characteristic function enlarges it 100 times.
-        variances: The variances to check, if the variance is learned.
+        variances: The variances to check, if the variance is learned. By default 25, log-spaced from 1e-4 to 100.
 
     Example:
         With a learned variance, one prior must fit all variances. So L2 alone is not a divergence:

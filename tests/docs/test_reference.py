@@ -74,6 +74,11 @@ def test_the_reference_is_plain_markdown():
         assert not re.findall(r":(?:class|func|meth|mod|attr|data):`|^Args:$", read(page), re.MULTILINE), page
 
 
+def test_no_page_shows_digits_that_depend_on_the_cpu():
+    for page in REFERENCE.rglob("*.md"):
+        assert not re.findall(r"\d\.\d{12,}", read(page)), page
+
+
 def test_a_docstring_becomes_markdown(monkeypatch):
     monkeypatch.syspath_prepend(DOCS)
     from website.docstrings import docstring_to_markdown
