@@ -44,6 +44,9 @@ class distill(Method):
     pass in each step. Exports, exchanges and FLOP counts leave it out. A resumed training refuses a teacher with other
     weights. Not with Alrao, a custom task, or ``data.carry: true`` (the default for `lstm`).
 
+    If both models name their classes in ``config.id2label``, these are matched by name, ignoring case. In a run, the
+    names of the data's classes count before the model's. Other names are paired by position, with a warning.
+
     Unlike the teacher of `budget`, this one keeps its weight where it contradicts the targets, which may be noisy.
     There is a warning if its loss on the first 50 batches is more than twice the model's.
     """

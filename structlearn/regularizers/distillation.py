@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_map_only
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.checks import check_choice, check_positive
+from structlearn.regularizers.class_order import class_names, match_classes
 from structlearn.regularizers.distillation_loss import TASKS, DistillationLoss
 from structlearn.regularizers.regularizer import Regularizer, has_hook_of, remove_hooks
 from structlearn.structure.recurrent_state.state_hook import with_uncut_states
@@ -61,7 +62,8 @@ class Distillation(Regularizer):
     neither the model's state nor its copies have it.
 
     The teacher always has the given weight, since it may know better than the targets. There is a warning if its loss
-    on the first 50 batches is more than twice the student's.
+    on the first 50 batches is more than twice the student's. If both models name their classes in ``config.id2label``,
+    these are matched by name.
 
     Args:
         model: The student. It returns a tensor, or an object with `logits`.
@@ -119,6 +121,7 @@ class Distillation(Regularizer):
         """Learn from a frozen copy of this model from now on."""
         self._register_hooks()
         self._teacher = FrozenTeacher(self.copy_of(teacher))
+        match_classes(self._teacher.model, class_names(self.model))
 
     def copy_of(self, teacher: nn.Module) -> nn.Module:
         """Return a copy of a model, in evaluation mode and without the hooks of training."""

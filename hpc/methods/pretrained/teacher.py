@@ -25,6 +25,8 @@ from structlearn.hpc.methods.torch_state import state_checksum
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.methods.method import Method
 from structlearn.rebuild.transformers_models import disable_hub_kernels
+from structlearn.regularizers.class_order import are_named, class_names, match_classes
+from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.model_outputs import find_logits
 from structlearn.torch_utils.restore_state import current_device, preserve_rng_state, seed_generators
 from structlearn.torch_utils.seeding import seed_for
@@ -78,6 +80,10 @@ def _from_function(key: str, given: str, dataset: DataSet, seed: int) -> nn.Modu
     if not isinstance(teacher, nn.Module):
         raise ConfigError(f"{key}: {given} returned {type(teacher).__name__}, but a torch.nn.Module is needed")
     disable_hub_kernels(teacher)
+    if class_names(teacher) and are_named(dataset.labels):
+        teacher = copy_model(teacher)
+        match_classes(teacher, dataset.labels)
+        _forget_class_names(teacher)
     return _adapted(teacher, None, _target_conversion(None, dataset.scaler))
 
 
@@ -97,7 +103,15 @@ def _from_run(
             f"{key}: {given} was trained on {seen} samples of this run, whose scores may therefore be too good; give "
             f"both runs the same seed and split"
         )
+    _forget_class_names(finished.model)
     return _adapted(finished.model, inputs, _target_conversion(finished.scaler, dataset.scaler))
+
+
+def _forget_class_names(teacher: Any) -> None:
+    """Keep a teacher that has the data's order from being matched with the names that the student was built with."""
+    count = len(class_names(teacher))
+    if count:
+        teacher.config.id2label = {index: f"LABEL_{index}" for index in range(count)}
 
 
 def _data_mismatch(finished: FinishedRun, dataset: DataSet) -> str:
