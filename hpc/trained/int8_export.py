@@ -17,7 +17,7 @@ import numpy.typing as npt
 import onnx
 import torch
 from onnxruntime import quantization
-from torch import Tensor
+from torch import Tensor, nn
 
 from structlearn.hpc import data
 from structlearn.hpc.config.sections.data import SequenceFiles
@@ -28,6 +28,7 @@ from structlearn.hpc.trained.export_check import root_cause, write_most_dynamic
 from structlearn.hpc.trained.export_formats import ExportableModel, export_context, onnx_session
 from structlearn.hpc.trained.export_inputs import ModelSignature
 from structlearn.hpc.trained.export_model import ExportResult, load_exportable, preprocessor_folder
+from structlearn.hpc.trained.int8_embeddings import quantize_embeddings
 from structlearn.hpc.trained.latency import LATENCY_BATCH_SIZE, MAX_CPU_SAMPLE_MS, MAX_CPU_SAMPLE_VALUES, processor_name
 from structlearn.hpc.trained.preprocessors import save_preprocessor
 from structlearn.hpc.trained.scored_splits import splits_to_score, task_of_outputs
@@ -83,7 +84,7 @@ def export_int8(run_dir: Path, out: Path, size: float | str | None = None) -> In
         if len(list(Path(folder).iterdir())) > 1:
             raise RunError("--int8: weights of 2 GiB or more are not quantized; leave --int8 out")
         try:
-            _quantize(paths["float"], paths["int8"], feeds)
+            _quantize(paths["float"], paths["int8"], feeds, exportable.model)
             sessions = {name: onnx_session(path, threads=1) for name, path in paths.items()}
             times = time_sessions(sessions, feeds[0])
         except (RunError, OSError):
@@ -155,9 +156,23 @@ class _CalibrationReader(quantization.CalibrationDataReader):  # type: ignore[mi
         return next(self._feeds, None)
 
 
-def _quantize(source: Path, target: Path, feeds: Iterable[Feed]) -> None:
-    """Write a file in the QDQ format. Raises RunError if no weight has become int8."""
-    kinds = {node.op_type for node in onnx.load(source).graph.node}
+def _quantize(source: Path, target: Path, feeds: Iterable[Feed], model: nn.Module) -> None:
+    """Write a quantized version of a model's file. Raises RunError if no weight has become int8."""
+    file = onnx.load(source)
+    kinds = {node.op_type for node in file.graph.node}
+    if not kinds.isdisjoint(_WEIGHT_OPS):
+        _quantize_layers(source, target, feeds, kinds)
+        file = onnx.load(target)
+    quantize_embeddings(file.graph, model)
+    if not any(stored.data_type == onnx.TensorProto.INT8 and stored.dims for stored in file.graph.initializer):
+        raise RunError(
+            "--int8: this network has no float32 linear, convolutional or embedding layer to quantize; leave it out"
+        )
+    onnx.save(file, target)
+
+
+def _quantize_layers(source: Path, target: Path, feeds: Iterable[Feed], kinds: set[str]) -> None:
+    """Write a file in the QDQ format, given the kinds of its operators."""
     # A residual sum stays in 8 bits. In attention a sum adds the mask, whose huge values would take the whole range.
     sums = ["Add"] if "Conv" in kinds and kinds.isdisjoint({"MatMul", "Softmax"}) else []
     with export_context(), _silenced():
@@ -173,8 +188,6 @@ def _quantize(source: Path, target: Path, feeds: Iterable[Feed]) -> None:
             # 256 levels would tie logits, and are too few for a regression.
             extra_options={"OpTypesToExcludeOutputQuantization": ["Gemm", "MatMul"]},
         )
-    if not any(each.data_type == onnx.TensorProto.INT8 and each.dims for each in onnx.load(target).graph.initializer):
-        raise RunError("--int8: this network has no float32 linear or convolutional layer to quantize; leave it out")
 
 
 @contextmanager

@@ -358,7 +358,7 @@ convolutional layers get 7 bits and a scale per channel, so that sums do not ove
 bits over their range on 512 training samples. All inputs share one scale, so a column with outliers coarsens the
 others. Outputs of linear layers, embeddings, normalizations, softmax and recurrent layers stay float32. Both files are
 scored, without `data.carry`, and timed on one thread. The int8 file is written even if it is worse. Custom tasks and
-weights of 2 GiB or more are refused.
+weights of 2 GiB or more are refused. Embedding tables with at least 4 columns get 8 bits and a scale per row.
 """)
 
 DATA_PACK: Final = unwrap("""

@@ -8,6 +8,7 @@ import onnx
 import onnxruntime
 import pytest
 import torch
+from torch import nn
 
 import structlearn
 from structlearn.hpc.config.loading import resolve_config
@@ -15,6 +16,7 @@ from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained import int8_export
+from structlearn.hpc.trained.export_formats import export_context
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.jobs.commands.export import export_command, int8_warnings
 
@@ -89,6 +91,35 @@ def test_other_tasks_score_as_the_run_does(name):
     assert files["float"]["test_loss"] == pytest.approx(structlearn.evaluate(name)["test_loss"], rel=1e-3)
     assert files["int8"]["test_loss"] == pytest.approx(files["float"]["test_loss"], rel=0.1)
     assert files["int8"]["test_loss"] != files["float"]["test_loss"]
+
+
+class Words(nn.Module):
+    def __init__(self, kind):
+        super().__init__()
+        self.table = nn.EmbeddingBag(2000, 32) if kind == "bag" else nn.Embedding(2000, 32, padding_idx=0)
+        self.head = nn.Linear(32, 2000, bias=False) if kind == "tied" else nn.Identity()
+        if kind == "tied":
+            self.head.weight = self.table.weight
+        else:
+            self.table.weight.data[-1] *= 1000  # one scale for all rows would round the others to zero
+
+    def forward(self, tokens):
+        return self.head(self.table(tokens))
+
+
+@pytest.mark.cpu
+@pytest.mark.parametrize("kind", ["lookup", "tied", "bag"])
+def test_embeddings_shrink_and_keep_their_values(kind, tmp_path):
+    model, tokens = Words(kind).eval(), torch.arange(24).view(4, 6)
+    source, target, feed = tmp_path / "float.onnx", tmp_path / "int8.onnx", {"tokens": tokens.numpy()}
+    with export_context():
+        torch.onnx.export(model, (tokens,), source, dynamo=True, external_data=False, verbose=False)
+    int8_export._quantize(source, target, [feed], model)
+    onnx.checker.check_model(target)
+    assert target.stat().st_size < 0.4 * source.stat().st_size
+    expected = model(tokens).detach().numpy()
+    found = onnxruntime.InferenceSession(target).run(None, feed)[0]
+    np.testing.assert_allclose(found, expected, atol=0.02 * abs(expected).max())
 
 
 def test_other_formats_and_custom_tasks_are_refused():
