@@ -67,14 +67,18 @@ class DistributedTraining(Training):
       and residuals that an exact continuation needs. All ranks load that of the optimizer.
     - An uncaught exception on one rank ends all of them. So does a rank that hangs, after ``deadline_s``. A rank whose
       script ends without :meth:`finish` says so and leaves. When a rank leaves, ``peers="matrix"`` becomes uniform.
+    - A rank that calls `sys.exit` with a status other than 0 or 75 ends the ranks that go on training. For that,
+      `sys.exit`, `exit` and `quit` are wrapped until the training is finished. Python does not reveal the status of
+      ``raise SystemExit(1)``, or of a `sys.exit` that was looked up earlier, as in ``sys.exit(main())``: such a rank
+      only leaves.
     - DistributedDataParallel and transformers' Trainer are refused.
 
     With :func:`~structlearn.optimizer` there are no such calls:
 
     - Step number `steps` waits for all ranks whose scripts have not ended, and gives them the consensus. Training may
       continue. Steps that a GradScaler skips do not count.
-    - A rank that trains waits at most 30 minutes for another. One whose script has ended, also by ``sys.exit(1)``,
-      leaves, and waits for the others to end: under torchrun for an hour after their last step.
+    - A rank that trains waits at most 30 minutes for another. One whose script has ended leaves, and says so if
+      that is before `steps`. It waits for the others to end: under torchrun for an hour after their last step.
     - Several optimizers with an exchange need the same numbers of steps on all ranks. With `gossip`, they can block
       each other when they prune or recover.
 

@@ -8,8 +8,9 @@ from contextlib import contextmanager, nullcontext
 import torch
 
 from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.own_loop.exit_status import ExitWatch
 from structlearn.hpc.runtime.console import print_line
-from structlearn.hpc.runtime.errors import RankTimeoutError
+from structlearn.hpc.runtime.errors import EXIT_STOPPED, RankTimeoutError
 
 
 class ExitGuard:
@@ -22,6 +23,7 @@ class ExitGuard:
     Attributes:
         finish: finishes the training; None while it has not begun.
         device: the model's, once the training has begun.
+        leaving_notice: what this rank says if it leaves while others still train.
     """
 
     def __init__(self, comm: Communicator, *, has_run: bool = True) -> None:
@@ -30,17 +32,21 @@ class ExitGuard:
         self.device = torch.device("cpu")
         self._error: BaseException | None = None
         self._earlier_error = _uncaught_error()
+        self._exit = ExitWatch()
+        self.leaving_notice = ""
 
     def arm(self) -> None:
         """Act at exit, before the handlers that are registered so far: those of process groups close them."""
-        self.disarm()
+        atexit.unregister(self.end_script)
         if self._comm.size > 1:
             atexit.register(self.end_script)
+            self._exit.start()
             self._is_armed = True
 
     def disarm(self) -> None:
         """Do nothing at exit."""
         atexit.unregister(self.end_script)
+        self._exit.stop()
         self._is_armed = False
 
     @contextmanager
@@ -67,7 +73,7 @@ class ExitGuard:
             return
         error = self._error if _uncaught_error() is self._earlier_error else _uncaught_error()
         if error is None and self.finish is not None:
-            if self._has_run:
+            if self._has_run and not self._error_status():
                 self._say(
                     "has ended without run.finish(), so a model that it has saved is its own and not the consensus; "
                     "call run.finish() on all ranks after the loop. Ranks that still train continue without this one"
@@ -80,6 +86,24 @@ class ExitGuard:
             when = " before run.finish()" if self._has_run else ""
             self._say(f"has failed{when}, which ends all ranks: {type(error).__name__}: {error}")
             self._comm.abort(1)
+
+    def before_leaving_others(self) -> None:
+        """Abort the ranks that still train, if this one exits with an error status.
+
+        Rejected: aborting at once. All ranks may be about to exit with that status, one of them after it has saved.
+        """
+        status = self._error_status()
+        if status:
+            self._say(f"has exited with the status {status}, which ends all ranks")
+            self._comm.abort(status)
+        elif self.leaving_notice and self._exit.status is None:
+            self._say(self.leaving_notice)
+            self.leaving_notice = ""
+
+    def _error_status(self) -> int:
+        """Return 0 also after a stop signal: the other ranks must still reach their checkpoints."""
+        status = self._exit.status
+        return 0 if status is None or status == EXIT_STOPPED else status
 
     def _say(self, text: str) -> None:
         print_line(f"structlearn: rank {self._comm.rank} {text}", sys.stderr)

@@ -184,6 +184,11 @@ class OneLineTraining(DistributedTraining):
     def _leave_at_exit(self) -> None:
         assert self._group is not None
         self._group.extend_deadline(EXIT_DEADLINE_S)
+        if self._last_step is not None and self._loop.own_steps < self._last_step:
+            self._guard.leaving_notice = (
+                f"has ended after {self._loop.own_steps} of its {self._last_step} steps, and the others continue "
+                f"without it. To end all ranks, raise an error, or call sys.exit(1) in the loop"
+            )
         if not self._group.is_suspended:
             # The script may have changed its model to save it, and other ranks still exchange with this one.
             self._loop.restore_model()

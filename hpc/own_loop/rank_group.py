@@ -366,7 +366,10 @@ class RankGroup:
         return all(staying.values())
 
     def _hear_calls(self) -> list[str]:
-        return self._world.all_gather(self._call, "hear which ranks still train")
+        calls: list[str] = self._world.all_gather(self._call, "hear which ranks still train")
+        if self._call == FINISH and set(calls) != {FINISH}:  # before this rank's weights are merged into theirs
+            self._guard.before_leaving_others()
+        return calls
 
     def _continue_with(self, members: list[int]) -> None:
         self._participant.merge()

@@ -118,3 +118,28 @@ def test_a_failure_in_a_script_with_one_line_ends_all_ranks(ranks):
     assert done.returncode != 0
     assert "rank 1 has failed, which ends all ranks: KeyError: 'a bad" in done.stderr
     assert "ended" not in done.stdout
+
+
+REAL_INTERPRETER = {"PYTHONOPTIMIZE": "0"}
+"""Makes the start cold. A warm process catches SystemExit itself."""
+
+
+@pytest.mark.slow
+def test_a_rank_that_exits_with_an_error_ends_those_that_train(ranks):
+    done = ranks(2, str(LINE_ENDS), "local_sgd", "exits", env=REAL_INTERPRETER)
+    assert done.returncode != 0
+    assert "rank 1 has exited with the status 3, which ends all ranks" in done.stderr
+    assert "ended" not in done.stdout
+
+
+@pytest.mark.slow
+def test_ranks_that_all_exit_with_an_error_can_save_first(ranks):
+    done = ranks(2, str(LINE_ENDS), "gossip", "all exit", env=REAL_INTERPRETER)
+    assert (done.returncode, done.stdout.count("saved")) == (3, 2), done.stderr
+    assert "ends all ranks" not in done.stderr
+
+
+def test_a_rank_that_ends_before_its_steps_says_so(ranks):
+    done = ranks(2, str(LINE_ENDS), "local_sgd", "ends early")
+    assert (done.returncode, done.stdout) == (0, "ended\n" * 2), done.stderr
+    assert done.stderr.count("rank 1 has ended after 5 of its 30 steps") == 1

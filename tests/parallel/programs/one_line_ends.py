@@ -19,10 +19,16 @@ if end == "lingers":  # the short deadline must not expire while the other rank 
     connect_ranks(300).barrier("start")
     OneLineTraining.default_deadline_s = 5
 model = nn.Linear(2, 2)
-optimizer = structlearn.optimizer(model, method(), steps=30 if end == "raises" else None)
+optimizer = structlearn.optimizer(model, method(), steps=None if end in {"lingers", "finalizes", "returns"} else 30)
 for step in range(5 if end == "lingers" else 30 - 25 * rank):
     if end == "raises" and rank == 1 and step == 3:
         raise KeyError("a bad sample")
+    if end == "exits" and rank == 1 and step == 3:
+        sys.exit(3)
+    if end == "all exit" and step == 3:
+        time.sleep(1 - rank)
+        print("saved\n", end="", flush=True)
+        sys.exit(3)
     optimizer.zero_grad()
     model(torch.randn(4, 2)).square().mean().backward()
     optimizer.step()
