@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from structlearn.rebuild.block_deletion import delete_removed_blocks
 from structlearn.rebuild.stock_model import stock_model
+from structlearn.rebuild.stock_saving import override_save_pretrained
 from structlearn.rebuild.transformers_models import is_transformers_model
 from structlearn.scala import Scaled
 from structlearn.shrinknets import Switch
@@ -93,14 +94,18 @@ class ModelExporter:
 
 def finish_export(model: nn.Module, example: Example | None, methods: Iterable[Method]) -> nn.Module:
     """Return an exported model without its removed blocks, and with the configuration of its sizes, where possible."""
+    is_uniform = any(getattr(method, "uniform", False) for method in methods)
     if is_transformers_model(model):
         try:
             return stock_model(model, example)
         except ValueError as error:
-            if any(getattr(each, "uniform", False) for each in methods):
+            if is_uniform:
                 logging.getLogger(__name__).warning(
                     "from_pretrained cannot load this model, because %s. Save it with structlearn.save_pruned", error
                 )
-    elif example is not None:
+        return model
+    if example is not None:
         delete_removed_blocks(model, example)
+    if is_uniform:  # inner models are not replaced: `load_pruned` builds the wrapper from their uncut sizes
+        override_save_pretrained(model)
     return model
