@@ -118,7 +118,8 @@ class SizeLimit:
                 last.measure,
                 f"{last} cannot be reached: with {units} left in every layer that can be pruned, the "
                 f"model has {self.describe(smallest)}; give a budget above that"
-                f"{_unreached_note(structure)}{_batch_size_note(self.measure)}{self.unpruned_parts}",
+                f"{_declared_note(structure)}{_unreached_note(structure)}"
+                f"{_batch_size_note(self.measure)}{self.unpruned_parts}",
             )
 
     def _agreed(self, size: float, ranks: Collectives) -> float:
@@ -143,9 +144,11 @@ class SizeLimit:
         smallest = self._smallest_size(ranks)
         if not wanted or smallest <= POSSIBLE_SHARE * self.limits[-1]:
             return smallest
-        structure.protected = frozenset()
+        structure.protected = frozenset(name for name in wanted if wanted[name] == Evidence.DECLARED)
         smallest = self._smallest_size(ranks)
         for name, evidence in wanted.items():
+            if evidence == Evidence.DECLARED:
+                continue
             structure.protected |= {name}
             size = self._smallest_size(ranks)
             if size <= self.limits[-1] * (POSSIBLE_SHARE if evidence == Evidence.POSSIBLE else 1):
@@ -271,6 +274,14 @@ def _batch_size_note(measure: Measure) -> str:
         f". It was timed on a batch of {measure.batch_size}. Narrower layers save little time on a small batch, above "
         f"all on a GPU: set latency_batch_size to the batch size at which the model will run, or limit flops"
     )
+
+
+def _declared_note(structure: Structure) -> str:
+    declared = [protection for protection in structure.protections if protection.evidence == Evidence.DECLARED]
+    if not declared:
+        return ""
+    whole = listed(name for protection in declared for name in protection.names)
+    return f". The units of {whole} stay whole for {listed(protection.user for protection in declared)}"
 
 
 def _unreached_note(structure: Structure) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -34,7 +34,7 @@ from structlearn.torch_utils.reductions import sum_except_axis, sum_squares_exce
 from structlearn.torch_utils.shards import full_tensor
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Mapping
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from torch.optim import Optimizer
 
@@ -84,12 +84,21 @@ class Structure:
         units: What may be removed. "channels": those of convolutions, linear and recurrent layers. "heads": attention
             heads. "width": channels under LayerNorm, RMSNorm or GroupNorm, such as a transformer's embedding width;
             see :func:`~structlearn.structure.correct_normalizations`. "blocks": whole residual blocks.
+        examples: Further calls that must keep working: batches, or functions of the model. None: try other arguments
+            and methods on a copy.
 
     Raises:
         ValueError: the model cannot be copied, or cannot be run with the example.
     """
 
-    def __init__(self, model: nn.Module, example: Example, units: Collection[UnitKind] = ALL_UNITS) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        example: Example,
+        units: Collection[UnitKind] = ALL_UNITS,
+        *,
+        examples: Sequence[Any] | None = None,
+    ) -> None:
         for kind in units:
             check_choice("kind of units", kind, ALL_UNITS)
         self.model = model
@@ -132,9 +141,13 @@ class Structure:
         self._cached_sets: tuple[torch.device, dict[str, Coupled]] | None = None
         self.protected: frozenset[str] = frozenset()
         """The sets and blocks that pruners leave whole. :meth:`apply` cuts them if a plan says so."""
-        trials = Trials(model, layout, self.blocks, lambda other, plan: self.of(other).apply(plan))
-        self.protections = find_protections(trials, arguments)  # last, since it cuts copies of this structure
+        trials = Trials(
+            model, layout, self.blocks, lambda other, plan: self.of(other).apply(plan), is_declared=examples is not None
+        )
+        self.protections = find_protections(trials, arguments, examples)  # last: it cuts copies of this structure
         """What the example does not reach, each with the sets and blocks that it may depend on."""
+        self.invented_calls = trials.invented_calls
+        """The calls that were tried on copies, for lack of `examples`."""
         self.protected = initially_protected(self.protections, self._sets)
 
     @property

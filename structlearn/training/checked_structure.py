@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -15,21 +15,26 @@ from structlearn.structure.verify import wrong_set_reasons
 from structlearn.torch_utils.example_inputs import runs_on_copy
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Sequence
 
     from structlearn.structure import UnitKind
     from structlearn.torch_utils.example_inputs import Example
 
 
 def checked_structure(
-    model: nn.Module, example: Example, typical: Example, units: Collection[UnitKind], warn: Callable[[str], None]
+    model: nn.Module,
+    example: Example,
+    typical: Example,
+    units: Collection[UnitKind],
+    warn: Callable[[str], None],
+    examples: Sequence[Any] | None = None,
 ) -> Structure:
     """Return a model's structure without the sets whose cut changes the output for typical inputs, and warn of these.
 
     Raises:
         ValueError: no other set is left.
     """
-    structure = Structure(model, example, units)
+    structure = Structure(model, example, units, examples=examples)
     wrong = wrong_set_reasons(structure, _first_samples(model, typical))
     structure.fix(wrong)
     if structure.failed or wrong:

@@ -28,12 +28,13 @@ from structlearn.torch_utils.example_inputs import (
     arguments_to_device,
     call_with_arguments,
     place_arguments,
+    place_example,
 )
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import model_device
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from structlearn.structure.coupled_sets import Layout
     from structlearn.structure.module_calls import ModuleCall
@@ -59,6 +60,8 @@ class _Call(NamedTuple):
     """Whether the new value is a tensor."""
     method: str = ""
     """The method's dotted name in the model; empty for a call of the model."""
+    function: Callable[[nn.Module], Any] | None = None
+    """The user's function that makes the call, given the model."""
 
 
 class _Outcome(NamedTuple):
@@ -91,6 +94,7 @@ def try_other_calls(trials: Trials, arguments: tuple[Any, ...]) -> tuple[list[Pr
     if not layout.traced.on_meta:
         arguments = place_arguments(trials.model, arguments, trials.device)
     calls = list(_other_calls(trials.model, layout, arguments))
+    trials.invented_calls = list(dict.fromkeys(call.text for call in calls))
     if not calls:
         return protections, reached
     with trial_context(trials.model, trials.device):
@@ -113,6 +117,33 @@ def try_other_calls(trials: Trials, arguments: tuple[Any, ...]) -> tuple[list[Pr
     return [protection for protection in protections if protection.names], reached
 
 
+def try_declared_calls(trials: Trials, examples: Sequence[Any]) -> tuple[list[Protection], set[str]]:
+    """Do as :func:`try_other_calls` for the user's batches and functions. Raises ValueError if one does not work."""
+    protections: list[Protection] = []
+    reached: set[str] = set()
+    with trial_context(trials.model, trials.device):
+        for index, example in enumerate(examples):
+            text, uncut = f"examples[{index}]", trials.cut_copy(Plan())
+            try:
+                if callable(example):
+                    call = _Call(text, (), function=example)
+                else:
+                    call = _Call(text, place_example(uncut, example))
+                outcome = trials.outcome(uncut, call)
+            except Exception as error:
+                raise ValueError(
+                    f"{text} fails on the unpruned model ({type(error).__name__}: {error}); give a batch, a tuple or "
+                    f"dict of arguments, or a function of the model, such as lambda model: model.decode(z)"
+                ) from error
+            if not outcome.used:
+                raise ValueError(f"{text} uses no weight of the model; a function must call the model that it is given")
+            reached |= outcome.used
+            failing, resized = trials.breaking_cuts(call, outcome)
+            if failing or resized:
+                protections.append(Protection(text, (*failing, *resized), Evidence.DECLARED))
+    return protections, reached
+
+
 class Trials:
     """Runs calls on cut copies, on the meta device if the model runs there.
 
@@ -121,32 +152,48 @@ class Trials:
         layout: Its sets.
         blocks: Its removable blocks.
         cut: Applies a plan to a copy of the model.
+        is_declared: Whether the calls are the user's. They run on the model's device, since they may read values.
     """
 
     def __init__(
-        self, model: nn.Module, layout: Layout, blocks: Mapping[str, Block], cut: Callable[[nn.Module, Plan], object]
+        self,
+        model: nn.Module,
+        layout: Layout,
+        blocks: Mapping[str, Block],
+        cut: Callable[[nn.Module, Plan], object],
+        *,
+        is_declared: bool = False,
     ) -> None:
         self.model, self.layout, self.blocks, self._cut = model, layout, blocks, cut
         self.device = model_device(model)
-        self._meta = "meta" if layout.traced.on_meta else None
+        self._meta = "meta" if layout.traced.on_meta and not is_declared else None
+        self._is_declared = is_declared
+        self.invented_calls: list[str] = []
 
     def cut_copy(self, plan: Plan) -> nn.Module:
         """Return a copy in evaluation mode after this plan."""
         trial = copy_model(self.model, self._meta, lazy=True)
         self._cut(trial, plan)
         use_prunable_attention(trial)
+        if self._is_declared and getattr(trial.forward, "takes_only_example", False):
+            del trial.forward
         return trial
 
     def run(self, model: nn.Module, call: _Call) -> _Outcome | None:
         """Return None if the call fails."""
-        arguments = arguments_to_device(call.arguments, self._meta) if self._meta else call.arguments
-        function = attrgetter(call.method)(model) if call.method else model
         try:
-            with _UseRecorder(model) as recorder:
-                outputs = output_tensors(call_with_arguments(function, arguments))
+            return self.outcome(model, call)
         except Exception:  # noqa: BLE001  a forward pass may raise any error
             return None
-        states = self.layout.traced.state_outputs
+
+    def outcome(self, model: nn.Module, call: _Call) -> _Outcome:
+        """Make a call, and return what it has computed and used."""
+        arguments = arguments_to_device(call.arguments, self._meta) if self._meta else call.arguments
+        function = attrgetter(call.method)(model) if call.method else model
+        with _UseRecorder(model) as recorder:
+            result = call_with_arguments(function, arguments) if call.function is None else call.function(model)
+            outputs = output_tensors(result)
+        states = self.layout.traced.state_outputs if call.function is None else ()
         shapes = [output.shape for number, output in enumerate(outputs) if number not in states]
         return _Outcome(shapes, recorder.operators, recorder.used)
 
@@ -168,7 +215,9 @@ class Trials:
 
         changed = _bisect(list(layout.sets), resizes)
         failing = [name for name in changed if None in narrowed([name])]
-        resized = [name for name in changed if name not in failing and "attention" not in layout.traits[name]]
+        resized = [name for name in changed if name not in failing]
+        if not self._is_declared:
+            resized = [name for name in resized if "attention" not in layout.traits[name]]
         failing += _bisect(list(blocks), fails_without)
         # An export renumbers the blocks of a list, and a call that uses only some of them goes by their numbers.
         used = {name for name, block in blocks.items() if layout.tensors[block.sets[0]] & uncut.used}

@@ -18,13 +18,13 @@ from torch import Tensor, nn
 from structlearn.structure.channel_tracing import TraceResult, trace_channels
 from structlearn.structure.label_tracker import find_tensors
 from structlearn.structure.size_attributes import names_in_code
-from structlearn.structure.unreached.other_calls import Trials, try_other_calls
+from structlearn.structure.unreached.other_calls import Trials, try_declared_calls, try_other_calls
 from structlearn.structure.unreached.protection import Evidence, Protection
 from structlearn.structure.unreached.unreached_layers import guess_protections, numbered_blocks
 from structlearn.torch_utils.example_inputs import KeywordArguments
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from torch import nn
 
@@ -38,12 +38,14 @@ ENTRIES_PER_TOKEN: Final = 64
 """What an integer counts for: it becomes an embedding."""
 
 
-def find_protections(trials: Trials, arguments: tuple[Any, ...]) -> list[Protection]:
+def find_protections(
+    trials: Trials, arguments: tuple[Any, ...], examples: Sequence[Any] | None = None
+) -> list[Protection]:
     """Return the uses of an uncut model that the example does not show, with the sets and blocks that they need."""
     model, layout = trials.model, trials.layout
     if not layout.sets:
         return []
-    tried, reached = try_other_calls(trials, arguments)
+    tried, reached = try_other_calls(trials, arguments) if examples is None else try_declared_calls(trials, examples)
     unreached = [name for name in layout.traced.unreached if name not in reached]
     return [
         *tried,

@@ -21,6 +21,8 @@ class Evidence(IntEnum):
     """The model's code names an unreached layer, and this set fits it best."""
     KNOWN = 2
     """A call with other arguments has failed after a trial cut, or a method takes the units as its input."""
+    DECLARED = 3
+    """A call that the user has given needs the units. They stay whole, whatever the budget."""
 
 
 class Protection(NamedTuple):
@@ -74,6 +76,17 @@ def protection_warning(protections: Sequence[Protection], protected: Collection[
     whole = listed(name for protection in unsure for name in protection.names)
     result = "nothing is pruned" if is_all_whole else f"the units of {whole} stay whole"
     return f"the example does not reach {listed(protection.user for protection in unsure)}, so {result}; {remedy}"
+
+
+def search_note(calls: Sequence[str], protected: Collection[str]) -> str:
+    """Return a further line of a message about the calls that were invented; nothing if there were none."""
+    if not calls:
+        return ""
+    result = f"the units of {listed(sorted(protected))} stay whole" if protected else "no units stay whole for them"
+    return (
+        f"\n  to find other uses, {listed(calls)} ran on copies of the model: {result}. In your own loop, "
+        f"budget(examples=[...]) replaces this search"
+    )
 
 
 def listed(names: Iterable[str]) -> str:

@@ -13,6 +13,7 @@ from structlearn.budget.cut_schedule import PRUNING_SHARE
 from structlearn.budget.size_report import width_lines
 from structlearn.structure import Plan
 from structlearn.structure.channel_tracing import OUTPUT_REASON
+from structlearn.structure.unreached.protection import search_note
 from structlearn.training.cuts.base import CutPosition, Cuts
 from structlearn.training.notices import NOTICE
 
@@ -95,7 +96,8 @@ class StepCuts(Cuts):
         if limit.no_cut_warning():
             return [(logging.WARNING, limit.no_cut_warning())]
         is_hindered = any(reason != OUTPUT_REASON for reason in limit.structure.fixed.values())
-        return [(logging.WARNING if is_hindered and limit.unpruned_parts else NOTICE, limit.describe_reach())]
+        text = limit.describe_reach() + search_note(limit.structure.invented_calls, limit.structure.protected)
+        return [(logging.WARNING if is_hindered and limit.unpruned_parts else NOTICE, text)]
 
     @property
     def next_pause(self) -> int | None:

@@ -155,6 +155,9 @@ def _as_example(calls: Calls) -> tuple[Any, ...]:
 class PartsForward:
     """A forward pass that calls parts of a model, and returns all their outputs. It is copied with the model."""
 
+    takes_only_example = True
+    """Trials of the user's own calls need the model's `forward`."""
+
     def __init__(self, model: nn.Module, calls: Calls) -> None:
         self._model = model
         self._signatures = [(name, len(args), list(kwargs)) for name, (args, kwargs) in calls.items()]
