@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.methods.facts import MethodFacts
+from structlearn.methods.options import object_options
 
 _NAMED_SECTIONS: Final = ("data", "model", "task", "loss", "optimizer", "schedule", "pruning", "sparsity", "exchange")
 _SECTION_LISTS: Final = ("regularizers", "penalties", "callbacks", "metrics")
@@ -106,6 +107,10 @@ def _convert_code(value: Any) -> Any:
     if isinstance(value, MethodFacts) and is_dataclass(value) and value.__module__.startswith("structlearn."):
         # Options at their defaults are left out, as in a file, where other keys may change these defaults.
         changed = [field.name for field in fields(value) if getattr(value, field.name) != field.default]
-        return {key: _to_plain_value(getattr(value, key)) for key in ("name", *changed)}
+        options = {key: _to_plain_value(getattr(value, key)) for key in ("name", *changed)}
+        for field in object_options(value):
+            if getattr(value, field.name) is not None:
+                options[field.name] = []  # so that the method's checks refuse it
+        return options
     is_section = type(value).__module__.startswith("structlearn.hpc.config")
     return given if (callable(value) or hasattr(value, "__dict__")) and not is_section else value

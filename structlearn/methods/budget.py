@@ -1,10 +1,12 @@
 """The `budget` method: structured pruning to a given size."""
 
+from dataclasses import InitVar
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import Field
 
 from structlearn.arguments.sizes import ALL_UNITS, UnitKind
+from structlearn.methods.declarations import Copies, Examples
 from structlearn.methods.facts import Context, MethodFacts, OptionProblems
 from structlearn.methods.method import Setting
 from structlearn.methods.options import Flag, section
@@ -84,8 +86,34 @@ class budget(UnitRemoval, SizeTarget):
     load the model. This can cost accuracy, and with few heads the possible widths are coarse: a model with two key
     heads keeps all or half of its width. false: each layer finds its own size, and `structlearn.load_pruned` loads the
     model."""
+    copies: InitVar[Copies] = None
+    """In your own loop: the copies of the model that are pruned with it, such as an average or a target network. Each
+    is a module that is or holds a copy, or a list of tensors in the order of the parameters, the trainable ones or the
+    `state_dict`. Such a list is pruned in place, and must stay the same list. For an optimizer of several modules, a
+    copy is a list with one module for each. None: `structlearn.optimizer` searches the process for modules with the
+    model's class and weights. A list, even an empty one, turns that search off."""
+    examples: InitVar[Examples] = None
+    """In your own loop: further calls that must keep working, with outputs of the same shapes. Each is a batch, a tuple
+    or dict of arguments, or a function that takes a model and returns outputs: ``lambda model: model.decode(z)``. They
+    run on copies in evaluation mode. The units that they need stay whole, and a budget that needs these is refused.
+    None: copies are called with other values of the arguments, and through other methods. A list, even an empty one,
+    turns that search off."""
 
     can_shard = True
+
+    def __post_init__(self, copies: Copies, examples: Examples) -> None:
+        # Under their own names, where `dataclasses.replace` looks for them.
+        vars(self).update(copies=copies, examples=examples)
+
+    @property
+    def declared_copies(self) -> Copies:
+        """The option `copies`."""
+        return vars(self).get("copies")
+
+    @property
+    def declared_calls(self) -> Examples:
+        """The option `examples`."""
+        return vars(self).get("examples")
 
     @property
     def size_target(self) -> SizeTarget:
@@ -103,8 +131,11 @@ class budget(UnitRemoval, SizeTarget):
         return self.sizes
 
     def own_problems(self, context: Context) -> OptionProblems:
-        """Refuse the options that need a whole model on one device, if it is sharded."""
+        """Refuse the options that need a whole model on one device, if it is sharded, and a script's in a run."""
         yield from super().own_problems(context)
+        for option in ("copies", "examples"):
+            if not context.is_own_loop and getattr(self, option) is not None:
+                yield option, "only structlearn.optimizer and structlearn.prepare take it; leave it out of a run"
         for option in ("distill", "latency"):
             if context.sharded_by and getattr(self, option):
                 yield option, f"it needs a whole model on one device, but {context.sharded_by} splits it; leave one out"

@@ -152,6 +152,7 @@ class Context:
     sharded_by: str = ""
     """The function or key that shards the model; empty if each rank has all of it."""
 
+    is_own_loop: ClassVar[bool] = True
     sgd: ClassVar[str] = "torch.optim.SGD"
     task_option: ClassVar[str] = "task"
 

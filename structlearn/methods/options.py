@@ -3,7 +3,7 @@
 import ast
 import inspect
 from collections.abc import Iterator
-from dataclasses import MISSING, fields, is_dataclass
+from dataclasses import MISSING, InitVar, fields, is_dataclass
 from difflib import get_close_matches
 from functools import wraps
 from itertools import pairwise
@@ -71,7 +71,7 @@ def section(cls: type[T]) -> type[T]:
 
     SECTIONS.setdefault(cls.__name__, made)
     made.__init__ = checked  # for calls in Python; a configuration explains its errors itself, by their keys
-    options = [field for field in fields(made) if field.name != "name"]
+    options = [field for field in (*fields(made), *object_options(made)) if field.name != "name"]
     made.__signature__ = signature = inspect.Signature(
         [
             inspect.Parameter(each.name, inspect.Parameter.KEYWORD_ONLY, default=_signature_default(each))
@@ -79,6 +79,11 @@ def section(cls: type[T]) -> type[T]:
         ]
     )
     return made  # type: ignore[no-any-return]
+
+
+def object_options(cls: Any) -> list[Any]:
+    """Return the fields of a section that take a script's objects, and that `dataclasses.fields` leaves out."""
+    return [field for field in cls.__dataclass_fields__.values() if isinstance(field.type, InitVar)]
 
 
 def add_field_descriptions(schema: dict[str, Any]) -> None:
@@ -113,7 +118,7 @@ def _signature_default(field: Any) -> Any:
 def _explain_errors(cls: Any, error: ValidationError) -> Iterator[str]:
     """Yield an error message for each invalid option."""
     name = getattr(cls, "name", cls.__name__)
-    known = [field.name for field in fields(cls) if field.name != "name"]
+    known = [field.name for field in (*fields(cls), *object_options(cls)) if field.name != "name"]
     for problem in error.errors(include_url=False):
         option, given = str(problem["loc"][0]), problem["input"]
         match problem["type"]:
@@ -130,6 +135,11 @@ def _explain_errors(cls: Any, error: ValidationError) -> Iterator[str]:
                 yield f"{name} takes its options by name, got {given!r}; it has: {', '.join(known)}"
             case "float_type" if is_refused_auto(option, given):
                 yield f"{name}: {option}: got {given!r}; {AUTO_ADVICE}"
+            case "copies_type" | "examples_type":  # the repr of a model or a batch fills the screen
+                kind = type(given).__name__
+                if isinstance(given, list | tuple):
+                    kind += f" of {', '.join(sorted({type(entry).__name__ for entry in given}))}"
+                yield f"{name}: {option}: got a {kind}; {problem['msg'][0].lower()}{problem['msg'][1:]}"
             case _:
                 yield f"{name}: {option}: got {given!r}; {problem['msg'][0].lower()}{problem['msg'][1:]}"
 

@@ -8,6 +8,7 @@ from pydantic_core import PydanticCustomError
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.sizes import ALL_UNITS, UnitKind
+from structlearn.methods.declarations import Copies, Examples
 from structlearn.methods.facts import Context, OptionProblems
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Count, Flag, Positive, section
@@ -57,6 +58,16 @@ class UnitRemoval(Method):
     @property
     def size_target(self) -> "SizeTarget | None":
         """The size to prune to, by cuts between steps; None if the method cuts at the ends of epochs."""
+        return None
+
+    @property
+    def declared_copies(self) -> Copies:
+        """The script's copies of the model that follow the cuts; None: they are searched for."""
+        return None
+
+    @property
+    def declared_calls(self) -> Examples:
+        """The further calls of the model that must keep working; None: they are searched for."""
         return None
 
     @property

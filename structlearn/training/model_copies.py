@@ -8,7 +8,7 @@ from structlearn.structure.surgery import cut_copy, find_model_copy
 from structlearn.torch_utils.model_traits import model_traits
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from torch import Tensor, nn
 
@@ -21,6 +21,8 @@ class ModelCopies:
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self._copies: list[nn.Module] = []
+        self.followers: list[Callable[[Cut, Mapping[str, Tensor]], None]] = []
+        """Functions that prune further copies."""
 
     def add(self, holder: nn.Module) -> None:
         """Register a copy, or a wrapper around one. Raise ValueError if its shapes differ from the model's."""
@@ -39,6 +41,8 @@ class ModelCopies:
         """Remove from each copy the units that were pruned from the model."""
         for copy in self._copies:
             cut_copy(copy, cut, shifts)
+        for follow in self.followers:
+            follow(cut, shifts)
 
     def keep(self, head: int) -> None:
         """Remove all of Alrao's heads but one from each copy."""

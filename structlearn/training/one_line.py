@@ -74,8 +74,9 @@ def optimizer(
       classes, `torch.load` must be allowed to load these.
     - There is no distillation. If the script calls only parts of the model, their inputs and outputs keep their sizes.
     - A fraction refers to the model as it was built, also when this call is repeated, unless it has got new layers.
-    - A target network or an average follows the cuts if it is a module that exists at the first step, and is updated
-      before the first cut or by `load_state_dict`. Other copies, such as a list of tensors, keep their shapes.
+    - Name a target network or an average in ``budget(copies=[...])``. Without that option, it follows the cuts only if
+      it is a module that exists at the first step, and is updated before the first cut or by `load_state_dict`.
+    - With ``uniform=True``, `save_pretrained` of a model of transformers writes a folder for stock `from_pretrained`.
     - Frozen weights are pruned too, so a LoRA adapter alone does not hold the result.
     - :func:`load_pruned` loads the pruned `state_dict` into a new model.
 

@@ -26,6 +26,7 @@ class _RunContext(Context):
     keys: Mapping[int, str] = field(default_factory=dict)
     """The dotted key of each section, by its id: two sections may be equal."""
 
+    is_own_loop = False
     sgd = "sgd"
     task_option = "data.task"
 

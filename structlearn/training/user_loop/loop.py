@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import nn
 
+from structlearn.rebuild.stock_saving import override_save_pretrained
 from structlearn.regularizers import Regularizers
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.structure.unit_merging import MERGING_SAMPLES
@@ -22,6 +23,7 @@ from structlearn.training.compatibility import methods_needing_optimizer
 from structlearn.training.training_inputs import ScoringData
 from structlearn.training.user_loop.averaged_evaluation import AveragedEvaluation
 from structlearn.training.user_loop.compiled_calls import CompiledCalls
+from structlearn.training.user_loop.declared_copies import ModuleCopy, declare_copies
 from structlearn.training.user_loop.first_batch import FirstBatch
 from structlearn.training.user_loop.identical_batches import BatchSketch, BatchSketcher, identical_batches_warning
 from structlearn.training.user_loop.late_parameters import LateParameters
@@ -73,7 +75,7 @@ class UserLoop:
         self.create_optimizer: Callable[[], Optimizer] | None = None
         self.lacks_state = False
         self.manual_updates = ManualUpdateDetector(self.model, "")
-        self.pruned = PrunedWeights(self.model, self._describe_cuts, self._cut_to_weights)
+        self.pruned = PrunedWeights(self.model, self._describe_cuts, self._cut_to_weights, self.find_twins_before_load)
         self.loads = WeightLoads(self.model, core.step_hooks, self.restore_training_weights, self._after_load)
         self._sketcher = BatchSketcher(self.model)
         # These need the optimizer.
@@ -87,7 +89,12 @@ class UserLoop:
         self.first_batch = FirstBatch(core, self.pruned, self.copyable, self._after_pruner)
         self._compiled_calls = CompiledCalls(core, self._recorders)
         self._plain_copies = PlainCopies(self.model)
-        self._twins: TwinModels | None = None
+        declared = None if core.unit_removal is None else core.unit_removal.declared_copies
+        self._declared_copies = declare_copies(self.model, declared or ())
+        core.copies.followers += [copy.follow for copy in self._declared_copies]
+        # `prepare` has copied the script's model, and has `add_copy`.
+        self._twins = TwinModels(core) if declared is None and not core.setting.has_run else None
+        self._has_inspected_copies = False
         self._prepared_weights: Fingerprint = {}
         """The fingerprint of the weights for which masks and teacher were chosen."""
         self._begun_weights: Fingerprint = {}
@@ -116,6 +123,7 @@ class UserLoop:
             self.recorder = InputRecorder(self.model, MERGING_SAMPLES)
             self.recorder.in_evaluation = core.awaits_example
             self.record_inputs()
+            self._save_for_stock_transformers()
         if core.cuts.final_fraction is not None:
             self.sizes = SizeModels(core)
         if self.sizes is not None or core.awaits_example:
@@ -135,6 +143,14 @@ class UserLoop:
             self._sketcher.attach()
         if self.sizes is not None or not core.setting.has_run:
             self._compiled_calls.attach()
+
+    def _save_for_stock_transformers(self) -> None:
+        """Without a `run` there is no export. The override outlives the training, as the pruned sizes do."""
+        if getattr(self.core.unit_removal, "uniform", False) and not self.core.setting.has_run:
+            override_save_pretrained(self.model)
+            for copy in self._declared_copies:
+                if isinstance(copy, ModuleCopy):
+                    override_save_pretrained(copy.module)
 
     def _recorders(self) -> list[InputRecorder]:
         possible = [self.recorder, None if self.evaluation is None else self.evaluation.inputs]
@@ -270,9 +286,9 @@ class UserLoop:
         if self._sketcher.is_active:
             self._compare_batches(self._sketcher.finish())
         self._catch_up()
-        # Before pruning makes copies of its own. `prepare` has copied the script's model, and has `add_copy`.
-        if self._twins is None and not self.core.setting.has_run and (self.core.awaits_example or self.core.next_pause):
-            torch.compiler.disable(self._find_twins)()
+        # Before pruning makes copies of its own.
+        if not self._has_inspected_copies and (self.core.awaits_example or self.core.next_pause):
+            torch.compiler.disable(self._inspect_copies)()
         if self.recorder is not None and self.core.awaits_example:
             torch.compiler.disable(self.first_batch.before_step)(self.recorder)
         if self.recorder is not None:
@@ -283,8 +299,17 @@ class UserLoop:
         if self.schedule is not None:
             self.schedule.before_step()
 
-    def _find_twins(self) -> None:
-        self._twins = TwinModels(self.core, is_resumed=self.loads.has_stepped)
+    def _inspect_copies(self) -> None:
+        for copy in self._declared_copies:
+            copy.check_shapes()
+        if self._twins is not None:
+            self._twins.find_in_first_step(is_resumed=self.loads.has_stepped)
+        self._has_inspected_copies = True
+
+    def find_twins_before_load(self) -> None:
+        """Look for undeclared copies of a model that may be about to resume, while they still have its weights."""
+        if self._twins is not None and self.core.awaits_example:
+            self._twins.find_before_load()
 
     @property
     def _compares_batches(self) -> bool:
@@ -363,6 +388,8 @@ class UserLoop:
         if self.sizes is not None:
             self.sizes.keep_if_due(step)
         if self.core.next_pause is not None and step >= self.core.next_pause:
+            for copy in self._declared_copies:
+                copy.check_shapes()
             with self.training_weights(), nullcontext() if self._twins is None else self._twins.cutting():
                 self.core.prune_after_step(step)
             self.record_inputs()

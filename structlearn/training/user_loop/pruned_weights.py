@@ -45,13 +45,19 @@ class PrunedWeights(ModelHooks):
         model: The model.
         describe_cuts: Returns the model's cuts as plain data; nothing if it is whole.
         make_cuts: Cuts the model, given that data and the weights.
+        before_load: Called before the model loads any state dict.
     """
 
     def __init__(
-        self, model: nn.Module, describe_cuts: Callable[[], dict[str, Any]], make_cuts: Callable[..., None]
+        self,
+        model: nn.Module,
+        describe_cuts: Callable[[], dict[str, Any]],
+        make_cuts: Callable[..., None],
+        before_load: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(model)
         self._describe_cuts, self._make_cuts = describe_cuts, make_cuts
+        self._announce_load = before_load
         self._waiting: dict[str, Any] = {}
         self._cuts: dict[str, Any] = {}
         """The cuts of the waiting weights, if their metadata has survived."""
@@ -121,6 +127,7 @@ class PrunedWeights(ModelHooks):
     ) -> None:
         if not self.is_active:
             return
+        self._announce_load()
         own_prefix, errors = self._loaded_modules()[module], others[-1]
         given = {own_prefix + key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
         different = self._different_shapes(given)

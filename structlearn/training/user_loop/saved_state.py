@@ -110,6 +110,7 @@ class SavedState:
         """Cut the model as the saved one was."""
         if self._core.awaits_example and "first_batch" in state:
             assert self._loop.recorder is not None
+            self._loop.find_twins_before_load()
             self._loop.first_batch.resume(state["first_batch"], self._loop.recorder)
         elif self._core.awaits_example and state["pruner"]:
             raise ValueError("this state is from structlearn.prepare, and lacks the example; resume with prepare")
