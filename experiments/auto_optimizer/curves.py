@@ -14,7 +14,7 @@ import torch
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from tasks import Task
+    from tasks import Task, Workload
 
     from structlearn.hpc.callbacks.callback import CallbackContext
 
@@ -62,12 +62,12 @@ class RecordCurve:
         (context.run_dir / CURVE_FILE).write_text(json.dumps(row))
 
 
-def sign(task: Task) -> int:
+def sign(task: Workload) -> int:
     """Return 1 if a higher score is better, else -1."""
     return 1 if task.metric in ("accuracy", "PSNR") else -1
 
 
-def _scores(task: Task, curve: pd.DataFrame, split: str) -> pd.Series[float]:
+def _scores(task: Workload, curve: pd.DataFrame, split: str) -> pd.Series[float]:
     losses = curve[f"{split}_loss"]
     if task.metric == "accuracy":
         return 100 * curve[f"{split}_accuracy"]
@@ -78,7 +78,7 @@ def _scores(task: Task, curve: pd.DataFrame, split: str) -> pd.Series[float]:
     return losses
 
 
-def read_curve(task: Task, row: Mapping[Any, str]) -> pd.DataFrame:
+def read_curve(task: Workload, row: Mapping[Any, str]) -> pd.DataFrame:
     """Return a row's evaluations, with the `valid` and `test` score of the model that counts at each.
 
     Without a validation split, both are the test score.
@@ -98,3 +98,14 @@ def merit(task: Task, row: Mapping[Any, str]) -> float:
     last = read_curve(task, row).iloc[-1]
     value = float(-last.valid_loss if task.head_factor else sign(task) * last.valid)
     return value if math.isfinite(value) and math.isfinite(last.train_loss) else -math.inf
+
+
+def final_score(task: Workload, curve: pd.DataFrame) -> float:
+    """Return the test score after the last step, or nan if the run has diverged before."""
+    return float(curve.test.iloc[-1]) if len(curve) and curve.step.iloc[-1] == task.steps else math.nan
+
+
+def final_merit(task: Workload, row: Mapping[Any, str]) -> float:
+    """Return what tuning maximizes if it goes by the reported score."""
+    value = sign(task) * final_score(task, read_curve(task, row))
+    return value if math.isfinite(value) else -math.inf

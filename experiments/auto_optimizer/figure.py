@@ -8,13 +8,13 @@ from __future__ import annotations
 import math
 from pathlib import Path
 from statistics import median
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import pandas as pd
-from curves import merit, read_curve, sign
+from curves import final_score, merit, read_curve, sign
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
-from tasks import SEEDS, TASKS, UNSEEN, Task
+from tasks import SEEDS, TASKS, UNSEEN, Task, Workload
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 HERE: Final = Path(__file__).parent
-TITLES: Final = {"recipe": "tuned recipe", "muon": "tuned Muon", "released": "auto, rule 1", "auto": "auto"}
-COLORS: Final = {"recipe": "black", "muon": PALETTE[2], "released": PALETTE[5], "auto": PALETTE[1]}
+TITLES: Final = {"recipe": "tuned recipe", "muon": "tuned Muon", "rule2": "auto, rule 2", "auto": "auto"}
+COLORS: Final = {"recipe": "black", "muon": PALETTE[2], "rule2": PALETTE[5], "auto": PALETTE[1]}
 UNITS: Final = {"accuracy": "accuracy, %", "PSNR": "PSNR, dB"}
 
 
@@ -48,10 +48,15 @@ def summarize(task: Task, runs: pd.DataFrame) -> Result:
     """Return the result of the setting that has the most seeds, or during tuning that of the best so far."""
     settings = [rows.to_dict("records") for _, rows in runs.groupby(["lr", "weight_decay"], sort=False)]
     best = max(settings, key=lambda rows: (len(rows), merit(task, rows[0])))
-    curves = [read_curve(task, row) for row in best]
-    finals = pd.Series([curve.test.iloc[-1] if curve.step.iloc[-1] == task.steps else math.nan for curve in curves])
+    return summarize_seeds(task, best, len(settings))
+
+
+def summarize_seeds(task: Workload, rows: list[dict[Any, str]], settings_tried: int) -> Result:
+    """Return the result of the runs of one setting."""
+    curves = [read_curve(task, row) for row in rows]
+    finals = pd.Series([final_score(task, curve) for curve in curves])
     mean = sum(curves[1:], curves[0]) / len(curves)
-    return Result(best[0]["lr"], best[0]["weight_decay"], len(settings), finals, mean.dropna(subset="test"))
+    return Result(rows[0]["lr"], rows[0]["weight_decay"], settings_tried, finals, mean.dropna(subset="test"))
 
 
 def read_results(folder: Path) -> Results:
@@ -67,7 +72,7 @@ def task_title(name: str) -> str:
     return TASKS[name].title + (" (unseen)" if name in UNSEEN else "")
 
 
-def unit(task: Task) -> str:
+def unit(task: Workload) -> str:
     return UNITS.get(task.metric, task.metric)
 
 
@@ -87,7 +92,7 @@ def format_score(result: Result | None) -> str:
     return f"{finals.mean():.{digits}f}{spread}{seed_note(result)}"
 
 
-def format_difference(task: Task, result: Result, recipe: Result) -> str:
+def format_difference(task: Workload, result: Result, recipe: Result) -> str:
     """Format how much better than the tuned recipe a side ends."""
     gain = sign(task) * (result.finals.mean() - recipe.finals.mean())
     if task.metric == "accuracy":

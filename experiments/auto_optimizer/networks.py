@@ -153,7 +153,7 @@ class CropAndFlip(nn.Module):
         return images.contiguous(memory_format=torch.channels_last)
 
 
-def _convolution(inputs: int, outputs: int, stride: int = 1) -> nn.Module:
+def convolution(inputs: int, outputs: int, stride: int = 1) -> nn.Module:
     return nn.Sequential(nn.Conv2d(inputs, outputs, 3, stride, 1, bias=False), nn.BatchNorm2d(outputs), nn.ReLU())
 
 
@@ -161,10 +161,10 @@ def residual_cnn() -> nn.Module:
     """Return seven convolutions with BatchNorm, four of them in two residual blocks, behind the augmentation."""
     hidden = nn.Sequential()
     for inputs, width in ((16, 24), (24, 48)):
-        hidden.append(_convolution(inputs, width, stride=2))
-        hidden.append(Residual(_convolution(width, width), _convolution(width, width)))
+        hidden.append(convolution(inputs, width, stride=2))
+        hidden.append(Residual(convolution(width, width), convolution(width, width)))
     head = nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(48, 10))
-    stem = nn.Sequential(CropAndFlip(), _convolution(3, 16, stride=2))
+    stem = nn.Sequential(CropAndFlip(), convolution(3, 16, stride=2))
     return nn.Sequential(OrderedDict(stem=stem, hidden=hidden, head=head))
 
 
@@ -188,6 +188,20 @@ class Siren(nn.Module):
         return cast("Tensor", self.head(values))
 
 
+def mean_encoding(bert: nn.Module, tokens: Tensor) -> Tensor:
+    """Return the mean token of padded questions. They run as one sequence without padding; a mask keeps them apart."""
+    questions, positions = tokens.nonzero(as_tuple=True)
+    packed = tokens[questions, positions][None]
+    hidden = bert(
+        input_ids=packed,
+        token_type_ids=torch.zeros_like(packed),
+        position_ids=positions[None],
+        attention_mask=(questions[:, None] == questions)[None, None],
+    ).last_hidden_state[0]
+    sums = hidden.new_zeros(len(tokens), 384).index_add(0, questions, hidden)
+    return cast("Tensor", sums / tokens.count_nonzero(1)[:, None])
+
+
 class MiniLM(nn.Module):
     """The pretrained MiniLM, with a new head on the mean of each question's tokens."""
 
@@ -199,17 +213,8 @@ class MiniLM(nn.Module):
         self.head = nn.Linear(384, 6)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Return the logits of padded questions. They run as one sequence without padding; a mask keeps them apart."""
-        questions, positions = tokens.nonzero(as_tuple=True)
-        packed = tokens[questions, positions][None]
-        hidden = self.bert(
-            input_ids=packed,
-            token_type_ids=torch.zeros_like(packed),
-            position_ids=positions[None],
-            attention_mask=(questions[:, None] == questions)[None, None],
-        ).last_hidden_state[0]
-        sums = hidden.new_zeros(len(tokens), 384).index_add(0, questions, hidden)
-        return cast("Tensor", self.head(sums / tokens.count_nonzero(1)[:, None]))
+        """Return the logits of padded questions."""
+        return cast("Tensor", self.head(mean_encoding(self.bert, tokens)))
 
 
 class SentenceCnn(nn.Module):

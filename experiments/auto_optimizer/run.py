@@ -15,7 +15,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))
 import torch
 from curves import COLUMNS, CURVE_FILE, merit
 from sides import SIDES, UNTUNED, muon_decay, muon_keys, recipe_keys
-from tasks import SEEDS, TASKS, Setting, Task
+from tasks import SEEDS, TASKS, Setting, Workload
 from tuning import StoredRuns, climb
 
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -34,7 +34,7 @@ class Run(NamedTuple):
     weight_decay: float | str = ""
 
 
-def train(task: Task, keys: dict[str, Any], seed: int, folder: Path) -> dict[str, str]:
+def train(task: Workload, keys: dict[str, Any], seed: int, folder: Path) -> dict[str, str]:
     """Train with a side's keys, and return the curve. Unlike `structlearn.train`, this starts no new process."""
     config: dict[str, Any] = {
         **keys,

@@ -10,9 +10,8 @@ from tasks import LINEAR_DECAY, Setting, Task
 if TYPE_CHECKING:
     from structlearn.hpc.callbacks.callback import CallbackContext
 
-RELEASED: Final = {"name": "auto", "rule": 1}
-UNTUNED: Final = {"released": RELEASED, "auto": {"name": "auto"}}
-SIDES: Final = ("recipe", "published", "released", "muon", "auto")
+UNTUNED: Final[dict[str, dict[str, Any]]] = {"rule2": {"name": "auto", "rule": 2}, "auto": {"name": "auto"}}
+SIDES: Final = ("recipe", "published", "rule2", "muon", "auto")
 
 
 class LimitHeadNorms:

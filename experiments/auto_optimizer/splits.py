@@ -21,11 +21,11 @@ from torch.nn.utils.rnn import pad_sequence
 Splits = dict[str, tuple[Tensor, Tensor]]
 
 
-def _permutation(count: int) -> Tensor:
+def permutation(count: int) -> Tensor:
     return torch.randperm(count, generator=torch.Generator().manual_seed(0))
 
 
-def _select(inputs: Tensor, targets: Tensor, **rows: Tensor) -> Splits:
+def select(inputs: Tensor, targets: Tensor, **rows: Tensor) -> Splits:
     return {split: (inputs[indices], targets[indices]) for split, indices in rows.items()}
 
 
@@ -51,7 +51,7 @@ def cora(folder: str) -> Splits:
     """Return the numbers of nodes and their classes. The model holds the graph."""
     with np.load(Path(folder, "cora", "cora.npz")) as graph:
         classes, train, valid, test = (torch.tensor(graph[key]).long() for key in ("y", "train", "val", "test"))
-    return _select(torch.arange(len(classes))[:, None], classes, train=train, valid=valid, test=test)
+    return select(torch.arange(len(classes))[:, None], classes, train=train, valid=valid, test=test)
 
 
 def etth1(folder: str) -> Splits:
@@ -74,8 +74,8 @@ def california(folder: str) -> Splits:
         people=table.population / table.households,
     )
     values = torch.tensor(table.median_house_value.to_numpy() / 100_000).float()[:, None]
-    train, valid, test = _permutation(len(table)).tensor_split([13_209, 16_512])
-    return _select(_quantile_normalized(features, train), values, train=train, valid=valid, test=test)
+    train, valid, test = permutation(len(table)).tensor_split([13_209, 16_512])
+    return select(_quantile_normalized(features, train), values, train=train, valid=valid, test=test)
 
 
 def adult(folder: str) -> Splits:
@@ -83,19 +83,19 @@ def adult(folder: str) -> Splits:
     known, held_out = (pd.read_csv(Path(folder, "adult", name)) for name in ("train.csv", "test.csv"))
     table = pd.concat([known, held_out], ignore_index=True)
     classes = torch.tensor(pd.factorize(table.pop("income"), sort=True)[0])
-    train, valid = _permutation(len(known)).tensor_split([len(known) * 4 // 5])
+    train, valid = permutation(len(known)).tensor_split([len(known) * 4 // 5])
     categories = torch.tensor(pd.get_dummies(table.select_dtypes(exclude="number")).to_numpy(np.float32))
     inputs = torch.cat([_quantile_normalized(table.select_dtypes("number"), train), categories], 1)
-    return _select(inputs, classes, train=train, valid=valid, test=torch.arange(len(known), len(table)))
+    return select(inputs, classes, train=train, valid=valid, test=torch.arange(len(known), len(table)))
 
 
 def cifar(folder: str, sizes: list[int]) -> Splits:
     """Return so many CIFAR-10 images for training, validation and testing."""
     images = shared_data.cifar(Path(folder))
-    order = _permutation(len(images.inputs))
-    splits = _select(images.inputs, images.targets, train=order[: sizes[0]], valid=order[-sizes[1] :])
-    test = _permutation(len(images.test_inputs))[: sizes[2]]
-    return splits | _select(images.test_inputs, images.test_targets, test=test)
+    order = permutation(len(images.inputs))
+    splits = select(images.inputs, images.targets, train=order[: sizes[0]], valid=order[-sizes[1] :])
+    test = permutation(len(images.test_inputs))[: sizes[2]]
+    return splits | select(images.test_inputs, images.test_targets, test=test)
 
 
 @cache
@@ -105,7 +105,7 @@ def fashion(folder: str) -> Splits:
     pixels = torch.cat([images.inputs, images.test_inputs]).flatten(1)
     pixels = (pixels - pixels.min()) / (pixels.max() - pixels.min())
     train, valid, test = torch.arange(62_000).tensor_split([58_000, 60_000])
-    return _select(pixels, torch.cat([images.targets, images.test_targets]), train=train, valid=valid, test=test)
+    return select(pixels, torch.cat([images.targets, images.test_targets]), train=train, valid=valid, test=test)
 
 
 @cache
@@ -114,12 +114,12 @@ def imagenette(folder: str) -> Splits:
     paths = []
     for split, count in (("train", 840), ("val", 600)):
         available = sorted(Path(folder, "imagenette", split).glob("*/*.JPEG"))
-        paths += [available[index] for index in _permutation(len(available))[:count]]
+        paths += [available[index] for index in permutation(len(available))[:count]]
     pixels = np.stack([np.asarray(Image.open(path).convert("RGB").resize((64, 64))) for path in paths])
     images = torch.tensor((pixels - pixels.mean((0, 1, 2))) / pixels.std((0, 1, 2))).float().permute(0, 3, 1, 2)
     _, classes = np.unique([path.parent.name for path in paths], return_inverse=True)
     train, valid, test = torch.arange(len(paths)).tensor_split([640, 840])
-    return _select(images.contiguous(), torch.tensor(classes), train=train, valid=valid, test=test)
+    return select(images.contiguous(), torch.tensor(classes), train=train, valid=valid, test=test)
 
 
 def noisy_function() -> Splits:
@@ -133,7 +133,7 @@ def noisy_function() -> Splits:
     deviations = 0.01 + 0.04 * torch.sigmoid(2 * inputs[:, :1])
     values = means + deviations * torch.randn(len(inputs), 1, generator=generator)
     train, valid, test = torch.arange(len(inputs)).tensor_split([20_000, 25_000])
-    return _select(inputs, values, train=train, valid=valid, test=test)
+    return select(inputs, values, train=train, valid=valid, test=test)
 
 
 def photograph() -> Splits:
@@ -145,21 +145,21 @@ def photograph() -> Splits:
     return {"train": pixels, "test": pixels}
 
 
-def _read_trec(folder: str) -> pd.DataFrame:
+def read_trec(folder: str) -> pd.DataFrame:
     files = [Path(folder, "trec", name) for name in ("train.tsv", "test.tsv")]
     return pd.concat([pd.read_csv(file, sep="\t", quoting=csv.QUOTE_NONE) for file in files])
 
 
 def _split_trec(table: pd.DataFrame, tokens: Tensor, held_out: int) -> Splits:
-    valid, train = _permutation(5452).tensor_split([held_out])
+    valid, train = permutation(5452).tensor_split([held_out])
     classes = torch.tensor(pd.factorize(table.label, sort=True)[0])
-    return _select(tokens, classes, train=train, valid=valid, test=torch.arange(5452, len(table)))
+    return select(tokens, classes, train=train, valid=valid, test=torch.arange(5452, len(table)))
 
 
 @cache
 def trec_words(folder: str) -> Splits:
     """Return TREC's questions as numbers of lower-case words, padded with 0, and their six classes."""
-    table = _read_trec(folder)
+    table = read_trec(folder)
     questions = [re.findall(r"[a-z0-9'`]+|[(),!?]", question.lower()) for question in table.question]
     numbers = {word: number for number, word in enumerate(sorted(set().union(*questions)), start=1)}
     tokens = [torch.tensor([numbers[word] for word in question]) for question in questions]
@@ -171,7 +171,7 @@ def trec_tokens(folder: str) -> Splits:
     """Return TREC's questions as MiniLM's tokens, padded with 0, and their six classes."""
     from transformers import AutoTokenizer
 
-    table = _read_trec(folder)
+    table = read_trec(folder)
     tokenize: Any = AutoTokenizer.from_pretrained(shared_data.MINILM)
     tokens = tokenize(list(table.question), padding=True, return_tensors="pt")["input_ids"]
     return _split_trec(table, tokens, held_out=300)

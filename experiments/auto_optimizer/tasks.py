@@ -21,8 +21,8 @@ class Setting(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Task:
-    """A model, its data, its length and its recipe. Dicts are sections of a configuration."""
+class Workload:
+    """What all sides share: a model, its data and its length. Dicts are sections of a configuration."""
 
     title: str
     metric: Literal["accuracy", "loss", "MSE", "RMSE", "PSNR"]
@@ -35,6 +35,11 @@ class Task:
     evaluation_batch: int = 1000
     stops_early: bool = False
     """Whether the model that has validated best so far counts, in place of the current one."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Task(Workload):
+    """A workload with its recipe, and where its tuning starts."""
 
     optimizer: dict[str, Any] = field(default_factory=ADAMW.copy)
     schedule: dict[str, Any] = field(default_factory=LINEAR_DECAY.copy)
