@@ -7,6 +7,7 @@ steps, so the sides take turns after that many. BERT counts as pretrained and ha
 whose median leaves out the copies. With ``--only`` no file is written.
 
 ``--line`` compares `structlearn.optimizer` with `prepare` instead, in process time. Both loops compute their own loss.
+``--sparse`` compares a table with sparse gradients under `auto` and under SparseAdam, in process time.
 """
 
 import copy
@@ -108,7 +109,7 @@ def plain_loss(outputs: Any, targets: Tensor | None = None) -> Tensor:
 def row(case: Case, rounds: int) -> str:
     torch.manual_seed(0)
     model, batches = case.model().train(), [case.batch() for _ in range(SNAPSHOT_EVERY)]
-    run = structlearn.prepare(copy.deepcopy(model), methods.auto(), inplace=True, trained=case.pretrained)
+    run = structlearn.prepare(copy.deepcopy(model), methods.auto(pretrained=case.pretrained), inplace=True)
     ours = Loop(run.model, run.loss, run.optimizer(), batches)
     plain = Loop(model, plain_loss, torch.optim.AdamW(model.parameters(), fused=True), batches)
     plain.train(2)
@@ -133,6 +134,22 @@ def line_row(case: Case, rounds: int) -> str:
     return format_row(case, interleave(turns, rounds))
 
 
+def sparse_row(rounds: int) -> str:
+    table = partial(nn.Embedding, 500_000, 64, sparse=True)
+    case = Case(
+        "500,000 rows of 64, batch 4,096", table, lambda: (torch.randint(500_000, (4096,)), torch.randint(64, (4096,)))
+    )
+    plain, ours, batches = table(), table(), [case.batch() for _ in range(SNAPSHOT_EVERY)]
+    loops = {
+        "plain": Loop(plain, plain_loss, torch.optim.SparseAdam(plain.parameters()), batches),
+        "auto": Loop(ours, plain_loss, structlearn.optimizer(ours), batches),
+    }
+    for loop in loops.values():
+        loop.train(3 * case.steps)
+    turns = {name: partial(loop.train, case.steps, time.process_time) for name, loop in loops.items()}
+    return format_row(case, interleave(turns, rounds))
+
+
 def format_row(case: Case, found: dict[str, list[float]]) -> str:
     baseline, ours = found.values()
     milliseconds = [format_median([1e3 * each for each in seconds]) for seconds in found.values()]
@@ -144,9 +161,13 @@ def main() -> None:
     parser = make_parser(__doc__, 9)
     parser.add_argument("--only", nargs="+", choices=CASES)
     parser.add_argument("--line", action="store_true")
+    parser.add_argument("--sparse", action="store_true")
     given = parser.parse_args()
     pin_to_one_core()
     torch.set_flush_denormal(True)
+    if given.sparse:
+        print(sparse_row(given.rounds))
+        return
     measure, baseline, ours, name = row, "fused AdamW", "auto", "auto-step"
     if given.line:
         measure, baseline, ours, name = line_row, "prepare", "structlearn.optimizer", "line-step"

@@ -2,7 +2,8 @@
 
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
-from pydantic import Field
+from pydantic import BeforeValidator, Field
+from pydantic_core import PydanticCustomError
 
 from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import Setting
@@ -27,6 +28,16 @@ if TYPE_CHECKING:
     from structlearn.schedule_free import AutoRate, ScheduleFreeAdamW, ScheduleFreeAverage
 
 AUTO_SETTING: Final = defaults.AUTO_SETTING
+
+
+def _check_pretrained(value: Any) -> Any:
+    """Raise one error, where pydantic would raise one for each allowed type."""
+    is_names = isinstance(value, list | tuple) and all(isinstance(name, str) for name in value)
+    if value is None or isinstance(value, bool) or is_names:
+        return value
+    raise PydanticCustomError(
+        "pretrained_type", "Input should be true, false or a list of module names, such as ['encoder', '0']"
+    )
 
 
 @section
@@ -71,15 +82,26 @@ class auto(ScheduleFreeMethod):
     **Direction.** A weight matrix takes Adam's step, without momentum, in the eigenbasis of its gradients (SOAP, Vyas
     et al. 2024), in blocks of up to 160. Its inputs are rotated if the first step multiplies the average weight by at
     least 16 rows (samples, tokens or pixels, of all accumulated batches and synchronous ranks), and its outputs from
-    512. A compiled model counts as 1,024 rows a rank. Embeddings, vectors and pretrained models keep Adam's direction.
+    512. A compiled model counts as 1,024 rows a rank. Embeddings, vectors and trained layers keep Adam's direction.
     The gradient is clipped at twice its highest recent norm.
 
-    **Rate.** Let w be the median root mean square of the initial matrices, and d their typical shorter side.
+    **Layers.** Each layer counts as trained or as new. It is trained if a weight matrix has a stronger direction than
+    random draws have, and new if its values look like an initialization. Other layers follow a neighbor. The first step
+    reports the result, `optimizer.explain()` returns it for each parameter, and the option `pretrained` replaces it.
 
-    - From scratch, the rate is the lowest of w, 0.2 / sqrt(d) and 0.015.
-    - A pretrained model gets 0.003 w (with BatchNorms: 0.012 w), and its untrained linear layers 30 times that; neither
-      more than from scratch.
-    - It warms up over 200 rate / w steps, at least 10, and is divided by sqrt(1 + step / 1000).
+    **Rate.** For either kind of layer, let w be the median root mean square of its initial matrices, and d their
+    typical shorter side. Frozen layers do not count.
+
+    - New layers get the lowest of w, 0.2 / sqrt(d) and 0.015. Beside trained matrices they get at most 3 / n, where n
+      is their typical number of input features or channels.
+    - Trained layers get 0.003 w (with BatchNorms: 0.012 w), but no more than they would get as new ones.
+    - A new embedding table gets 0.001 sqrt(rows) times its own root mean square, if that is more than other new layers
+      get. The factor is at most 0.1, and at least 0.025 in a model without new matrices.
+    - If one new linear layer holds the only trainable matrix, as in a linear probe, it gets 0.2 / sqrt(1 + s). Here s
+      is the mean squared norm of its inputs in the first step, but at most their number. A compiled model does not
+      show these inputs, and gets the rate of other new layers.
+    - The rates warm up over 200 rate / w steps, at least 10. Fine-tuning and linear probes take 10. They are divided by
+      sqrt(1 + step / 1000).
     - While successive gradients oppose each other, as with very large batches, Schedule-Free's beta rises from 0.8.
       The default weight decay falls with 1 - beta, and the rate with its root. That decay also fades while successive
       gradients agree.
@@ -90,14 +112,18 @@ class auto(ScheduleFreeMethod):
 
     The state takes 12 bytes a parameter, plus the bases: 13.2 for GPT-2 124M, and more for narrow layers.
 
+    **16-bit weights and sparse gradients.** Steps of bfloat16 and float16 weights are computed in float32, and their
+    rounding errors are carried over to the next step. With sparse gradients, a step changes only the rows in use.
+
     In your own loop, the notes of `schedule_free` apply, and:
 
-    - Call `run.optimizer()` without arguments. `run.learning_rate` is the chosen rate; the logger `structlearn` reports
-      it (INFO) and each recovery (WARNING).
+    - Call `run.optimizer()` without arguments. `run.learning_rate` is the rate of the trained layers, or without any
+      that of the new ones. Setting the logger `structlearn` to WARNING hides the first step's message.
     - A scheduler, or an `lr` that the script sets, is ignored with one warning. But 0 freezes a parameter group, and a
       group whose `lr` is more than a hundredth of the highest one gets that fraction of the rate.
     - Two optimizers train against each other if the backward pass of one goes through the other's model, which takes no
-      step from it: a GAN, or an actor and its critic. Beta is then 0.1, the rate a tenth, and a warning says so.
+      step from it, and is called both on the first model's outputs and on data: a GAN, or an actor and its critic. Beta
+      is then 0.1, new layers get a tenth of their rate, and a warning says so. `adversarial` replaces this guess.
     - Any loss will do, and so will your own clipping.
     - Warm-up and average start again when unfrozen or added parameters more than double the trained weights.
     - The ranks of DistributedDataParallel must have the same kind of device, or rounding lets their weights drift.
@@ -105,9 +131,10 @@ class auto(ScheduleFreeMethod):
 
     name: Literal["auto"] = "auto"
     weight_decay: NonNegative | Literal["auto"] | None = None  # type: ignore[assignment]
-    """Decoupled weight decay, for the parameters that `decay` names. null: 0.1 for the weight matrices of layers, but
-    none for embeddings and pretrained models. `auto` raises that by the validation loss."""
-    pretrained: Flag | tuple[Text, ...] | None = None
+    """Decoupled weight decay, for the parameters that `decay` names. null: 0.1 for the matrices of new layers,
+    except a linear probe. A row of a table with its own rate decays when it is used: by 0.2 for each step that it has
+    missed, up to three. `auto` raises the decay by the validation loss."""
+    pretrained: Annotated[Flag | tuple[Text, ...] | None, BeforeValidator(_check_pretrained)] = None
     """The layers that count as trained. true: all, even a new head; false: none; a list: those within these modules,
     named as in `model.named_modules()` or by patterns with `*`. null: each layer is judged by its weights."""
     adversarial: Flag | None = None
@@ -164,7 +191,7 @@ class schedule_free(ScheduleFreeMethod):
     - BatchNorm statistics are recomputed for the average, on the process's latest 1,024 training samples (at most 128
       MiB). That takes forward passes, in the first `eval()` or `state_dict()` after a step. The state of the training
       and of the optimizer contains these samples. Frozen BatchNorms keep their statistics.
-    - Keep the parameters in float32: 16 bits round the average away. Autocast is fine.
+    - With `schedule_free`, keep the parameters in float32: 16 bits round the average away. Autocast is fine.
     """
 
     name: Literal["schedule_free"] = "schedule_free"

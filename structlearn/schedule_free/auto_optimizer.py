@@ -16,7 +16,7 @@ from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.schedule_free.low_precision import RESIDUAL, as_float32, has_low_precision, in_float32
 from structlearn.schedule_free.matrix_steps import MatrixStack, choose_blocks
 from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
-from structlearn.schedule_free.row_steps import ROW_STEPS, has_sparse_rows, step_rows
+from structlearn.schedule_free.row_steps import ROW_STEPS, has_sparse_rows, missed_steps, step_rows
 from structlearn.torch_utils.reductions import accumulation_dtype
 from structlearn.torch_utils.shards import local_shard, total_norm
 
@@ -26,8 +26,7 @@ if TYPE_CHECKING:
 FULL_SHARE: Final = 0.2
 """The first value of 1 - beta, and without an opponent the highest."""
 DEFAULT_DECAY: Final = 0.1
-TABLE_DECAY_FACTOR: Final = 3.0
-"""A table's default decay is this much higher, and acts only on the rows in use. Otherwise rare rows would vanish."""
+TABLE_DECAY_FACTOR: Final = 2.0
 MAX_SPIKE: Final = 2.0
 """A gradient is clipped at this many times the peak norm: the highest recent one, after clipping."""
 PEAK_FADING: Final = 0.002
@@ -58,15 +57,6 @@ def _split_by_size(parameters: list[Tensor]) -> Iterator[list[Tensor]]:
         batch.append(parameter)
         weights += parameter.numel()
     yield batch
-
-
-def _shrink_used_rows(
-    tables: list[Any], averages: list[Tensor], leads: list[Tensor], share: float, shrink: float
-) -> None:
-    """Multiply z by 1 - shrink in the rows that have a gradient. `share` times z is the lead plus `share` times x."""
-    for table, average, lead in zip(tables, averages, leads, strict=True):
-        fractions = local_shard(table.grad).to_dense().any(-1, keepdim=True).to(lead.dtype) * shrink
-        lead.mul_(1 - fractions).addcmul_(average, fractions, value=-share)
 
 
 class AutoOptimizer(ScheduleFreeAdamW):
@@ -293,13 +283,14 @@ class AutoOptimizer(ScheduleFreeAdamW):
         first, share = batch.parameters[0], group["lead_share"]
         lr *= self.factors.get(first, 1.0)
         shrink = min(lr * self.decay_of(first, group), 0.5)
+        row_shrink = min(lr * self.row_decay_of(first, group), 0.1)
         kept, rate = (1 - newest) * (1 - shrink), (1 - newest) * share * lr
         unit = unit.to(first.device)
         parameters = []
         for parameter in batch.parameters:
             if self._takes_row_steps(parameter):
-                row_shrink = min(shrink + lr * self.row_decay_of(parameter, group), 0.5)
-                step_rows(parameter, self.state_of(parameter), group, lr=lr, shrink=row_shrink, unit=unit)
+                state = self.state_of(parameter)
+                step_rows(parameter, state, group, lr=lr, shrink=shrink, row_shrink=row_shrink, unit=unit)
             elif parameter.grad is not None:
                 parameters.append(parameter)
         if not parameters:
@@ -307,8 +298,10 @@ class AutoOptimizer(ScheduleFreeAdamW):
 
         with self._weights_and_leads(parameters) as (weights, leads):
             torch._foreach_add_(weights, leads, alpha=-1.0)
-            if first in self.decayed_tables:
-                _shrink_used_rows(parameters, weights, leads, share, min(lr * self.row_decay_of(first, group), 0.5))
+            if row_shrink:  # `share` times z is the lead plus `share` times x
+                for table, average, lead in zip(parameters, weights, leads, strict=True):
+                    fractions = row_shrink * missed_steps(table, self.state[table], unit)
+                    lead.mul_(1 - fractions).addcmul_(average, fractions, value=-share)
             if shrink:
                 torch._foreach_add_(leads, weights, alpha=-share * shrink / (1 - shrink))
             if batch.stack is None:
@@ -324,7 +317,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         return float(max(group["weight_decay"], default))
 
     def row_decay_of(self, parameter: Tensor, group: dict[str, Any]) -> float:
-        """Return the further weight decay of those rows of a table that a step uses."""
+        """Return the further weight decay of a table's rows, for each step that they have missed."""
         if parameter not in self.decayed_tables:
             return 0.0
         return float(TABLE_DECAY_FACTOR * group["default_decay"] * self.decay_factor)

@@ -33,6 +33,8 @@ class ParameterFacts:
     """The root mean square of a matrix or table; 0 for other parameters."""
     width: int = 0
     """The shorter side of a matrix; 0 for other parameters."""
+    inputs: int = 0
+    """The input features or channels of a matrix, or the rows of a table."""
     size: int = 0
 
 
@@ -66,6 +68,7 @@ def collect_facts(model: nn.Module, verdicts: dict[str, Verdict]) -> dict[str, P
         if parameter in matrices:
             facts.width = min(len(parameter), parameter.shape[1:].numel())
         if parameter in matrices or facts.is_table:
+            facts.inputs = parameter.shape[0 if facts.is_table else 1]
             facts.scale = _root_mean_square(parameter)
     return collected
 
@@ -81,6 +84,12 @@ def _root_mean_square(weight: Tensor) -> float:
 def rounded_scale(scale: float) -> float:
     """Return two digits, so that a rate does not depend on how a device rounds."""
     return float(f"{scale:.2g}")
+
+
+def typical_inputs(members: Sequence[ParameterFacts]) -> int:
+    """Return the typical number of inputs of those matrices that are neither frozen nor zero; 1 if there are none."""
+    sizes = [(facts.inputs, facts.size) for facts in members if facts.width and facts.scale and not facts.is_frozen]
+    return median_width(sizes) if sizes else 1
 
 
 def typical_weights(members: Sequence[ParameterFacts]) -> RateProbe:

@@ -1,4 +1,4 @@
-"""The learning rate of `auto`, from a model's initial weights alone. `methods.auto` states the rule.
+"""The learning rate of `auto` for a set of layers, from their initial weights alone.
 
 A step moves each weight by about the rate, whatever the scale of the loss. So the rate is at most the typical
 weight. A whitened step changes a layer's outputs by the rate times the root of its width, which bounds it too.

@@ -22,6 +22,7 @@ from structlearn.schedule_free.layer_facts import (
     collect_facts,
     layer_name,
     rounded_scale,
+    typical_inputs,
     typical_weights,
 )
 from structlearn.schedule_free.rate_rule import (
@@ -44,8 +45,14 @@ if TYPE_CHECKING:
     from structlearn.schedule_free.rate_probe import RateProbe
     from structlearn.schedule_free.rules.base import Declarations
 
-TABLE_RATE: Final = 0.03
-"""The least rate of a new embedding table, relative to its initial weights. torch draws these with a deviation of 1."""
+TABLE_RATE: Final = 0.001
+"""A new table's rate, relative to its initial weights, is this times the root of its rows: each is used more rarely."""
+MAX_TABLE_RATE: Final = 0.1
+MIN_TABLE_RATE: Final = 0.025
+"""The least such rate in a model without new matrices, where nothing else adapts to a table's random start."""
+INPUTS_RATE: Final = 3.0
+"""Beside trained layers, the rate of new ones is at most this over their inputs. Trained features are correlated, so
+the steps of a unit's weights add up."""
 
 
 class LayerRule(ControlledRule):
@@ -91,7 +98,8 @@ class LayerRule(ControlledRule):
         self._count_batch_norms()
         self.control.before_step(ranks)
         layer, norm = linear_probe(self.model), self.control.row_counter.input_norm
-        if layer is not None and norm:
+        is_all_new = all(facts.is_frozen or not facts.is_trained for facts in self._facts.values())
+        if layer is not None and norm and is_all_new:
             # A step changes the outputs by the rate times the norm of the inputs, in which the bias counts as a 1.
             self._linear_probe_rate = rounded_scale(WIDTH_RATE / math.sqrt(1 + min(norm**2, layer.in_features)))
 
@@ -142,14 +150,23 @@ class LayerRule(ControlledRule):
         return OPPONENT_FACTOR if self.probe.has_opponent else 1.0
 
     def _rate_of_new_layers(self) -> float:
-        return self._linear_probe_rate * self._opponent_factor or choose_rates(self._typical_of(trained=False), 0)[0]
+        if self._linear_probe_rate:
+            return self._linear_probe_rate * self._opponent_factor
+        rate, _ = choose_rates(self._typical_of(trained=False), 0)
+        if any(facts.is_trained and facts.width for facts in self._facts.values()):
+            inputs = typical_inputs([facts for facts in self._facts.values() if not facts.is_trained])
+            rate = min(rate, INPUTS_RATE / inputs * self._opponent_factor)
+        return rate
 
     def _table_rates(self) -> dict[Tensor, float]:
         """Return the rates of the new tables whose initial weights are too large for the rate of other new layers."""
         usual, rates = self._rate_of_new_layers(), {}
+        has_new_matrices = any(facts.width and not facts.is_trained for facts in self._facts.values())
+        least = 0.0 if has_new_matrices else MIN_TABLE_RATE
         for parameter, facts in self._facts.items():
             if facts.is_table and not facts.is_trained:
-                rates[parameter] = TABLE_RATE * rounded_scale(facts.scale) * self._opponent_factor
+                relative = min(max(TABLE_RATE * math.sqrt(facts.inputs), least), MAX_TABLE_RATE)
+                rates[parameter] = relative * rounded_scale(facts.scale) * self._opponent_factor
         return {table: rate for table, rate in rates.items() if rate > usual}
 
     def rates(self, step: int) -> tuple[float, dict[Tensor, float]]:

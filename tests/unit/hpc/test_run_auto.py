@@ -7,6 +7,7 @@ from copy import deepcopy
 from itertools import islice
 from pathlib import Path
 
+import h5py
 import pytest
 import schedulefree
 import torch
@@ -16,6 +17,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils import fuse_linear_bn_eval
 
 import structlearn
+from structlearn.hpc.config.loading import resolve_config
 from structlearn.jobs import cli
 
 BATCH_NORM = {"name": "mlp", "widths": [24], "norm": "batch", "dropout": 0.1}
@@ -57,7 +59,24 @@ def test_auto_equals_the_loop_and_states_its_rate_once(epochs, run, tmp_path):
             rates.append(loop.learning_rate)
     torch.testing.assert_close(ours.train().answer.state_dict(), loop.export_model().state_dict())
     assert ours.epochs["lr"] == pytest.approx(rates[79::80])
-    assert ours.said("learning rate") == [f"auto: chose the learning rate {rates[:200][-1]:.2g}"]
+    (message,) = ours.said("learning rate")
+    assert message.startswith(f"auto: chose the learning rate {rates[0]:.2g} for new layers: the whole model\n")
+
+
+def test_a_file_declares_the_trained_layers_and_the_record_keeps_the_account(run, tmp_path):
+    ours = run(tmp_path, epochs=1, optimizer={"name": "auto", "pretrained": ["head"], "lr_scale": 0.5}).train()
+    with h5py.File(tmp_path / "record.h5") as record:
+        account = record.attrs["optimizer_account"].decode()
+    assert account == ours.parts.optimizer.explain()
+    assert "for trained layers: head\n" in account
+    assert "lr_scale=0.5" in account
+
+
+@pytest.mark.parametrize(
+    "keys", [{"optimizer": {"name": "auto"}}, {"pruning": {"name": "scalp", "target": {"flops": 0.5}}}]
+)
+def test_the_defaults_of_a_begun_run_keep_its_rule(keys):
+    assert [resolve_config(keys, version).optimizer.rule for version in (10, 11)] == [2, 3]
 
 
 class KilledError(Exception):
@@ -86,7 +105,7 @@ def test_stops_a_crash_and_more_epochs_change_no_bit(sections, run, tmp_path):
     resumed = run(tmp_path / "broken", epochs=3, **sections)
     assert resumed.average.steps == 220
     resumed.train().assert_same_bits(whole)
-    assert [len(each.said("chose")) for each in (*parts, crashing, resumed)] == [0, 0, 1, 1, 0]
+    assert [len(each.said("chose")) for each in (*parts, crashing, resumed)] == [1, 0, 0, 0, 0]
 
 
 def test_export_and_evaluate_use_the_average_with_its_own_statistics(run, tmp_path, monkeypatch, capsys):
@@ -121,4 +140,4 @@ def test_a_resumed_run_remembers_which_layers_are_new(run, tmp_path):
     resumed = run(tmp_path / "broken", epochs=1, model=model)
     assert set(resumed.parts.optimizer.factors) == set(resumed.parts.model.head.parameters())
     resumed.train().assert_same_bits(whole)
-    assert len(resumed.said("for its new layers")) == 1
+    assert "for new layers: head\n" in resumed.parts.optimizer.explain()

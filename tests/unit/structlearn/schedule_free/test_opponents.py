@@ -98,3 +98,34 @@ def test_an_optimizer_that_accumulates_for_longer_is_no_opponent(periods):
                 optimizer.step()
                 optimizer.zero_grad()
     assert all(optimizer.lead_share < OPPONENT_SHARE for optimizer in optimizers)
+
+
+@pytest.mark.parametrize("loop", ["peers", "frozen peers", "encoder and decoder"])
+def test_models_that_cooperate_in_turns_are_no_opponents(loop):
+    models, optimizers = pair()
+    first, second = models
+    hooks = len(first._forward_hooks)
+    for number in range(20):
+        inputs, turn = torch.randn(8, 2), number % 2
+        models[turn].requires_grad_()
+        models[1 - turn].requires_grad_(loop != "frozen peers")
+        errors = first(inputs) - second(inputs) if "peers" in loop else second(first(inputs)) - inputs
+        step(errors.square(), optimizers[turn])
+    assert all(optimizer.lead_share < OPPONENT_SHARE for optimizer in optimizers)
+    assert len(first._forward_hooks) == hooks
+
+
+def test_a_gan_that_does_not_detach_its_samples_is_found():
+    (generator, critic), optimizers = pair()
+    for noise in torch.randn(8, 32, 2):
+        step(softplus(-critic(CENTER + noise)) + softplus(critic(generator(noise))), optimizers[1])
+        step(softplus(-critic(generator(noise))), optimizers[0])
+    assert [optimizer.lead_share for optimizer in optimizers] == [OPPONENT_SHARE] * 2
+
+
+def test_a_declaration_replaces_the_guess(caplog):
+    models = [nn.Linear(2, 2), nn.Linear(2, 2)]
+    optimizers = [structlearn.optimizer(model, structlearn.methods.auto(adversarial=False)) for model in models]
+    play(models, optimizers, range(8))
+    assert all(optimizer.lead_share < OPPONENT_SHARE for optimizer in optimizers)
+    assert not caplog.text

@@ -1,0 +1,77 @@
+"""The detector tells new layers of every kind from trained ones."""
+
+from collections import OrderedDict
+
+import pytest
+import torch
+from torch import nn
+
+from structlearn.inspection.is_pretrained import looks_pretrained
+from structlearn.inspection.trained_layers import judge_layers
+
+LAYERS = {
+    "linear": lambda: nn.Linear(32, 32),
+    "convolution": lambda: nn.Conv2d(16, 16, 3, bias=False),
+    "transposed": lambda: nn.ConvTranspose2d(16, 16, 2),
+    "recurrent": lambda: nn.GRU(16, 16),
+    "transformer": lambda: nn.TransformerEncoderLayer(32, 2, 64),
+    "embedding": lambda: nn.Embedding(40, 16, padding_idx=0),
+    "weight norm": lambda: nn.utils.parametrizations.weight_norm(nn.Linear(32, 32)),
+}
+
+
+@torch.no_grad()
+def with_structure(module):
+    for weight in module.parameters():
+        direction = torch.randn(len(weight), 1) * torch.randn(weight[0].numel())
+        weight.add_((0.1 + 2 * weight.std()) * direction.view_as(weight))
+    return module
+
+
+def trained_names(model, **options):
+    return {name for name, verdict in judge_layers(model, **options).items() if verdict.is_trained}
+
+
+@pytest.mark.parametrize("kind", LAYERS)
+def test_a_new_layer_is_found_before_between_and_after_trained_ones(kind):
+    model = nn.Sequential(*(LAYERS[kind]() for _ in range(5)))
+    assert not trained_names(model)
+    with_structure(model[1::2])
+    for name, verdict in judge_layers(model).items():
+        assert verdict.is_trained == (name[0] in "13"), (name, verdict)
+
+
+@pytest.mark.parametrize("init", ["zeros_", "ones_", "eye_", "uniform_", "xavier_normal_", "orthogonal_"])
+def test_other_initializers_are_new_too(init):
+    model = nn.Sequential(nn.Linear(64, 128, bias=False), nn.Linear(128, 32))
+    getattr(nn.init, init)(model[0].weight)
+    assert not looks_pretrained(model)
+    with_structure(model[1])
+    assert trained_names(model) == {"1"}
+
+
+def without_evidence():
+    layer = nn.Linear(32, 16, bias=False)
+    nn.init.normal_(layer.weight, std=0.1)
+    return layer
+
+
+def test_a_small_layer_follows_its_module_and_a_last_one_is_new():
+    encoder = nn.Sequential(without_evidence(), with_structure(nn.Linear(16, 32)), without_evidence())
+    model = nn.Sequential(OrderedDict(encoder=encoder, neck=without_evidence(), head=without_evidence()))
+    assert trained_names(model) == {"encoder.0", "encoder.1", "encoder.2"}
+
+
+def test_a_model_that_is_given_as_pretrained_may_still_have_a_new_head():
+    model = nn.Sequential(without_evidence(), nn.Linear(16, 8))
+    assert trained_names(model, pretrained=True) == {"0"}
+    assert not trained_names(with_structure(model), pretrained=False)
+
+
+def test_a_forward_pass_does_not_make_a_model_pretrained_but_a_step_does():
+    model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 2))
+    model(torch.randn(32, 8)).square().mean().backward()
+    assert not looks_pretrained(model)
+    assert not trained_names(model)
+    torch.optim.SGD(model.parameters(), lr=0.1).step()
+    assert looks_pretrained(model)
