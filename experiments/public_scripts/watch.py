@@ -38,10 +38,18 @@ def mark_messages() -> None:
 
     def mark_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make_record(*args, **kwargs)
-        if record.name.startswith("structlearn"):
+        if record.name and record.name.startswith("structlearn"):  # makeLogRecord gives no name
             print(MARK, record.getMessage())
         return record
 
+    def mark_notice(record: logging.LogRecord) -> bool:
+        # If the script has not set up logging, notices go straight to the last resort.
+        if record.getMessage().startswith("structlearn: "):
+            print(MARK, record.getMessage().removeprefix("structlearn: "))
+        return True
+
+    assert logging.lastResort is not None
+    logging.lastResort.addFilter(mark_notice)
     warnings.formatwarning = mark_warning
     logging.setLogRecordFactory(mark_record)
 
