@@ -14,7 +14,7 @@ import pandas as pd
 from curves import final_score, merit, read_curve, sign
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
-from tasks import SEEDS, TASKS, UNSEEN, Task, Workload
+from tasks import CHANGED_BY_RULE_3, SEEDS, TASKS, UNSEEN, Task, Workload
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 
 HERE: Final = Path(__file__).parent
 TITLES: Final = {"recipe": "tuned recipe", "muon": "tuned Muon", "rule2": "auto, rule 2", "auto": "auto"}
-COLORS: Final = {"recipe": "black", "muon": PALETTE[2], "rule2": PALETTE[5], "auto": PALETTE[1]}
+COLORS: Final = {"recipe": "black", "muon": PALETTE[2], "rule2": PALETTE[1]}
+TIMED: Final = {side: TITLES[side] for side in COLORS}
+"""The sides whose runs are all from one machine."""
 UNITS: Final = {"accuracy": "accuracy, %", "PSNR": "PSNR, dB"}
 
 
@@ -65,6 +67,9 @@ def read_results(folder: Path) -> Results:
         if (folder / f"{side}.csv").exists():
             for name, runs in pd.read_csv(folder / f"{side}.csv", dtype=str, na_filter=False).groupby("task"):
                 results[str(name)][side] = summarize(TASKS[str(name)], runs)
+    for name, sides in results.items():
+        if name not in CHANGED_BY_RULE_3 and "rule2" in sides:
+            sides["auto"] = sides["rule2"]
     return results
 
 
@@ -150,7 +155,7 @@ def format_share(share: float) -> str:
 def speed_table(results: Results) -> pd.DataFrame:
     rows = {name: {"task": task_title(name)} for name in TASKS}
     medians = {"task": "median, from scratch"}
-    for side, title in TITLES.items():
+    for side, title in TIMED.items():
         for column, heading in (("step", f"{title}: steps"), ("train_seconds", f"{title}: time")):
             from_scratch = []
             for name, sides in results.items():
@@ -179,18 +184,19 @@ def settings_table(results: Results) -> pd.DataFrame:
         }
         for name, sides in results.items()
         for side, result in sides.items()
+        if side != "auto" or name in CHANGED_BY_RULE_3
     )
 
 
 def line_width(side: str) -> float:
-    return 1.9 if side == "auto" else 1.0
+    return 1.9 if side in {"auto", "rule2"} else 1.0
 
 
 def draw_task(axes: Axes, name: str, sides: dict[str, Result]) -> None:
     """Draw each side's mean curve, and the recipe's final score."""
     axes.set_title(TASKS[name].title + ("*" if name in UNSEEN else ""))
     axes.set_ylabel(unit(TASKS[name]))
-    curves = {side: sides[side].curve for side in TITLES if side in sides and len(sides[side].curve)}
+    curves = {side: sides[side].curve for side in TIMED if side in sides and len(sides[side].curve)}
     if not curves:
         axes.text(0.5, 0.5, "not run", ha="center", color=GREY)
         axes.set(xticks=[], yticks=[])
@@ -215,7 +221,7 @@ def figure(results: Results) -> Figure:
         made = Figure(figsize=(1.45 * PAGE_WIDTH, 5.4), layout="constrained")
         for axes, (name, sides) in zip(made.subplots(3, 5).flat, results.items(), strict=True):
             draw_task(axes, name, sides)
-        lines = [Line2D([], [], color=COLORS[side], linewidth=line_width(side), label=TITLES[side]) for side in TITLES]
+        lines = [Line2D([], [], color=COLORS[side], linewidth=line_width(side), label=TITLES[side]) for side in TIMED]
         target = Line2D([], [], color=GREY, linestyle="--", linewidth=0.7, label="the recipe's final score")
         made.legend(handles=[*reversed(lines), target], loc="outside upper center", ncols=5, fontsize=8.5)
         made.supxlabel(

@@ -30,11 +30,10 @@ HERE: Final = Path(__file__).parent
 TASKS: Final = DEVELOPMENT | UNSEEN
 TITLES: Final = {
     "adamw": "tuned AdamW",
-    "rule2": "auto, rule 2",
     "auto": "auto",
     "not_pretrained": "auto, pretrained=False",
 }
-COLORS: Final = {"adamw": "black", "rule2": PALETTE[5], "auto": PALETTE[1], "not_pretrained": PALETTE[2]}
+COLORS: Final = {"adamw": "black", "auto": PALETTE[1], "not_pretrained": PALETTE[2]}
 
 
 def summarize(task: Workload, runs: pd.DataFrame) -> Result:
@@ -93,8 +92,7 @@ def head_size_table(results: Results) -> pd.DataFrame:
     rows = []
     for name, task in HEAD_SIZES.items():
         row = {"head's size / backbone's": task.title}
-        for side in ("rule2", "auto"):
-            row[f"{TITLES[side]}: {unit(task)}"] = format_score(results[name].get(side))
+        row[f"auto: {unit(task)}"] = format_score(results[name].get("auto"))
         rows.append(row)
     return pd.DataFrame(rows)
 

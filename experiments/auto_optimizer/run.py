@@ -15,7 +15,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))
 import torch
 from curves import COLUMNS, CURVE_FILE, merit
 from sides import SIDES, UNTUNED, muon_decay, muon_keys, recipe_keys
-from tasks import SEEDS, TASKS, Setting, Workload
+from tasks import CHANGED_BY_RULE_3, SEEDS, TASKS, Setting, Workload
 from tuning import StoredRuns, climb
 
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -68,6 +68,8 @@ class Experiment:
 
     def complete(self, side: str, name: str, seeds: list[int]) -> None:
         """Tune a side on a task if it is a tuned one, and train these seeds."""
+        if side == "auto" and name not in CHANGED_BY_RULE_3:
+            side = "rule2"
         setting: tuple[float, ...] | None = ()
         if side == "published":
             setting = TASKS[name].published

@@ -19,10 +19,9 @@ from unseen_tasks import UNSEEN
 
 TASKS: Final = DEVELOPMENT | UNSEEN
 WORKLOADS: Final[dict[str, Workload]] = {**TASKS, **HEAD_SIZES}
-OPTIMIZERS: Final = UNTUNED | {"not_pretrained": {"name": "auto", "pretrained": False}}
+OPTIMIZERS: Final = {"auto": UNTUNED["auto"], "not_pretrained": {"name": "auto", "pretrained": False}}
 TASKS_OF_SIDE: Final = {
     "adamw": list(TASKS),
-    "rule2": list(WORKLOADS),
     "auto": list(WORKLOADS),
     "not_pretrained": ["continued"],
 }

@@ -286,3 +286,5 @@ UNSEEN: Final = {
     ),
 }
 TASKS: Final = DEVELOPMENT | UNSEEN
+CHANGED_BY_RULE_3: Final = ("minilm", "resnet18", "trec", "imagenette")
+"""On all other tasks, `auto` takes the same steps under its rules 2 and 3."""

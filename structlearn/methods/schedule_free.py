@@ -93,7 +93,10 @@ class auto(ScheduleFreeMethod):
     typical shorter side. Frozen layers do not count.
 
     - New layers get the lowest of w, 0.2 / sqrt(d) and 0.015. Beside trained matrices they get at most 3 / n, where n
-      is their typical number of input features or channels.
+      is their typical number of input features or channels, and beside frozen ones 6 / n. Adapters, such as LoRA's,
+      get at most 0.5 / n.
+    - A new model with layer normalization and d above 400 needs 8 (d - 400) rows in a step. With fewer, its rate is
+      multiplied by the root of their share, but at least by 0.2.
     - Trained layers get 0.003 w (with BatchNorms: 0.012 w), but no more than they would get as new ones.
     - A new embedding table gets 0.001 sqrt(rows) times its own root mean square, if that is more than other new layers
       get. The factor is at most 0.1, and at least 0.025 in a model without new matrices.
@@ -191,6 +194,7 @@ class schedule_free(ScheduleFreeMethod):
     - BatchNorm statistics are recomputed for the average, on the process's latest 1,024 training samples (at most 128
       MiB). That takes forward passes, in the first `eval()` or `state_dict()` after a step. The state of the training
       and of the optimizer contains these samples. Frozen BatchNorms keep their statistics.
+      A script that reads the `state_dict()` at least every fourth step, as for an EMA, gets the running statistics.
     - With `schedule_free`, keep the parameters in float32: 16 bits round the average away. Autocast is fine.
     """
 

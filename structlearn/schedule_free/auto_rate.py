@@ -136,8 +136,8 @@ class AutoRate(LastGoodState, RateControl):
         self.rule.probe = probe
 
     def _apply_rule(self) -> None:
-        self.rule.assign_roles()
         self._set_rate()
+        self.rule.assign_roles()  # which tables decay depends on the rates
 
     def watch_first_step(self) -> None:
         """Let the rule observe the first step."""

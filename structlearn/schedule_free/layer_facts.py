@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from itertools import pairwise
 from statistics import median
 from typing import TYPE_CHECKING
 
@@ -16,7 +17,7 @@ from structlearn.schedule_free.row_count import own_matrices
 from structlearn.torch_utils.shards import full_tensor
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
 
 @dataclass
@@ -84,6 +85,24 @@ def _root_mean_square(weight: Tensor) -> float:
 def rounded_scale(scale: float) -> float:
     """Return two digits, so that a rate does not depend on how a device rounds."""
     return float(f"{scale:.2g}")
+
+
+def find_adapters(facts_of: Mapping[Tensor, ParameterFacts]) -> list[Tensor]:
+    """Return the matrices of new adapters in a trained model, given the parameters in the model's order.
+
+    An adapter is a matrix that narrows, and one that widens again. That begins at zero, as in LoRA, or trained matrices
+    follow it.
+    """
+    matrices = [(weight, facts) for weight, facts in facts_of.items() if facts.width]
+    trained = [position for position, (_, facts) in enumerate(matrices) if facts.is_trained]
+    if not trained:
+        return []
+    adapters = []
+    for position, ((first, down), (second, up)) in enumerate(pairwise(matrices)):
+        is_new_bottleneck = down.inputs > down.width == up.inputs == up.width and not (down.is_trained or up.is_trained)
+        if is_new_bottleneck and (not up.scale or trained[0] < position < trained[-1]):
+            adapters += [first, second]
+    return adapters
 
 
 def typical_inputs(members: Sequence[ParameterFacts]) -> int:

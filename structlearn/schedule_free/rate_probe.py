@@ -61,6 +61,11 @@ def median_width(sizes: list[tuple[int, int]]) -> int:
     return sizes[bisect_left(totals, totals[-1] / 2)][0]
 
 
+def has_layer_norm(model: nn.Module) -> bool:
+    """Return whether a model has layer normalization, as transformers do. Many define their own class for it."""
+    return any(type(module).__name__.endswith(("LayerNorm", "RMSNorm")) for module in model.modules())
+
+
 @dataclass
 class RateProbe:
     """What is known about a model's learning rate, as plain data."""
@@ -112,7 +117,7 @@ class RateProbe:
             for each in layer.parameters(recurse=False)
         }
         names = [name for name, each in model.named_parameters() if each in new]
-        is_transformer = any(type(each).__name__.endswith(("LayerNorm", "RMSNorm")) for each in model.modules())
+        is_transformer = has_layer_norm(model)
         scale = float(f"{median(scales):.2g}")
         return cls(pretrained, scale, len(matrices), names, is_transformer, width=_typical_width(list(matrices)))
 

@@ -20,11 +20,13 @@ from structlearn.schedule_free.layer_facts import (
     ParameterFacts,
     choose_verdicts,
     collect_facts,
+    find_adapters,
     layer_name,
     rounded_scale,
     typical_inputs,
     typical_weights,
 )
+from structlearn.schedule_free.rate_probe import RateProbe, has_layer_norm
 from structlearn.schedule_free.rate_rule import (
     DECAY_STEPS,
     MIN_WARMUP,
@@ -42,7 +44,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from structlearn.interfaces.process_group import Collectives
-    from structlearn.schedule_free.rate_probe import RateProbe
     from structlearn.schedule_free.rules.base import Declarations
 
 TABLE_RATE: Final = 0.001
@@ -53,6 +54,20 @@ MIN_TABLE_RATE: Final = 0.025
 INPUTS_RATE: Final = 3.0
 """Beside trained layers, the rate of new ones is at most this over their inputs. Trained features are correlated, so
 the steps of a unit's weights add up."""
+FROZEN_INPUTS_RATE: Final = 6.0
+"""Likewise if the trained layers are frozen, so that the noise of a head's steps cannot harm them."""
+ADAPTER_RATE: Final = 0.5
+"""Likewise for adapters, which change what the trained layers compute."""
+NARROW_WIDTH: Final = 400
+ROWS_PER_WIDTH: Final = 8
+"""For its full rate, a new transformer needs so many rows in a step for each unit of width above the narrow one."""
+MIN_BATCH_FACTOR: Final = 0.2
+
+
+def _batch_factor(width: int, rows: float) -> float:
+    """Return the factor on the rate of a new transformer, which noisy steps harm. A wide MLP is better without it."""
+    needed = ROWS_PER_WIDTH * (width - NARROW_WIDTH)
+    return 1.0 if rows >= needed else max(math.sqrt(rows / needed), MIN_BATCH_FACTOR)
 
 
 class LayerRule(ControlledRule):
@@ -66,6 +81,8 @@ class LayerRule(ControlledRule):
         self._facts: dict[Tensor, ParameterFacts] = {}
         self._linear_probe_rate = 0.0
         """The rate of a linear probe; 0 for other models."""
+        self._rows = 0.0
+        """The rows that a matrix multiplied in the first step; 0 before that."""
 
     # --- the layers ------------------------------------------------------------------------------------
 
@@ -97,6 +114,7 @@ class LayerRule(ControlledRule):
             facts.is_frozen = not parameter.requires_grad
         self._count_batch_norms()
         self.control.before_step(ranks)
+        self._rows = self.control.optimizer.rows
         layer, norm = linear_probe(self.model), self.control.row_counter.input_norm
         is_all_new = all(facts.is_frozen or not facts.is_trained for facts in self._facts.values())
         if layer is not None and norm and is_all_new:
@@ -152,11 +170,20 @@ class LayerRule(ControlledRule):
     def _rate_of_new_layers(self) -> float:
         if self._linear_probe_rate:
             return self._linear_probe_rate * self._opponent_factor
-        rate, _ = choose_rates(self._typical_of(trained=False), 0)
+        typical = self._typical_of(trained=False)
+        rate, _ = choose_rates(typical, 0)
         if any(facts.is_trained and facts.width for facts in self._facts.values()):
             inputs = typical_inputs([facts for facts in self._facts.values() if not facts.is_trained])
-            rate = min(rate, INPUTS_RATE / inputs * self._opponent_factor)
+            limit = INPUTS_RATE if self.probe.pretrained else FROZEN_INPUTS_RATE
+            rate = min(rate, limit / inputs * self._opponent_factor)
+        elif self._rows and has_layer_norm(self.model):
+            rate *= _batch_factor(typical.width, self._rows)
         return rate
+
+    def _adapter_rates(self) -> dict[Tensor, float]:
+        adapters = find_adapters(self._facts)
+        inputs = typical_inputs([self._facts[narrowing] for narrowing in adapters[::2]])
+        return dict.fromkeys(adapters, min(ADAPTER_RATE / inputs * self._opponent_factor, self._rate_of_new_layers()))
 
     def _table_rates(self) -> dict[Tensor, float]:
         """Return the rates of the new tables whose initial weights are too large for the rate of other new layers."""
@@ -172,14 +199,17 @@ class LayerRule(ControlledRule):
     def rates(self, step: int) -> tuple[float, dict[Tensor, float]]:
         """Return the rate of the layers that the probe describes, and the factors of the others."""
         first = {False: self._rate_of_new_layers(), True: choose_rates(self._typical_of(trained=True), 0)[0]}
-        rates = {parameter: first[facts.is_trained] for parameter, facts in self._facts.items()} | self._table_rates()
+        rates = {parameter: first[facts.is_trained] for parameter, facts in self._facts.items()}
+        rates |= self._table_rates() | self._adapter_rates()
         main = first[self.probe.pretrained]
         factors = {parameter: rate / main for parameter, rate in rates.items() if rate != main}
         return main / math.sqrt(1 + step / DECAY_STEPS) * self.control.rate_factor, factors
 
     def warmup_steps(self) -> int:
         """Return the number of steps over which the rates rise."""
-        return MIN_WARMUP if self._linear_probe_rate else choose_warmup(self.probe)
+        if self._linear_probe_rate or find_adapters(self._facts):
+            return MIN_WARMUP
+        return choose_warmup(self.probe)
 
     def _norm_of(self, parameter: Tensor, gradient: Tensor) -> Tensor:
         values = gradient.coalesce().values() if gradient.is_sparse else gradient
@@ -226,6 +256,7 @@ class LayerRule(ControlledRule):
         return super().state_dict() | {
             "rule": self.number,
             "parameters": facts,
+            "rows": self._rows,
             "linear_probe_rate": self._linear_probe_rate,
         }
 
@@ -233,7 +264,7 @@ class LayerRule(ControlledRule):
         """Load the facts of the initial weights. What the user declares now overrides the stored verdicts."""
         super().load_state_dict(state)
         self._load_facts(state["parameters"])
-        self._linear_probe_rate = state["linear_probe_rate"]
+        self._rows, self._linear_probe_rate = state["rows"], state["linear_probe_rate"]
         self._apply_declaration()
 
     def resume(self, state: dict[str, Any]) -> None:

@@ -52,6 +52,24 @@ def test_new_layers_with_many_inputs_get_a_lower_rate_beside_trained_ones():
     assert rate(train(model), model.head[1]) == pytest.approx(3 / 600)
 
 
+@pytest.mark.parametrize(("kind", "expected"), [("zero", 0.5 / 48), ("inside", 0.5 / 48), ("head", 0.015)])
+def test_a_bottleneck_is_an_adapter_if_it_begins_at_zero_or_feeds_trained_layers(kind, expected):
+    down, up = nn.Linear(48, 4), nn.Linear(4, 24)
+    if kind == "zero":
+        nn.init.zeros_(up.weight)
+    model = nn.Sequential(fine_tuned().trunk, down, up, fine_tuned().trunk if kind == "inside" else nn.Identity())
+    optimizer = train(model)
+    assert [rate(optimizer, down), rate(optimizer, up)] == pytest.approx([expected] * 2)
+
+
+@pytest.mark.parametrize(("rows", "factor"), [(4, 0.2), (200, 0.5), (900, 1.0)])
+def test_a_wide_new_model_with_layer_norm_gets_a_lower_rate_with_few_rows(rows, factor):
+    optimizer = train(
+        nn.Sequential(nn.Linear(500, 500), nn.LayerNorm(500), nn.Linear(500, 3)), inputs=torch.randn(rows, 500)
+    )
+    assert optimizer.scale == pytest.approx(factor * 0.2 / math.sqrt(500))
+
+
 def test_a_new_model_without_embeddings_takes_the_steps_of_rule_2():
     models = [fine_tuned().head for _ in range(2)]
     for rule, model in enumerate(models, start=2):
