@@ -12,13 +12,15 @@ import warnings
 import weakref
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from torch import nn
 from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
+
+from structlearn.torch_utils.global_hooks import GlobalHook
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -60,12 +62,14 @@ def reserve_until_optimizer(model: nn.Module, methods: str, training: object | N
     While the `training` exists, such steps may be a warm-up before its own, and cause a warning. Else they are errors.
     """
     reservation = _Reservation(methods, training=None if training is None else weakref.ref(training))
+    _STEP_CHECK.keep_for(reservation)
     _reserve_parameters(model, (parameter for parameter in model.parameters() if parameter.requires_grad), reservation)
 
 
 def reserve_for_optimizer(model: nn.Module, owner: Optimizer) -> None:
     """Reject steps of other optimizers on this one's parameters, while it exists: they would bypass the methods."""
     _reserve_parameters(model, _optimizer_parameters(owner), _Reservation(optimizer=weakref.ref(owner)))
+    _STEP_CHECK.keep_for(owner)
     owner.register_step_pre_hook(lambda optimizer, *_: _STEPPING.add(optimizer))
     owner.register_step_post_hook(lambda optimizer, *_: _STEPPING.discard(optimizer))
 
@@ -78,7 +82,7 @@ def refuse_others(mine: Optimizer) -> None:
 
 def other_optimizers(mine: Optimizer) -> list[Optimizer]:
     """Return the optimizers that have taken a step, except this one and its parts."""
-    _register_hook()
+    _STEP_CHECK.keep_for(mine)
     return [optimizer for optimizer in _STEPPED if optimizer is not mine]
 
 
@@ -89,7 +93,6 @@ def forget_steps(optimizer: Optimizer) -> None:
 
 
 def _reserve_parameters(model: nn.Module, parameters: Iterable[Tensor], reservation: _Reservation) -> None:
-    _register_hook()
     _CHECKED.clear()
     selected = {id(each) for each in parameters}
     for module in model.modules():
@@ -107,12 +110,6 @@ def _reservations_of(optimizer: Optimizer) -> list[_Reservation]:
         for name, parameter in module.named_parameters(recurse=False)
         if name in reservations and id(parameter) in held
     ]
-
-
-@cache
-def _register_hook() -> None:
-    """Check the steps of all optimizers. The hook is never removed: during a step, that would break torch's loop."""
-    register_optimizer_step_pre_hook(_check_step)
 
 
 def _check_step(optimizer: Optimizer, _args: Any, _named: Any) -> None:
@@ -139,6 +136,9 @@ def _check_step(optimizer: Optimizer, _args: Any, _named: Any) -> None:
                 f"one that run.optimizer(...) returned"
             )
     _CHECKED[optimizer] = len(optimizer.param_groups)
+
+
+_STEP_CHECK: Final = GlobalHook(register_optimizer_step_pre_hook, _check_step)
 
 
 def _optimizer_parameters(optimizer: Optimizer) -> list[Tensor]:

@@ -2,55 +2,49 @@
 
 from __future__ import annotations
 
-from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Final, ParamSpec
+from collections.abc import Iterable
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, Final, cast
 
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 import structlearn
 from structlearn.arguments.checks import check_count
-from structlearn.methods import auto
+from structlearn.inspection.weight_decay import no_decay_parameters
+from structlearn.methods import auto, clip
 from structlearn.methods.exchange import ExchangeMethod
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.optimizer_method import find_optimizer_method
 from structlearn.training.compatibility import check_methods, check_options, check_sharding, regularizers_needing_loss
+from structlearn.training.notices import NOTICE, log_message
 from structlearn.training.optimizer_factory import create_optimizer
 from structlearn.training.training import Training
 from structlearn.training.user_loop.given_model import as_one_model, call_when_initialized
+from structlearn.training.user_loop.given_parameters import (
+    AUTO_OPTIONS,
+    REPLACED_OPTIONS,
+    BareParameters,
+    Group,
+    as_groups,
+    remove_replaced_options,
+    trained_groups,
+)
 from structlearn.training.user_loop.handover import end_earlier_trainings, has_methods
+from structlearn.training.user_loop.optimizer_controls import ControlledOptimizer, OptimizerControls
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Sequence
 
-    from torch import nn
-
-_P = ParamSpec("_P")
 _RATE_ADVICE: Final = (
     "auto chooses the learning rate and the weight decay. For values of your own, give "
     "methods.auto(weight_decay=...), or a torch optimizer: torch.optim.AdamW(model.parameters(), lr=...)"
 )
 
 
-def _refuse_torch_options(function: Callable[_P, Optimizer]) -> Callable[_P, Optimizer]:
-    """Explain the error for options such as `lr`, which the replaced line had."""
-
-    @wraps(function)
-    def checked(*args: _P.args, **kwargs: _P.kwargs) -> Optimizer:
-        unknown = ", ".join(name for name in kwargs if name not in {"model", "steps"})
-        if unknown:
-            raise TypeError(
-                f"structlearn.optimizer takes no {unknown}; write structlearn.optimizer(model), with the model itself. "
-                f"{_RATE_ADVICE}"
-            )
-        return function(*args, **kwargs)
-
-    return checked
-
-
-@_refuse_torch_options
 def optimizer(
-    model: nn.Module | Iterable[nn.Module], *methods: Method | Optimizer, steps: int | None = None
-) -> Optimizer:
+    model: nn.Module | Iterable[Any], *methods: Method | Optimizer, steps: int | None = None, **options: Any
+) -> ControlledOptimizer:
     """Return an optimizer that trains a model in place: `auto`, unless another one is among the methods.
 
     The rest of the script stays as it is. After ``model.eval()``, and in ``model.state_dict()``, the model has its
@@ -68,6 +62,21 @@ def optimizer(
     - Methods that replace layers, change the loss, or need data or validation scores are refused. So are `ema` and
       `swa`: `auto` averages the weights itself. They work with :func:`prepare`.
 
+    The optimizer has four more calls, which its copies and pickles lack:
+
+    - ``explain()`` returns what `auto` has decided for each parameter, and why.
+    - ``eval()`` gives the parameters their final weights, and ``train()`` their training weights.
+    - ``close()`` ends the training, and leaves a model without hooks that has the final weights. With FSDP2, `gossip`
+      or `local_sgd`, all ranks call it.
+
+    With parameters in place of the model, as skorch and stable-baselines3 give them:
+
+    - Call ``optimizer.eval()`` before you evaluate or save, and ``optimizer.train()`` before you train again or after
+      you resume. Otherwise the model has its training weights. BatchNorm statistics are always those of these weights.
+    - Parameters are named by their positions. Embeddings count as weight matrices.
+    - Groups keep their `weight_decay`, and the ratios of their `lr` as `auto` describes.
+    - Of the methods, only optimizers and `clip` work.
+
     With `budget`:
 
     - The example is a batch of the first step, and stays in the optimizer's state. If it holds objects of your own
@@ -81,12 +90,17 @@ def optimizer(
     - :func:`load_pruned` loads the pruned `state_dict` into a new model.
 
     Args:
-        model: The model, a part of one, or a list of modules, which may also hold single parameters.
+        model: The model, a part of one, or a list of modules, which may also hold single parameters. Or what a
+            torch optimizer takes: parameters, named parameters, or parameter groups.
         *methods: Methods of :mod:`structlearn.methods`. A torch optimizer for the model may be among them; it gets the
             methods' hooks, and is returned.
         steps: Number of optimizer steps that the training will take. Methods that prune to a size need it.
+        **options: Only with parameters, and without an optimizer among the methods. `weight_decay`, `pretrained`,
+            `adversarial` and `lr_scale` go to `auto`. It replaces `lr`, `eps`, `betas`, `momentum` and the like, and a
+            warning names them.
 
     Raises:
+        TypeError: an option is not one of these.
         ValueError: a method needs :func:`prepare`, or is incompatible with the model or with another method.
 
     Example:
@@ -103,20 +117,43 @@ def optimizer(
         >>> bool((model.eval()(x).argmax(1) == y).float().mean() > 0.9)
         True
     """
-    model = as_one_model(model)
-    chosen, given = _split_arguments(methods)
+    model, groups = _read_model(model)
+    chosen, given = _split_arguments(methods, options, has_model=not groups)
     setting = Setting(steps=None if steps is None else check_count("steps", steps), is_task_assumed=True, has_run=False)
     check_sharding(model, chosen)
     _check_needs(chosen, setting)
     check_methods(chosen, criterion=False)
     check_options(chosen, model, setting)
+    own, replaced = find_optimizer_method(chosen), []
+    if groups and isinstance(own, auto):
+        replaced = remove_replaced_options(groups, options)
+    elif given is not None and any(group.keys() != {"params"} for group in groups):
+        raise TypeError("the torch optimizer has parameter groups of its own; give the groups' options to it")
     end_earlier_trainings(model)
-    result = given or create_optimizer(model, chosen, None, {}, decay="all", seed=None)
-    call_when_initialized(model, result, partial(_begin, model, chosen, setting, result))
-    return result
+    if groups and own is not None:
+        result = own.build(model, trained_groups(groups, no_decay_parameters(model, own.decay)), None)
+    else:
+        result = given or create_optimizer(model, chosen, None, {}, decay="all", seed=None)
+    controls = OptimizerControls(model, result)
+    begin = partial(_begin, model, chosen, setting, result, controls=controls, replaced=replaced)
+    controls.lazy_hooks = call_when_initialized(model, result, begin)
+    return cast("ControlledOptimizer", result)
 
 
-def _split_arguments(arguments: Sequence[Any]) -> tuple[list[Method], Optimizer | None]:
+def _read_model(given: Any) -> tuple[nn.Module, list[Group]]:
+    """Return the model without any groups, or else the parameter groups with a module that holds their tensors."""
+    if isinstance(given, nn.Module | Tensor | set) or not isinstance(given, Iterable):
+        return as_one_model(given), []
+    members = list(given)
+    if any(isinstance(member, nn.Module) for member in members):
+        return as_one_model(members), []
+    groups = as_groups(members)
+    return BareParameters(groups), groups
+
+
+def _split_arguments(
+    arguments: Sequence[Any], options: dict[str, Any], *, has_model: bool
+) -> tuple[list[Method], Optimizer | None]:
     """Return the methods, with `auto` if no optimizer is named, and the torch optimizer if there is one."""
     for argument in arguments:
         if not isinstance(argument, Method | Optimizer):
@@ -128,8 +165,19 @@ def _split_arguments(arguments: Sequence[Any]) -> tuple[list[Method], Optimizer 
     methods = [argument for argument in arguments if isinstance(argument, Method)]
     optimizers = [argument for argument in arguments if isinstance(argument, Optimizer)]
     has_own = find_optimizer_method(methods) is not None
+    allowed = () if has_model or has_own or optimizers else (*AUTO_OPTIONS, *REPLACED_OPTIONS)
+    unknown = ", ".join(name for name in options if name not in allowed)
+    if unknown:
+        raise TypeError(
+            f"structlearn.optimizer takes no {unknown}; write structlearn.optimizer(model), with the model itself. "
+            f"{_RATE_ADVICE}"
+        )
+    for method in methods:
+        if not (has_model or method.has_own_optimizer or isinstance(method, clip)):
+            raise ValueError(f"{method.name} needs the model, not its parameters; give structlearn.optimizer the model")
     if not optimizers:
-        return methods if has_own else [auto(), *methods], None
+        default = auto(**{name: options[name] for name in AUTO_OPTIONS if name in options})
+        return methods if has_own else [default, *methods], None
     if has_own or len(optimizers) > 1:
         raise ValueError("structlearn.optimizer got two optimizers; give one, or none for auto")
     if has_methods(optimizers[0]):
@@ -152,7 +200,15 @@ def _needs_prepare(name: str, reason: str) -> ValueError:
     return ValueError(f"{name} {reason}, so it needs structlearn.prepare(model, ...) in place of structlearn.optimizer")
 
 
-def _begin(model: nn.Module, methods: Sequence[Method], setting: Setting, optimizer: Optimizer) -> None:
+def _begin(
+    model: nn.Module,
+    methods: Sequence[Method],
+    setting: Setting,
+    optimizer: Optimizer,
+    *,
+    controls: OptimizerControls,
+    replaced: Sequence[str],
+) -> None:
     """Create the training. The hooks on the model and the optimizer keep it alive."""
     create: Callable[..., Training] = Training
     if any(isinstance(method, ExchangeMethod) for method in methods):
@@ -162,12 +218,29 @@ def _begin(model: nn.Module, methods: Sequence[Method], setting: Setting, optimi
     if undeclared:
         training.regularizers.remove()
         raise _needs_prepare(undeclared[0], "changes the loss")
-    training._begin_without_run(optimizer)  # noqa: SLF001  not a call for users
+    controls.connect(training._begin_without_run(optimizer))  # noqa: SLF001  not a call for users
+    if replaced:
+        training.warn(
+            f"auto chooses its own steps, so it ignores {', '.join(replaced)}"
+            f"{', except for the ratios of lr between groups' if len(optimizer.param_groups) > 1 else ''}; "
+            f"lr_scale=... multiplies its learning rates"
+        )
+    if isinstance(model, BareParameters) and training.average is not None and training.replicas.is_first:
+        _mention_modes()
     if training.unit_removal is not None and _has_lightnings_own_loading(model):
         training.warn(
             "Lightning loads a checkpoint before it asks for the optimizer, so a pruned one needs this in your module: "
             'def on_load_checkpoint(self, checkpoint): structlearn.load_pruned(checkpoint["state_dict"], self)'
         )
+
+
+@cache
+def _mention_modes() -> None:
+    log_message(
+        NOTICE,
+        "the final weights are an average: call optimizer.eval() before you evaluate or save, and optimizer.train() "
+        "before you train again. structlearn.optimizer(model) needs neither, and also fits BatchNorm statistics to it",
+    )
 
 
 def _has_lightnings_own_loading(model: nn.Module) -> bool:

@@ -147,12 +147,12 @@ class Training(TrainingCore):
         self._loop.late.decay = optimizer_decay(self.methods, decay)
         self._loop.evaluate_with_average(optimizer)
 
-    def _begin_without_run(self, optimizer: Optimizer) -> None:
+    def _begin_without_run(self, optimizer: Optimizer) -> Handover:
         """Begin for `structlearn.optimizer`, whose user may do whatever torch allows with an optimizer."""
         self.begin(optimizer)
         if any(method.has_own_optimizer for method in self.methods):
             self._manage_own_optimizer(optimizer, "all")
-        Handover(self._loop, optimizer, self.finish)  # its hook on the optimizer keeps it alive
+        return Handover(self._loop, optimizer, self.finish)  # its hook on the optimizer keeps it alive
 
     def begin(
         self,

@@ -13,6 +13,7 @@ from torch import distributed, nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
+from structlearn.torch_utils.global_hooks import GlobalHook
 from structlearn.torch_utils.model_hooks import EagerHook
 from structlearn.torch_utils.narrow_convolutions import is_narrow_convolution
 
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 _DATA_PARALLEL: Final[weakref.WeakSet[nn.Module]] = weakref.WeakSet()
 _COMPILED: Final[weakref.WeakSet[nn.Module]] = weakref.WeakSet()
-"""All wrappers that were created since the first model was prepared. A module does not know what wraps it."""
+"""All wrappers that were created while a training existed. A module does not know what wraps it."""
 _STALE: Final[weakref.WeakKeyDictionary[nn.Module, RemovableHandle]] = weakref.WeakKeyDictionary()
 """The wrappers whose model was cut, each with the hook that renews it."""
 _COMPILE_WATCHERS: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
@@ -79,7 +80,9 @@ class ModelWrappers:
         self._model = model
         self._wrapped: list[WrappedModel] = []
         """Strong references: ranks must rebuild the same wrappers, whenever their garbage collectors run."""
-        _watch_new_wrappers()
+        if not _WRAPPER_WATCH.is_registered:
+            _find_earlier_wrappers.cache_clear()
+        _WRAPPER_WATCH.keep_for(self)
         for module in model.modules():  # parts may have been compiled already
             unwrap_model(module)
 
@@ -154,13 +157,8 @@ def watch_compiling(watcher: Any) -> None:
 
 
 @cache
-def _watch_new_wrappers() -> None:
-    register_module_module_registration_hook(_note_wrapper)
-
-
-@cache
 def _find_earlier_wrappers() -> None:
-    """Note the wrappers from before the first training, such as Lightning's. This visits all objects, once."""
+    """Note the wrappers from when no training existed, such as Lightning's. This visits all objects, once."""
     for found in gc.get_objects():
         if DistributedDataParallel in type(found).__mro__:  # isinstance would wake lazy proxies
             _DATA_PARALLEL.add(found)
@@ -180,6 +178,9 @@ def _note_wrapper(module: nn.Module, name: str, submodule: nn.Module | None) -> 
         if submodule is not None:
             for watcher in _COMPILE_WATCHERS:
                 watcher.note_compiled(module, submodule)
+
+
+_WRAPPER_WATCH: Final = GlobalHook(register_module_module_registration_hook, _note_wrapper)
 
 
 def _holds_any(wrapper: nn.Module, parameters: set[int]) -> bool:

@@ -136,17 +136,18 @@ class AveragedEvaluation(ModelHooks, StepHook):
         with self.muted():
             yield
         if evaluated is not None and not evaluated.training and self.is_active:
-            self._load_average(evaluated)
+            self.evaluate(evaluated)
         self.load_if_evaluating()  # the block may have called eval()
 
     def load_if_evaluating(self) -> None:
         """Give the model the average if it is in evaluation mode, and does not train in that."""
         if self.is_active and not self._model.training and not self._trains_in_evaluation:
-            self._load_average(self._model)
+            self.evaluate(self._model)
 
     # --- swapping --------------------------------------------------------------------------------------
 
-    def _load_average(self, evaluated: nn.Module) -> None:
+    def evaluate(self, evaluated: nn.Module) -> None:
+        """Give the model the average, for an evaluation of itself or of a part."""
         if self._average.steps:
             if not self._swap.holds_average:
                 self._swap.load_average()
@@ -154,7 +155,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
 
     def keep_average(self) -> None:
         """Make the average, with its statistics, the training weights."""
-        self._load_average(self._model)
+        self.evaluate(self._model)
         self._swap.keep_average()
         self._evaluated = None
 
@@ -183,12 +184,12 @@ class AveragedEvaluation(ModelHooks, StepHook):
         if not training and module is self._model:
             if hasattr(module, "training_step"):  # Lightning resets the flags without train(), and may call only parts
                 self._watch_parts(enabled=True)
-            self._load_average(module)
+            self.evaluate(module)
         elif not training and self._evaluated is not self._model:
             self._switched_parts.add(module)
             if module not in self._trained_parts and self._average.steps:
                 self._watch_parts(enabled=True)
-                self._load_average(module)
+                self.evaluate(module)
         with override_attribute(self, "_outermost", module):
             result = switch()
         if training:
@@ -219,7 +220,7 @@ class AveragedEvaluation(ModelHooks, StepHook):
             if module is self._model and module.training:
                 self.restore()
             elif not self._model.training:
-                self._load_average(self._model)
+                self.evaluate(self._model)
             return
         if self._model.training or self._trains_in_evaluation:
             self.restore()

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from structlearn.torch_utils.model_hooks import EagerHook
+from structlearn.torch_utils.model_hooks import EagerHook, Handle
 from structlearn.training.wrappers import unwrap_model
 
 if TYPE_CHECKING:
@@ -33,13 +33,13 @@ def as_one_model(given: Any) -> nn.Module:
     """Return a model without its wrappers, or one module that holds a list of them. Raises TypeError."""
     if isinstance(given, nn.Module):
         return _unwrap(given)
-    members = list(given) if isinstance(given, Iterable) else []
+    members = list(given) if isinstance(given, Iterable) and not torch.is_tensor(given) else []
     modules = [_unwrap(member) for member in members if isinstance(member, nn.Module)]
     parameters = [member for member in members if isinstance(member, nn.Parameter)]
     if not modules or len(modules) + len(parameters) < len(members):
         raise TypeError(
-            f"structlearn.optimizer takes the model itself, not its parameters, got a {type(given).__name__}; write "
-            f"structlearn.optimizer(model), or give a list of modules, such as [encoder, decoder]"
+            f"structlearn.optimizer takes a model, or a list of modules, parameters or parameter groups, got a "
+            f"{type(given).__name__}; write structlearn.optimizer(model), or put a single tensor in a list"
         )
     if parameters:
         modules.append(nn.ParameterList(parameters))
@@ -52,11 +52,11 @@ def _unwrap(model: nn.Module) -> nn.Module:
     return unwrap_model(model)
 
 
-def call_when_initialized(model: nn.Module, optimizer: Optimizer, begin: Callable[[], None]) -> None:
-    """Call `begin` now, or once a call or a load has given the last lazy module its shape."""
+def call_when_initialized(model: nn.Module, optimizer: Optimizer, begin: Callable[[], None]) -> list[Handle]:
+    """Call `begin` now, or once a call or a load has given the last lazy module its shape. Return the hooks."""
     if not _lazy_modules(model):
         begin()
-        return
+        return []
 
     @torch.inference_mode(mode=False)
     def begin_if_ready(*_: Any) -> None:
@@ -75,11 +75,15 @@ def call_when_initialized(model: nn.Module, optimizer: Optimizer, begin: Callabl
         if saved["state"]:
             refuse()
 
-    handles = [optimizer.register_step_pre_hook(refuse), optimizer.register_load_state_dict_pre_hook(before_load)]
+    handles: list[Handle] = [
+        optimizer.register_step_pre_hook(refuse),
+        optimizer.register_load_state_dict_pre_hook(before_load),
+    ]
     hook = EagerHook(begin_if_ready)
     handles += [module.register_forward_hook(hook) for module in _lazy_modules(model).values()]
     loaded = model if isinstance(model, ModuleGroup) else [model]
     handles += [module.register_load_state_dict_post_hook(hook) for module in loaded]
+    return handles
 
 
 def _lazy_modules(model: nn.Module) -> dict[str, nn.Module]:

@@ -15,8 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from structlearn.torch_utils.global_hooks import GlobalHook, release_global_hooks
 from structlearn.training.bypass_guard import forget_steps
 from structlearn.training.user_loop.late_parameters import held_parameters
+from structlearn.training.user_loop.opponents import stop_watching
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 
 _HANDOVERS: Final[weakref.WeakKeyDictionary[Handover, None]] = weakref.WeakKeyDictionary()
 """All that exist, in the order of their creation, which is the same on all ranks."""
+_CLOSED: Final[weakref.WeakSet[Optimizer]] = weakref.WeakSet()
 
 
 class Handover:
@@ -41,20 +44,20 @@ class Handover:
     """
 
     def __init__(self, loop: UserLoop, optimizer: Optimizer, finish: Callable[[], None]) -> None:
-        self._loop, self.optimizer, self._finish = loop, optimizer, finish
+        self.loop, self.optimizer, self._finish = loop, optimizer, finish
         self._has_stepped = self._is_outdated = False
         self._removed: list[ModelHooks] = []
         self._unrelated: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         optimizer.register_load_state_dict_pre_hook(self._take_back, prepend=True)
         _HANDOVERS[self] = None
-        _watch_steps()
+        _step_watch().keep_for(optimizer)
 
     def before_step_of(self, optimizer: Optimizer) -> None:
         """Follow a step of any optimizer."""
         if optimizer.param_groups is self.optimizer.param_groups:  # also a wrapper, such as Lookahead
             self._take_back()
             self._has_stepped = True
-        elif self._has_stepped and not (self._removed or self._loop.takes_turns or optimizer in self._unrelated):
+        elif self._has_stepped and not (self._removed or self.loop.takes_turns or optimizer in self._unrelated):
             if self._holds_any(held_parameters(optimizer)):
                 self._hand_over()
             else:
@@ -62,27 +65,39 @@ class Handover:
 
     def before_training_of(self, model: nn.Module) -> None:
         """Make way for a new training. Optimizers for different modules may be created together, to take turns."""
-        new, own = set(model.parameters()), set(self._loop.model.parameters())
+        new, own = set(model.parameters()), set(self.loop.model.parameters())
         is_same = new == own
         # Frozen parameters count: the hooks on a shared backbone would keep all earlier heads alive.
-        if is_same or (self._loop.loads.has_stepped and (new & own or self._holds_any(new))):
+        if is_same or (self.loop.loads.has_stepped and (new & own or self._holds_any(new))):
             self._hand_over()
         if is_same:
-            self._loop.core.regularizers.remove()
-            self._loop.core.regularizers.each.clear()
+            self.loop.core.regularizers.remove()
+            self.loop.core.regularizers.each.clear()
 
     @contextmanager
     def resizing(self, model: nn.Module) -> Iterator[None]:
         """Follow a model that gets other sizes and weights within the block. A training that has begun cannot."""
         if not self._holds_any(model.parameters()):
             yield
-        elif self._loop.loads.has_stepped:
+        elif self.loop.loads.has_stepped:
             self._hand_over()
             yield
             self._is_outdated = True
         else:
-            with self._loop.first_batch.resizing():
+            with self.loop.first_batch.resizing():
                 yield
+
+    def close(self) -> None:
+        """Hand over for good, and also remove the regularizers and the global hooks that no other training needs."""
+        self._hand_over()
+        self._removed = []
+        for hooks in self.loop.all_hooks():
+            hooks.remove()
+        self.loop.core.regularizers.remove()
+        del _HANDOVERS[self]
+        _CLOSED.add(self.optimizer)
+        stop_watching(self.optimizer)
+        release_global_hooks(self.optimizer, self.loop.core.wrappers)
 
     def _holds_any(self, parameters: Iterable[Tensor]) -> bool:
         return not set(held_parameters(self.optimizer)).isdisjoint(parameters)
@@ -90,13 +105,13 @@ class Handover:
     def _hand_over(self) -> None:
         if self._removed:
             return
-        self._loop.pruned.load_now()
+        self.loop.pruned.load_now()
         self._finish()
         forget_steps(self.optimizer)
-        self._removed = [hooks for hooks in self._loop.all_hooks() if hooks.is_active]
+        self._removed = [hooks for hooks in self.loop.all_hooks() if hooks.is_active]
         try:
-            if self._loop.evaluation is not None and self._loop.evaluation.is_active:
-                self._loop.evaluation.keep_average()
+            if self.loop.evaluation is not None and self.loop.evaluation.is_active:
+                self.loop.evaluation.keep_average()
         finally:
             for hooks in self._removed:
                 hooks.remove()
@@ -106,7 +121,7 @@ class Handover:
             raise RuntimeError("load_pruned has given the model other sizes; call structlearn.optimizer again")
         while self._removed:
             self._removed.pop(0).attach()
-            self._loop.takes_turns = self._has_stepped
+            self.loop.takes_turns = self._has_stepped
 
 
 def end_earlier_trainings(model: nn.Module) -> None:
@@ -126,14 +141,15 @@ def resizing(model: nn.Module) -> Iterator[None]:
 
 def has_methods(optimizer: Optimizer) -> bool:
     """Return whether `structlearn.optimizer` has returned this optimizer."""
-    return any(handover.optimizer is optimizer for handover in _HANDOVERS)
-
-
-@cache
-def _watch_steps() -> None:
-    register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))  # it cannot trace sets of tensors
+    return optimizer in _CLOSED or any(handover.optimizer is optimizer for handover in _HANDOVERS)
 
 
 def _before_step(optimizer: Optimizer, *_: Any) -> None:
     for handover in list(_HANDOVERS):
         handover.before_step_of(optimizer)
+
+
+@cache
+def _step_watch() -> GlobalHook:
+    # torch.compile cannot trace sets of tensors.
+    return GlobalHook(register_optimizer_step_pre_hook, torch.compiler.disable(_before_step))

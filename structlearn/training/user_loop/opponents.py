@@ -13,18 +13,19 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from structlearn.torch_utils.global_hooks import GlobalHook
 from structlearn.training.user_loop.late_parameters import held_parameters
 from structlearn.training.user_loop.upstream_weights import UpstreamWatch
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
+    from torch.utils.hooks import RemovableHandle
 
     from structlearn.interfaces.rate_control import RateControl
 
@@ -49,13 +50,21 @@ class _Player:
         self._watches: dict[_Player, UpstreamWatch] = {}
         matrices = [weight for weight in parameters if weight.dim() > 1 and weight.grad is not None]
         self._weight = weakref.ref(max(matrices, key=torch.numel)) if matrices else lambda: None
-        self._is_hooked = self._is_passed = False
+        self._hook: RemovableHandle | None = None
+        self._is_passed = False
         self._users: set[_Player] = set()
         """The others that have stepped right after the last pass."""
         self._served: set[_Player] = set()
         """The optimizers that stepped after an earlier pass since the last own step."""
         self._rounds: Counter[_Player] = Counter()
         self._idle_steps = 0
+
+    def remove_hooks(self) -> None:
+        """Remove the hooks from the weight and from the model."""
+        if self._hook is not None:
+            self._hook.remove()
+        for watch in self._watches.values():
+            watch.remove()
 
     def _after_backward(self, _weight: Tensor) -> None:
         self._served |= self._users
@@ -67,10 +76,9 @@ class _Player:
         if weight is None or other._weight() is None or not self._held.isdisjoint(other._held):
             return
         is_trained = weight.requires_grad
-        if not self._is_hooked:
-            weight.requires_grad_().register_post_accumulate_grad_hook(self._after_backward)
+        if self._hook is None:
+            self._hook = weight.requires_grad_().register_post_accumulate_grad_hook(self._after_backward)
             weight.requires_grad_(is_trained)
-            self._is_hooked = True
         if self._is_passed or not is_trained:
             self._users.add(other)
 
@@ -111,12 +119,15 @@ def watch_for_opponents(optimizer: Optimizer, control: RateControl, model: nn.Mo
         _MODELS[optimizer] = weakref.ref(model)
     if control.looks_for_opponents:
         _CONTROLS[optimizer] = weakref.ref(control)
-        _watch_steps()
+        _STEP_WATCH.keep_for(optimizer)
 
 
-@cache
-def _watch_steps() -> None:
-    register_optimizer_step_post_hook(_after_step)
+def stop_watching(optimizer: Optimizer) -> None:
+    """Undo :func:`watch_for_opponents`. After the last such optimizer, the others' weights lose their hooks too."""
+    _CONTROLS.pop(optimizer, None)
+    for other in list(_PLAYERS):
+        if other is optimizer or not _CONTROLS:
+            _PLAYERS.pop(other).remove_hooks()
 
 
 def _after_step(optimizer: Optimizer, *_: Any) -> None:
@@ -129,3 +140,6 @@ def _after_step(optimizer: Optimizer, *_: Any) -> None:
     for player in list(_PLAYERS.values()):
         if player is not stepping:
             player.after_step_of(stepping)
+
+
+_STEP_WATCH: Final = GlobalHook(register_optimizer_step_post_hook, _after_step)

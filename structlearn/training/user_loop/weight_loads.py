@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, hookable_modules
 from structlearn.torch_utils.shards import copy_if_sharded, full_tensor, has_shards, is_sharded
+from structlearn.training.user_loop.given_parameters import BareParameters
 from structlearn.training.user_loop.weight_swap import fitted_buffers, training_weight
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ def take_fingerprint(model: nn.Module) -> Fingerprint:
     """Return a fingerprint of a model's weights, which shows any way of replacing them. This waits for the device."""
     fingerprint = {}
     for name, parameter in model.named_parameters():
-        is_ordinary = type(parameter) is nn.Parameter or is_sharded(parameter)
+        is_ordinary = type(parameter) in {nn.Parameter, Tensor} or is_sharded(parameter)
         if is_ordinary and parameter.is_floating_point() and not parameter.is_meta:
             values = full_tensor(parameter).detach().float()
             fingerprint[name] = torch.stack([values.sum(), values.norm()]).tolist()
@@ -125,6 +126,11 @@ class WeightLoads(ModelHooks):
         if self._resumed is not None:  # they may be the model's own tensors, which the coming load overwrites
             self._resumed = {name: value.clone() for name, value in self._resumed.items()}
 
+    def follow_unseen_load(self) -> None:
+        """Continue to resume bare parameters, whose model may have loaded its weights after the optimizer's state."""
+        if self._resumed is not None:
+            self._continue_resuming(self._model)
+
     def _continue_resuming(self, loaded: nn.Module) -> None:
         self._restore_training_values(loaded)
         if self._expected and not are_different(take_fingerprint(self._model), self._expected, DEVICE_TOLERANCE):
@@ -139,6 +145,10 @@ class WeightLoads(ModelHooks):
         for name, saved in self._resumed.items():
             tensor = tensors.get(name)
             if tensor is None or tensor not in chosen or tensor.shape != saved.shape:
+                continue
+            if isinstance(self._model, BareParameters):  # no hook tells whether these are the saved weights yet
+                if name in leads and tensor.equal(saved.to(tensor) - leads[name]):
+                    tensor.copy_(saved)
                 continue
             # A pickle or a copy of the model has the training weights themselves.
             is_average = name in leads and not tensor.equal(saved.to(tensor))

@@ -118,10 +118,10 @@ def test_a_method_that_needs_prepare_says_so(method):
 
 def test_the_arguments_of_a_torch_optimizer_get_a_clear_error():
     model = Net()
-    with pytest.raises(TypeError, match="the model itself, not its parameters"):
-        structlearn.optimizer(model.parameters())
+    with pytest.raises(TypeError, match="put a single tensor in a list"):
+        structlearn.optimizer(model.head[0].weight)
     with pytest.raises(TypeError, match=r"takes no lr; .* with the model itself"):
-        structlearn.optimizer(model.parameters(), lr=0.1)
+        structlearn.optimizer(model, lr=0.1)
     with pytest.raises(TypeError, match=r"got a float\. auto chooses"):
         structlearn.optimizer(model, 0.1)
     with pytest.raises(ValueError, match="steps="):
