@@ -68,21 +68,24 @@ class WeightSwap:
         """Sharded entries of state dicts that view the average. They get a copy before it is overwritten."""
         self.holds_average = False
 
+    def _present_versions(self) -> list[tuple[int, int]]:
+        parameters = self._average.model.parameters()
+        return [(self._parameters.get(weight, weight).data_ptr(), weight._version) for weight in parameters]  # noqa: SLF001
+
     def forget(self) -> None:
         """Discard the fitted buffers, because the weights have changed."""
         self._fitted = {}
 
     @torch.inference_mode(mode=False)
     @torch.no_grad()
-    def load_average(self) -> None:
-        """Give the model the average."""
+    def load_average(self, *, refits: bool = True) -> None:
+        """Give the model the average. Without `refits`, it gets copies of its running BatchNorm statistics."""
         self._take_edits()
         reshard(self._average.model)
         model, leads = self._average.model, self._average.leads()
         parameters, buffers = dict(model.named_parameters()), fitted_buffers(self._average)
         # The user may have moved, cast or edited the weights since the last evaluation.
-        versions = [(parameter.data_ptr(), parameter._version) for parameter in parameters.values()]  # noqa: SLF001
-        is_fitted = self._fitted.keys() == buffers.keys() and versions == self._versions
+        is_fitted = self._fitted.keys() == buffers.keys() and self._present_versions() == self._versions
         self._parameters = {parameters[name]: copy_if_sharded(parameters[name].data) for name in leads}
         self._buffers = {name: buffer.data for name, buffer in buffers.items()}
         self.holds_average = True
@@ -92,11 +95,14 @@ class WeightSwap:
             with use_buffer_copies(model) if buffers else nullcontext():  # a graph may have saved the originals
                 self._average.answer(model)
                 self._average.replace_if_diverged(model)
-                if buffers and not is_fitted:
+                if buffers and refits and not is_fitted:
                     self._refit()
-                    self._fitted, self._versions = {name: model.get_buffer(name) for name in buffers}, versions
+                    self._fitted = {name: model.get_buffer(name) for name in buffers}
+                loaded = self._fitted if refits or is_fitted else {name: model.get_buffer(name) for name in buffers}
+            if refits:  # only now: a forward pass may write to a momentum encoder
+                self._versions = self._present_versions()
             for name, buffer in buffers.items():
-                buffer.data = self._fitted[name]
+                buffer.data = loaded[name]
         except BaseException:
             self.restore(keeps_edits=False)
             raise
