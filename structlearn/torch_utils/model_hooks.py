@@ -87,9 +87,18 @@ class ModelHooks(ABC):
 
 
 class EagerHook:
-    """A module hook that calls a function outside torch.compile, if a condition holds. A copy or pickle never does."""
+    """A module hook that calls a function outside torch.compile, if a condition holds. A copy or pickle never does.
 
-    def __init__(self, call: Callable[..., Any] | None = None, condition: Callable[[], bool] = lambda: True) -> None:
+    Leaving a compiled graph breaks it. So there `traced` is called instead, if it is given.
+    """
+
+    def __init__(
+        self,
+        call: Callable[..., Any] | None = None,
+        condition: Callable[[], bool] = lambda: True,
+        traced: Callable[..., Any] | None = None,
+    ) -> None:
+        self._traced = traced
         self._call, self._condition = None if call is None else torch.compiler.disable(call), condition
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -99,6 +108,8 @@ class EagerHook:
     def __call__(self, *arguments: Any) -> Any:
         """Call the function with the hook's arguments, of which the module is the first."""
         if self._call is not None and self._condition():
+            if self._traced is not None and torch.compiler.is_compiling():
+                return self._traced(*arguments)
             return self._call(*arguments)
         return None
 

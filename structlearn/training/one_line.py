@@ -51,13 +51,17 @@ def optimizer(
     final weights. That and the optimizer's `state_dict` resume the training.
 
     - Copies and pickles of the model have the final weights too. Call ``model.eval()`` before you script or trace it.
+    - Reading or saving changes nothing in the model, and starts no collective unless it is sharded. It fits BatchNorm
+      statistics by forward passes. Reads that recur every four steps or more often get the running statistics instead.
     - The final weights of `auto` are an average, which does not obey a clamp or a mask that the script applies to the
       weights in training mode. Apply it again after ``model.eval()``.
     - The model may be wrapped, compiled, moved or cast, before or after this call.
     - When another optimizer takes over, from this function or from torch, it begins at the final weights.
     - In a torch.distributed group, all ranks call this, and train one model.
     - With FSDP2, call this after `fully_shard`. All ranks then call ``eval()``, `state_dict` and `load_state_dict`
-      together. torch.distributed.checkpoint resumes the training too, except with `flatten_optimizer_state_dict`.
+      together.
+    - torch.distributed.checkpoint resumes `auto` and `schedule_free`, sharded or not. To load an unsharded checkpoint
+      into shards, give it ``planner=DefaultLoadPlanner(allow_partial_load=True)``.
     - With `gossip` or `local_sgd`, the ranks hold one model after `steps`; see :class:`DistributedTraining`.
     - Methods that replace layers, change the loss, or need data or validation scores are refused. So are `ema` and
       `swa`: `auto` averages the weights itself. They work with :func:`prepare`.

@@ -27,7 +27,7 @@ from structlearn.torch_utils.fsdp_modules import reshard
 from structlearn.torch_utils.model_hooks import EagerHook, Handle
 from structlearn.torch_utils.shards import full_tensor, is_sharded
 from structlearn.training.user_loop.averaged_statistics import ReadCounter, fit_statistics
-from structlearn.training.user_loop.model_uses import ModelUses
+from structlearn.training.user_loop.model_uses import ModelUses, replaying
 from structlearn.training.user_loop.recent_inputs import BatchNormInputs
 from structlearn.training.user_loop.weight_swap import WeightSwap
 
@@ -195,7 +195,8 @@ class AveragedEvaluation(ModelUses, StepHook):
             return
         if self.has_loaded_weights and not any(full_tensor(lead).any() for lead in self._average.leads().values()):
             return  # they are their own average, and came with their statistics
-        fit_statistics(model, self.inputs, self._average.frozen)
+        with replaying():
+            fit_statistics(model, self.inputs, self._average.frozen)
 
     def _after_failed_call(self, module: nn.Module) -> None:
         self.inputs.drop_failed_call(module)

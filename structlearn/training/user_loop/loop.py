@@ -74,6 +74,8 @@ class UserLoop:
         self.scoring_batches = core.setting.batches or ()
         self.create_optimizer: Callable[[], Optimizer] | None = None
         self.lacks_state = False
+        self.has_allocated_state = False
+        """Whether torch.distributed.checkpoint has taken its empty step, without shards."""
         self.manual_updates = ManualUpdateDetector(self.model, "")
         self.pruned = PrunedWeights(self.model, self._describe_cuts, self._cut_to_weights, self.find_twins_before_load)
         self.loads = WeightLoads(self.model, core.step_hooks, self.restore_training_weights, self._after_load)
@@ -262,10 +264,15 @@ class UserLoop:
         assert optimizer is not None
         assert self.late is not None
         groups = optimizer.param_groups
-        gradients = (weight.grad for group in groups for weight in group["params"] if weight.grad is not None)
-        if self._fsdp_modules and not optimizer.state and not any(group["lr"] for group in groups):
-            return not total_norm(list(gradients))  # torch.distributed.checkpoint allocates the state by such a step
-        if any(True for _ in gradients):
+        gradients = [weight.grad for group in groups for weight in group["params"] if weight.grad is not None]
+        if not optimizer.state and not any(group.get("lr", 1) for group in groups):
+            # torch.distributed.checkpoint allocates the state by such a step, with gradients of zero.
+            if self._fsdp_modules:
+                return not total_norm(gradients)
+            if gradients and not any(gradient.any() for gradient in gradients):
+                self.has_allocated_state = True
+                return True
+        if gradients:
             return False
         self._check_sharded_first()
         unfrozen = map(self.model.get_parameter, self.late.unfrozen())

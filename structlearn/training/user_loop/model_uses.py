@@ -9,8 +9,10 @@ from __future__ import annotations
 import sys
 import traceback
 from abc import abstractmethod
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import nn
@@ -22,7 +24,19 @@ from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.shards import has_shards
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
+
+_IS_REPLAYING: Final = ContextVar("is_replaying", default=False)
+
+
+@contextmanager
+def replaying() -> Iterator[None]:
+    """Let no training take the calls within the block for the script's. Several may share a module."""
+    token = _IS_REPLAYING.set(True)
+    try:
+        yield
+    finally:
+        _IS_REPLAYING.reset(token)
 
 
 class ModelUses(ModelHooks):
@@ -115,7 +129,7 @@ class ModelUses(ModelHooks):
         """Return whether a hook is to act, because no `forward`, `train` or `state_dict` is running around it."""
         if self._is_calling and not _is_running(self._outermost):  # a KeyboardInterrupt has skipped the forward hook
             self._outermost, self._is_calling = None, False
-        return self.is_active and self._outermost is None
+        return self.is_active and self._outermost is None and not _IS_REPLAYING.get()
 
     def _switch_mode(self, module: nn.Module, training: bool, switch: Callable[[], Any]) -> Any:
         if not self._is_users_call():
@@ -154,7 +168,7 @@ class ModelUses(ModelHooks):
         if kwargs is None:  # an earlier hook of this call has removed this one
             return
         # The model itself always counts as outermost: after a KeyboardInterrupt, torch does not call the forward hook.
-        if not self.is_active or (self._outermost is not None and module is not self._model):
+        if not self.is_active or _IS_REPLAYING.get() or (self._outermost is not None and module is not self._model):
             return
         self._outermost, self._is_calling = module, True
         if not torch.is_grad_enabled():

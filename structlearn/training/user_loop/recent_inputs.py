@@ -11,10 +11,10 @@ from torch import Tensor, nn
 
 from structlearn.structure.residual_blocks import is_inside
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
-from structlearn.training.user_loop.training_calls import TrainingCalls
+from structlearn.training.user_loop.training_calls import TrainingCalls, map_tensors
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
 
 MAX_KEPT_BYTES: Final = 2**27
@@ -52,7 +52,7 @@ class InputRecorder(TrainingCalls):
 
     def keep(self, args: tuple[Any, ...], kwargs: dict[str, Any], part: str = "") -> None:
         """Add a copy of a call's arguments."""
-        copies = _map_tensors([list(args), kwargs], lambda each: each.detach().clone())
+        copies = map_tensors([list(args), kwargs], lambda each: each.detach().clone())
         tensors = [each for each in _leaves(copies) if isinstance(each, Tensor)]
         samples = next((len(each) for each in tensors if each.dim()), ASSUMED_BATCH_SIZE)
         nbytes = sum(each.numel() * each.element_size() for each in tensors)
@@ -74,10 +74,12 @@ class InputRecorder(TrainingCalls):
             self._calls[""].pop()
 
     def _all_calls(self) -> list[RecordedCall]:
+        self.collect_traced_calls()
         return [call for calls in self._calls.values() for call in calls]
 
     def latest_calls(self) -> list[RecordedCall]:
         """Return the last call of each part."""
+        self.collect_traced_calls()
         return [calls[-1] for calls in self._calls.values()]
 
     def calls(self) -> list[Any]:
@@ -105,12 +107,11 @@ class InputRecorder(TrainingCalls):
             device = "cpu" if next(numbers) in call.on_host else weight.device
             return tensor.to(device, weight.dtype if is_cast else tensor.dtype, copy=True)
 
-        return _map_tensors(call.arguments, convert)
+        return map_tensors(call.arguments, convert)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the calls, except those with objects that only a pickle could hold."""
-        plain = Tensor | int | float | str | None
-        calls = [call for call in self._all_calls() if all(isinstance(leaf, plain) for leaf in _leaves(call.arguments))]
+        calls = [call for call in self._all_calls() if is_plain_data(call.arguments)]
         state: dict[str, Any] = {"inputs": [[call.arguments, call.samples, call.nbytes] for call in calls]}
         if any(call.on_host for call in calls):
             state["on_host"] = [call.on_host for call in calls]
@@ -122,6 +123,7 @@ class InputRecorder(TrainingCalls):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
+        self.collect_traced_calls()
         self._calls.clear()
         for number, (arguments, samples, nbytes) in enumerate(state["inputs"]):
             on_host = state["on_host"][number] if "on_host" in state else []
@@ -163,17 +165,6 @@ def _are_nested(one: str, other: str) -> bool:
     return not one or not other or is_inside(one, other) or is_inside(other, one)
 
 
-def _map_tensors(value: Any, function: Callable[[Tensor], Tensor]) -> Any:
-    """Return nested lists, tuples and dicts with a function applied to their tensors."""
-    if isinstance(value, Tensor):
-        return function(value)
-    if type(value) in (list, tuple):
-        return type(value)(_map_tensors(each, function) for each in value)
-    if type(value) is dict:
-        return {key: _map_tensors(each, function) for key, each in value.items()}
-    return value
-
-
 def _leaves(value: Any) -> Iterator[Any]:
     """Yield the contents of nested lists, tuples and dicts."""
     if type(value) in (list, tuple, dict):
@@ -181,6 +172,11 @@ def _leaves(value: Any) -> Iterator[Any]:
             yield from _leaves(each)
     else:
         yield value
+
+
+def is_plain_data(value: Any) -> bool:
+    """Return whether nested lists, tuples and dicts hold only tensors, numbers, text and None."""
+    return all(isinstance(leaf, Tensor | int | float | str | None) for leaf in _leaves(value))
 
 
 def _is_finite(inputs: Any) -> bool:

@@ -1,6 +1,6 @@
 """The saved state of a training: as one ``state_dict``, or divided between those of the model and the optimizer.
 
-The optimizer's has one more entry for that, with the state of all methods. The model's keeps its usual keys.
+The optimizer's also holds the state of all methods: see ``packed_state.py``. The model's keeps its usual keys.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from structlearn.torch_utils.restore_state import override_attribute
-from structlearn.torch_utils.shards import copy_if_sharded, has_shards
+from structlearn.torch_utils.shards import copy_if_sharded
 from structlearn.training.earlier_layers import methods_with_attention, restore_init_std
 from structlearn.training.state_check import check_state_fits
 from structlearn.training.user_loop.loop import METHODS_KEY, UserLoop
@@ -156,8 +156,7 @@ class SavedState:
                 "fingerprint": take_fingerprint(self._core.model),
                 **self._loop.exchange_state(),
             }
-        if has_shards(self._core.model):
-            pack_methods_state(plain, optimizer)
+        pack_methods_state(plain, optimizer)
 
     def _before_optimizer_loads(self, optimizer: Optimizer, saved: dict[str, Any]) -> None:
         self._loading = None
@@ -174,6 +173,8 @@ class SavedState:
                 saved.update(optimizer.state_dict())  # torch has given this hook a shallow copy
         elif state is None:
             self._loop.lacks_state = bool(saved["state"]) and not self._loop.loads.is_resuming
+            if self._loop.has_allocated_state and self._loop.evaluation is not None:
+                self._loop.loads.has_stepped = True  # so that auto does not take the checkpoint for a pretrained model
             self._loop.loads.resume({})
         elif not self._only_resets_optimizer(state):
             with self._loop.loading_optimizer():

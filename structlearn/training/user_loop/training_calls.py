@@ -15,7 +15,7 @@ from structlearn.torch_utils.model_hooks import EagerHook, Handle, MethodOverrid
 from structlearn.torch_utils.restore_state import override_attribute
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from torch import nn
 
@@ -37,6 +37,7 @@ class TrainingCalls(ModelHooks):
         self.direct: list[str] = []
         self._entries: set[str] = set()
         self._hooks: dict[nn.Module, Handle] = {}
+        self._traced: dict[str, _TracedCall] = {}
         self._was_called = self._is_seen = False
 
     def __getstate__(self) -> dict[str, Any]:
@@ -58,7 +59,12 @@ class TrainingCalls(ModelHooks):
         for name, module in modules.items():
             if module not in watched:
                 continue
-            hook = EagerHook(partial(self._before_call, name), partial(self._is_training, module))
+            if name not in self._traced:
+                self._traced[name] = _TracedCall()
+            traced, path = self._traced[name], name.split(".") if name else []
+            around = (".".join(path[:depth]) for depth in range(len(path)))
+            traced.around = [self._traced[outer] for outer in around if outer in self._traced]
+            hook = EagerHook(partial(self._before_call, name), partial(self._is_training, module), traced.keep)
             if name in self.direct:
                 self._hooks[module] = _WatchedForward(module, hook)
             else:
@@ -80,7 +86,7 @@ class TrainingCalls(ModelHooks):
     def _before_call(self, name: str, module: nn.Module, args: Any, kwargs: dict[str, Any] | None = None) -> None:
         if kwargs is None or not self.is_active:  # None: an earlier hook of this call has removed this one
             return
-        if _is_redirected(module):
+        if _is_redirected(module) or self._traced[name].is_nested():
             return
         with _LOCK:
             self._was_called = True
@@ -90,11 +96,23 @@ class TrainingCalls(ModelHooks):
                     self.direct.append(caller)
                     self.attach()
                     return
-                self._entries.add(name)
-                for inner in set(self._model.get_submodule(name).modules()) - {self._model.get_submodule(name)}:
-                    if inner in self._hooks:
-                        self._hooks.pop(inner).remove()
+                self._add_entry(name)
             self.keep(args, kwargs, name)
+
+    def _add_entry(self, name: str) -> None:
+        self._entries.add(name)
+        entry = self._model.get_submodule(name)
+        for inner in entry.modules():
+            if inner is not entry and inner in self._hooks:
+                self._hooks.pop(inner).remove()
+
+    def collect_traced_calls(self) -> None:
+        """Receive the calls that compiled graphs have made. The hooks stay, or torch would compile again."""
+        for name, traced in self._traced.items():
+            if traced.arguments is not None:
+                (args, kwargs), traced.arguments = traced.arguments, None
+                self._was_called = True
+                self.keep(args, kwargs, name)
 
     def _direct_caller(self, called: nn.Module) -> str | None:
         """Return the name of the outermost module around `called` whose `forward` is running unseen."""
@@ -114,10 +132,41 @@ class TrainingCalls(ModelHooks):
 
     def before_step(self) -> None:
         """Look for the outermost calls again if this step has made none of the known ones."""
+        self.collect_traced_calls()
         if self._entries and not self._was_called and self.is_active:
             self._entries.clear()
             self.attach()
         self._was_called = False
+
+
+class _TracedCall:
+    """The last call of a module within a compiled graph. A list of all calls would make torch compile for each length.
+
+    Attributes:
+        around: Those of the modules that hold this one.
+    """
+
+    def __init__(self) -> None:
+        self.arguments: Any = None
+        self.around: list[_TracedCall] = []
+
+    def is_nested(self) -> bool:
+        return any(outer.arguments is not None for outer in self.around)
+
+    def keep(self, module: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
+        if not self.is_nested() and not _is_redirected(module):
+            self.arguments = map_tensors((args, kwargs), lambda tensor: tensor.detach().clone())
+
+
+def map_tensors(value: Any, function: Callable[[torch.Tensor], torch.Tensor]) -> Any:
+    """Return nested lists, tuples and dicts with a function applied to their tensors."""
+    if isinstance(value, torch.Tensor):
+        return function(value)
+    if type(value) in (list, tuple):
+        return type(value)([map_tensors(item, function) for item in value])
+    if type(value) is dict:
+        return {key: map_tensors(item, function) for key, item in value.items()}
+    return value
 
 
 def _is_redirected(module: nn.Module) -> bool:

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, hookable_modules
-from structlearn.torch_utils.shards import copy_if_sharded, full_tensor, has_shards, is_sharded
+from structlearn.torch_utils.shards import copy_if_sharded, full_tensor, has_shards, is_sharded, shard_like
 from structlearn.training.user_loop.given_parameters import BareParameters
 from structlearn.training.user_loop.weight_swap import fitted_buffers, training_weight
 
@@ -74,7 +74,7 @@ class WeightLoads(ModelHooks):
         self._outermost: nn.Module | None = None
         self._earlier: dict[Tensor, Tensor] = {}
         """Copies of the parameters that are being loaded."""
-        self._resumed: Mapping[str, Tensor] | None = None
+        self._resumed: Mapping[str, Tensor | None] | None = None
         """The :meth:`training_values` of the optimizer's state that was loaded since the last step, if any."""
         self._expected: Fingerprint | None = None
         """That state's fingerprint of the training weights, if it has one."""
@@ -114,7 +114,7 @@ class WeightLoads(ModelHooks):
         """Whether a state has been loaded since the last step, and the weights that belong to it may follow."""
         return self._resumed is not None
 
-    def resume(self, values: Mapping[str, Tensor] | None, expected: Fingerprint | None = None) -> None:
+    def resume(self, values: Mapping[str, Tensor | None] | None, expected: Fingerprint | None = None) -> None:
         """Turn averaged weights into those of a saved training, whether the user has loaded them or is about to.
 
         Args:
@@ -124,7 +124,7 @@ class WeightLoads(ModelHooks):
         self._resumed, self._expected = values, expected
         self._continue_resuming(self._model)
         if self._resumed is not None:  # they may be the model's own tensors, which the coming load overwrites
-            self._resumed = {name: value.clone() for name, value in self._resumed.items()}
+            self._resumed = {name: None if value is None else value.clone() for name, value in self._resumed.items()}
 
     def follow_unseen_load(self) -> None:
         """Continue to resume bare parameters, whose model may have loaded its weights after the optimizer's state."""
@@ -142,10 +142,15 @@ class WeightLoads(ModelHooks):
             return
         tensors = dict(self._model.named_parameters()) | dict(self._model.named_buffers())
         leads, chosen = average.leads(), {*loaded.parameters(), *loaded.buffers()}
-        for name, saved in self._resumed.items():
+        for name, value in self._resumed.items():
             tensor = tensors.get(name)
-            if tensor is None or tensor not in chosen or tensor.shape != saved.shape:
+            if tensor is None or tensor not in chosen:
                 continue
+            if value is None and name in leads:  # its shards were not loaded, so the last bit may differ
+                tensor.add_(leads[name])
+            if value is None or tensor.shape != value.shape:
+                continue
+            saved = shard_like(value, tensor)
             if isinstance(self._model, BareParameters):  # no hook tells whether these are the saved weights yet
                 if name in leads and tensor.equal(saved.to(tensor) - leads[name]):
                     tensor.copy_(saved)

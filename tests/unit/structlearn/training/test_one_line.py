@@ -188,6 +188,25 @@ def test_a_compiled_model_is_compiled_only_for_its_last_shape(is_compiled_first)
 
 
 @BOTH
+@pytest.mark.parametrize("form", ["in place", "function"])
+def test_a_model_is_compiled_whole_without_a_wrapper(form, methods, monkeypatch):
+    monkeypatch.setattr("structlearn.schedule_free.row_count.UNKNOWN_ROWS", 16.0)  # as the eager model counts
+    torch.compiler.reset()
+    model, optimizer = trained(*methods, stop=0)
+    call = model
+    if form == "in place":
+        model.compile(backend="eager", fullgraph=True)
+    else:
+        call = torch.compile(lambda x: model(x=x), backend="eager", fullgraph=True)
+    train(call, optimizer)
+    eager = trained(*methods)[0]
+    assert_same(model.state_dict(), eager.state_dict())
+    model.eval()
+    with torch.no_grad():
+        assert_same(call(batch()), eager.eval()(batch()))
+
+
+@BOTH
 @pytest.mark.parametrize("way", ["whole", "forward", "list"])
 @pytest.mark.parametrize("order", ["model first", "optimizer first", "before the line"])
 def test_the_two_state_dicts_resume_exactly(methods, way, order):
