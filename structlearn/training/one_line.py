@@ -121,26 +121,26 @@ def optimizer(
         >>> bool((model.eval()(x).argmax(1) == y).float().mean() > 0.9)
         True
     """
-    model, groups = _read_model(model)
+    module, groups = _read_model(model)  # `model` keeps any wrapper alive for the checks
     chosen, given = _split_arguments(methods, options, has_model=not groups)
     setting = Setting(steps=None if steps is None else check_count("steps", steps), is_task_assumed=True, has_run=False)
-    check_sharding(model, chosen)
+    check_sharding(module, chosen)
     _check_needs(chosen, setting)
     check_methods(chosen, criterion=False)
-    check_options(chosen, model, setting)
+    check_options(chosen, module, setting)
     own, replaced = find_optimizer_method(chosen), []
     if groups and isinstance(own, auto):
         replaced = remove_replaced_options(groups, options)
     elif given is not None and any(group.keys() != {"params"} for group in groups):
         raise TypeError("the torch optimizer has parameter groups of its own; give the groups' options to it")
-    end_earlier_trainings(model)
+    end_earlier_trainings(module)
     if groups and own is not None:
-        result = own.build(model, trained_groups(groups, no_decay_parameters(model, own.decay)), None)
+        result = own.build(module, trained_groups(groups, no_decay_parameters(module, own.decay)), None)
     else:
-        result = given or create_optimizer(model, chosen, None, {}, decay="all", seed=None)
-    controls = OptimizerControls(model, result)
-    begin = partial(_begin, model, chosen, setting, result, controls=controls, replaced=replaced)
-    controls.lazy_hooks = call_when_initialized(model, result, begin)
+        result = given or create_optimizer(module, chosen, None, {}, decay="all", seed=None)
+    controls = OptimizerControls(module, result)
+    begin = partial(_begin, module, chosen, setting, result, controls=controls, replaced=replaced)
+    controls.lazy_hooks = call_when_initialized(module, result, begin)
     return cast("ControlledOptimizer", result)
 
 

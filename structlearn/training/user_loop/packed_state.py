@@ -119,7 +119,7 @@ def pack_methods_state(saved: dict[str, Any], optimizer: Optimizer) -> None:
                 saved["state"][trained[0]][f"{METHODS_KEY}/{number}/{name}"] = table[name].to(device)
                 table[name] = None
         state = state_to_bytes(state)
-        group[METHODS_KEY] = b"" if has_carrier else state  # torch fills it from a checkpoint that has the state there
+        group[METHODS_KEY] = "" if has_carrier else state  # torch fills it from a checkpoint that has the state there
     else:
         state = _to_tensors(state, device)
     if has_carrier:
