@@ -56,7 +56,7 @@ def call_until_collective(call: Callable[[], object]) -> bool:
     if not (distributed.is_available() and distributed.is_initialized()):
         call()
         return True
-    with suppress(_CollectiveError), _NoCollectives():
+    with suppress(_CollectiveError), _NoCollectives():  # type: ignore[no-untyped-call]
         call()
         return True
     return False
