@@ -123,7 +123,7 @@ diffusers:
     print(f"check: the saved pipeline and the EMA differ by {max((final[key] - ema[key]).abs().max() for key in ema):.2g}")
   sides:
     auto:
-      'torch.optim.AdamW\((?s:.*?)\n    \)': structlearn.optimizer(model)
+      'torch.optim.AdamW\((?s:.*?)\n    \)': structlearn.optimizer(model.parameters())
     budget:
       'torch.optim.AdamW\((?s:.*?)\n    \)': structlearn.optimizer(model, budget(flops=0.5, copies=[ema_model.shadow_params]), steps=40)
 moco:

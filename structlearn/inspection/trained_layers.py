@@ -3,7 +3,7 @@
 A layer is a module that holds parameters itself. It is judged in this order:
 
 1. It is trained if a weight matrix has a stronger direction than independent draws can have, or if it is a BatchNorm
-   that has seen data and has left its initial values.
+   that has seen data and has left its initial values. So is the layer before such a BatchNorm, unless it was replaced.
 2. It is new if its values look as an initializer leaves them.
 3. Otherwise it follows a neighbor. This happens to normalizations, and to matrices that are too small to show either.
 """
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from fnmatch import fnmatchcase
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import torch
@@ -65,6 +65,9 @@ def judge_layers(model: nn.Module, *, pretrained: bool | None = None) -> dict[st
     if not shows_training and not pretrained:
         return dict.fromkeys(layers, _NO_SIGN)
 
+    for name, after in pairwise(layers):
+        if signs[after] and hasattr(layers[after], "num_batches_tracked") and _exceeds_default_bound(layers[name]):
+            signs[name] = signs[name] or f"it feeds the trained BatchNorm {after}"
     verdicts = {}
     for name, layer in layers.items():
         if signs[name]:
@@ -110,6 +113,15 @@ def _looks_initialized(layer: nn.Module) -> bool:
     return all(is_constant(weight) or _looks_drawn(weight) for weight in weights)
 
 
+@torch.no_grad()
+def _exceeds_default_bound(layer: nn.Module) -> bool:
+    """Return whether a layer has a weight beyond 1 / sqrt(fan-in), within which torch draws them."""
+    weight = readable_parameters(layer).get("weight")
+    if weight is None or weight.dim() < 2:
+        return False
+    return float(full_tensor(weight).abs().max()) * math.sqrt(weight.shape[1:].numel()) > 1.01
+
+
 def _looks_drawn(weight: Tensor) -> bool:
     """Return whether the nonzero values look like draws from a uniform or a normal distribution."""
     values = full_tensor(weight).flatten()[:MAX_SAMPLE].float()
@@ -134,6 +146,7 @@ def _follow_neighbors(layers: dict[str, nn.Module], verdicts: dict[str, Verdict]
 
     In a tie, a normalization belongs to the layer before it. A matrix follows the one after it, because what feeds a
     trained layer was trained with it. The last matrix follows nobody: a new head must not get a trained layer's rate.
+    Nor does a trainable matrix follow a frozen layer, because it may be a new input layer or a prompt.
     """
     matrices = [
         name for name, layer in layers.items() if any(weight.dim() > 1 for weight in layer.parameters(recurse=False))
@@ -143,9 +156,17 @@ def _follow_neighbors(layers: dict[str, nn.Module], verdicts: dict[str, Verdict]
     for name in layers.keys() - verdicts.keys():
         preferred = (after[name], before[name]) if name in matrices else (before[name], after[name])
         depths = {other: _shared_depth(name, other) for other in preferred if other is not None}
-        neighbor = max(depths, key=depths.__getitem__)
-        verdicts[name] = Verdict(verdicts[neighbor].is_trained, f"it follows its neighbor {neighbor}")
+        if name in matrices and _is_trainable(layers[name]):
+            depths = {other: depth for other, depth in depths.items() if _is_trainable(layers[other])}
+        verdicts[name] = _NO_SIGN
+        if depths:
+            neighbor = max(depths, key=depths.__getitem__)
+            verdicts[name] = Verdict(verdicts[neighbor].is_trained, f"it follows its neighbor {neighbor}")
     return {name: verdicts[name] for name in layers}
+
+
+def _is_trainable(layer: nn.Module) -> bool:
+    return any(parameter.requires_grad for parameter in layer.parameters(recurse=False))
 
 
 def _nearest_judged(names: Iterable[str], judged: Collection[str]) -> dict[str, str | None]:

@@ -357,21 +357,31 @@ class AutoOptimizer(ScheduleFreeAdamW):
     # --- the state that belongs to no single parameter -------------------------------------------------
 
     def shared_state(self) -> dict[str, Any]:
-        """Return the bases, the peak norm and beta."""
+        """Return the bases, the peak norm, beta, and the steps of sparse rows."""
         self._update_batches()
         stacks = [[name, batch.stack.state_dict()] for name, batch in self._batches.items() if batch.stack is not None]
+        # torch.distributed.checkpoint skips these in a parameter's state, because a new optimizer does not have them.
+        states = enumerate(self.state.get(parameter, {}) for parameter in self._parameters())
+        counts = [[index, state[ROW_STEPS]] for index, state in states if ROW_STEPS in state]
         return {
             "lead_share": self.lead_share,
             "decay_factor": self.decay_factor,
             "peak_norm": self.peak_norm,
             "stacks": stacks,
+            **({ROW_STEPS: counts} if counts else {}),
         }
+
+    def _parameters(self) -> list[Tensor]:
+        return [parameter for group in self.param_groups for parameter in group["params"]]
 
     def load_shared_state(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`shared_state`, once the parameters have their shapes and :attr:`rows` is set."""
         self.lead_share, self.decay_factor = state["lead_share"], state["decay_factor"]
         self.peak_norm = state["peak_norm"].to("cpu", copy=True)
         self._update_batches()
+        for index, counts in state.get(ROW_STEPS, []):
+            table = self._parameters()[index]
+            self.state_of(table)[ROW_STEPS] = counts.to(table.device, torch.float32, copy=True)
         saved = dict(state["stacks"])
         for name, batch in self._batches.items():
             if batch.stack is not None and name in saved:

@@ -15,4 +15,4 @@ def log_message(level: int, text: str) -> None:
     elif logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
         logger.info(text)
     elif logger.level <= logging.INFO and logger.isEnabledFor(logging.WARNING) and logging.lastResort is not None:
-        logging.lastResort.handle(logging.makeLogRecord({"msg": f"structlearn: {text}"}))
+        logging.lastResort.handle(logger.makeRecord(logger.name, logging.INFO, "", 0, f"structlearn: {text}", (), None))

@@ -78,7 +78,7 @@ def optimizer(
     - Call ``optimizer.eval()`` before you evaluate or save, and ``optimizer.train()`` before you train again or after
       you resume. Otherwise the model has its training weights. BatchNorm statistics are always those of these weights.
     - Parameters are named by their positions. Embeddings count as weight matrices.
-    - Groups keep their `weight_decay`, and the ratios of their `lr` as `auto` describes.
+    - Groups keep their `weight_decay`. Their `lr` is ignored, except that 0 freezes a group.
     - Of the methods, only optimizers and `clip` work.
 
     With `budget`:
@@ -225,8 +225,7 @@ def _begin(
     controls.connect(training._begin_without_run(optimizer))  # noqa: SLF001  not a call for users
     if replaced:
         training.warn(
-            f"auto chooses its own steps, so it ignores {', '.join(replaced)}"
-            f"{', except for the ratios of lr between groups' if len(optimizer.param_groups) > 1 else ''}; "
+            f"auto chooses its own steps, so it ignores {', '.join(replaced)}; "
             f"lr_scale=... multiplies its learning rates"
         )
     if isinstance(model, BareParameters) and training.average is not None and training.replicas.is_first:

@@ -36,6 +36,7 @@ from structlearn.schedule_free.rate_rule import (
     choose_warmup,
 )
 from structlearn.schedule_free.row_count import linear_probe
+from structlearn.schedule_free.row_steps import has_sparse_rows
 from structlearn.schedule_free.rules.controlled import ControlledRule
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
@@ -112,6 +113,8 @@ class LayerRule(ControlledRule):
         """Take note of the parameters and BatchNorms that the script has frozen, and of a probe's inputs."""
         for parameter, facts in self._facts.items():
             facts.is_frozen = not parameter.requires_grad
+            if has_sparse_rows(parameter):  # a table, also if no nn.Embedding holds it
+                facts.is_table, facts.width, facts.inputs = True, 0, len(parameter)
         self._count_batch_norms()
         self.control.before_step(ranks)
         self._rows = self.control.optimizer.rows
@@ -144,9 +147,9 @@ class LayerRule(ControlledRule):
         """Give only new layers matrix steps and the default weight decay. That would keep a probe's weights small."""
         self.control.assign_roles(pretrained=False)
         optimizer = self.control.optimizer
-        trained = {parameter for parameter, facts in self._facts.items() if facts.is_trained}
-        optimizer.matrices -= trained
-        optimizer.decayed = set() if self._linear_probe_rate else optimizer.decayed - trained
+        exempt = {parameter for parameter, facts in self._facts.items() if facts.is_trained or facts.is_table}
+        optimizer.matrices -= exempt
+        optimizer.decayed = set() if self._linear_probe_rate else optimizer.decayed - exempt
         optimizer.decayed_tables = set(self._table_rates())
 
     # --- the rates -------------------------------------------------------------------------------------
@@ -188,7 +191,9 @@ class LayerRule(ControlledRule):
     def _table_rates(self) -> dict[Tensor, float]:
         """Return the rates of the new tables whose initial weights are too large for the rate of other new layers."""
         usual, rates = self._rate_of_new_layers(), {}
-        has_new_matrices = any(facts.width and not facts.is_trained for facts in self._facts.values())
+        has_new_matrices = any(
+            facts.width and not (facts.is_trained or facts.is_frozen) for facts in self._facts.values()
+        )
         least = 0.0 if has_new_matrices else MIN_TABLE_RATE
         for parameter, facts in self._facts.items():
             if facts.is_table and not facts.is_trained:
@@ -231,7 +236,9 @@ class LayerRule(ControlledRule):
                 decay += optimizer.row_decay_of(parameter, groups[parameter])
                 decisions.append(Decision(name, facts, rate, decay, optimizer.describe_step(parameter)))
             else:
-                decisions.append(Decision(name, facts))
+                decisions.append(
+                    Decision(name, facts, step="not in the optimizer" if parameter.requires_grad else "frozen")
+                )
         return decisions
 
     def summary(self) -> str:
@@ -244,6 +251,7 @@ class LayerRule(ControlledRule):
         return [
             f"The rates rise over the first {self.warmup_steps()} steps, and fall with sqrt(1 + step / {DECAY_STEPS}).",
             f"Schedule-Free's beta is {1 - optimizer.lead_share:.3g}.",
+            "A parameter group with a fraction of the highest `lr` gets that fraction of its rates.",
             "",
             *describe_layers(self._decisions()),
         ]
@@ -257,6 +265,7 @@ class LayerRule(ControlledRule):
             "rule": self.number,
             "parameters": facts,
             "rows": self._rows,
+            "lr_scale": self.declared.lr_scale,
             "linear_probe_rate": self._linear_probe_rate,
         }
 
@@ -269,6 +278,6 @@ class LayerRule(ControlledRule):
 
     def resume(self, state: dict[str, Any]) -> None:
         """Load the rate as of the last measurement, and the control's state."""
-        if self.probe.pretrained == state["probe"]["pretrained"]:  # otherwise it is the rate of other layers
+        if (asdict(self.probe), self.declared.lr_scale) == (state["probe"], state["lr_scale"]):  # no new declaration
             self.optimizer.scale = state["rates"][0]
         super().resume(state)

@@ -86,18 +86,17 @@ def _as_tensors(given: Any) -> list[Tensor]:
 def remove_replaced_options(groups: Sequence[Group], options: Mapping[str, Any]) -> list[str]:
     """Take the options that `auto` replaces out of the groups, and return all of these as `name=value`.
 
-    Each group's `lr` becomes its fraction of the highest one.
+    Only an `lr` of 0 remains, and freezes its group. Their ratios would lower the rate of trained layers a second time.
     """
     sources = [options, *groups]
     replaced = [f"{name}={source[name]}" for source in sources for name in REPLACED_OPTIONS if name in source]
     rates = [group.get("lr", options.get("lr")) for group in groups]
-    highest = max((float(rate) for rate in rates if rate is not None), default=0.0)
     for group, rate in zip(groups, rates, strict=True):
         for name in REPLACED_OPTIONS:
             group.pop(name, None)
         if rate is not None:
             check_positive("lr", float(rate), zero=True)
-            group["lr"] = round(float(rate) / highest, 6) if rate else 0.0
+            group["lr"] = 1.0 if rate else 0.0
     return list(dict.fromkeys(replaced))
 
 

@@ -75,3 +75,16 @@ def test_a_forward_pass_does_not_make_a_model_pretrained_but_a_step_does():
     assert not trained_names(model)
     torch.optim.SGD(model.parameters(), lr=0.1).step()
     assert looks_pretrained(model)
+
+
+def test_a_small_trainable_layer_does_not_follow_a_frozen_one():
+    model = nn.Sequential(without_evidence(), with_structure(nn.Linear(16, 32)).requires_grad_(False))
+    assert trained_names(model) == {"1"}
+
+
+def test_the_layer_before_a_trained_batch_norm_is_trained_unless_it_was_replaced():
+    model = nn.Sequential(nn.Conv2d(3, 8, 3), nn.BatchNorm2d(8))
+    model[1].num_batches_tracked += 500
+    assert trained_names(model) == {"1"}
+    model[0].weight.data *= 1.1
+    assert trained_names(model) == {"0", "1"}

@@ -57,6 +57,15 @@ def test_a_resumed_training_has_the_same_bits(dtype, sparse, rule):
     torch.testing.assert_close(resumed[0].state_dict(), whole[0].state_dict(), rtol=0, atol=0)
 
 
+def test_the_steps_of_rows_survive_a_checkpoint_that_keeps_only_the_keys_of_a_new_optimizer():
+    whole, (model, optimizer) = started(), started()
+    train(*whole, range(10))
+    state = copy.deepcopy(whole[1].state_dict())
+    counts = state["state"][0].pop("row_steps")
+    optimizer.load_state_dict(state)
+    assert optimizer.state[model[0].weight]["row_steps"].equal(counts)
+
+
 def test_a_row_takes_the_steps_of_the_three_sequences_when_it_has_a_gradient():
     table = nn.Embedding(3, 4, sparse=True).double()
     optimizer = m.auto(weight_decay=0.5).optimizer([table.weight])
@@ -78,6 +87,14 @@ def test_a_row_takes_the_steps_of_the_three_sequences_when_it_has_a_gradient():
     torch.testing.assert_close((table.weight - optimizer.lead(table.weight))[0], x)
     torch.testing.assert_close(table.weight[0], x.lerp(z, 0.2))
     assert table.weight[2].equal(start[2])
+
+
+def test_a_sparse_gradient_shows_that_a_bare_parameter_is_a_table():
+    model = nn.Sequential(nn.Embedding(900, 8, sparse=True), nn.Linear(8, 1))
+    optimizer = structlearn.optimizer(model.parameters(), m.clip(norm=0.05))
+    train(model, optimizer, range(2))
+    assert "for new embeddings: 0\n" in optimizer.explain()
+    assert optimizer.describe_step(model[0].weight) == "sparse Adam"
 
 
 def test_a_sparse_step_computes_nothing_of_the_size_of_the_table():

@@ -67,7 +67,7 @@ def test_options_are_used_or_named_and_the_modes_are_mentioned_once(caplog):
     model = Net()
     groups = [{"params": model.body.parameters(), "lr": 0.001, "momentum": 0.9}, {"params": model.head.parameters()}]
     optimizer = structlearn.optimizer(groups, lr=0.01, eps=1e-5, weight_decay=0.3, lr_scale=2)
-    assert [(group["lr"], group["weight_decay"]) for group in optimizer.param_groups] == [(0.1, 0.3), (1, 0.3)]
+    assert [(group["lr"], group["weight_decay"]) for group in optimizer.param_groups] == [(1, 0.3), (1, 0.3)]
     assert "ignores lr=0.01, eps=1e-05, lr=0.001, momentum=0.9" in caplog.text
     assert "lr_scale=2" in optimizer.explain()
     structlearn.optimizer(Net().parameters())
