@@ -16,7 +16,7 @@ from figure import Result, format_difference, format_score, line_width, summariz
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from start_tasks import DEVELOPMENT, HEAD_SIZES
-from unseen_tasks import UNSEEN
+from unseen_tasks import STILL_UNSEEN, UNSEEN
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import PAGE_WIDTH, PALETTE, figure_style
@@ -57,7 +57,7 @@ def read_results(folder: Path) -> Results:
 
 
 def task_title(name: str) -> str:
-    return TASKS[name].title + (" (unseen)" if name in UNSEEN else "")
+    return TASKS[name].title + (" (unseen)" if name in STILL_UNSEEN else "")
 
 
 def score_table(results: Results) -> pd.DataFrame:
@@ -100,7 +100,7 @@ def head_size_table(results: Results) -> pd.DataFrame:
 def draw_task(axes: Axes, name: str, sides: dict[str, Result]) -> None:
     """Draw each side's mean curve."""
     task = TASKS[name]
-    axes.set_title(task.title + ("*" if name in UNSEEN else ""))
+    axes.set_title(task.title + ("*" if name in STILL_UNSEEN else ""))
     axes.set(ylabel=unit(task), xlim=(0, 1.05 * task.steps))
     axes.locator_params(nbins=4)
     curves = {side: result.curve for side, result in sides.items() if len(result.curve)}

@@ -1,4 +1,4 @@
-"""Tasks like those of `start_tasks.py`, held out from the development of `auto`'s rule 3."""
+"""Tasks like those of `start_tasks.py`, held out from the first design of `auto`'s rule 3."""
 
 from __future__ import annotations
 
@@ -52,3 +52,5 @@ UNSEEN: Final = {
         decays=(0.01, 0.1),
     ),
 }
+STILL_UNSEEN: Final = ("long_tuning", "words")
+"""The other two have led to the rates for adapters and for wide transformers."""

@@ -144,8 +144,9 @@ def _looks_drawn(weight: Tensor) -> bool:
 def _follow_neighbors(layers: dict[str, nn.Module], verdicts: dict[str, Verdict]) -> dict[str, Verdict]:
     """Give each layer without a verdict that of the one before or after it, whichever is closer in the module tree.
 
-    In a tie, a normalization belongs to the layer before it. A matrix follows the one after it, because what feeds a
-    trained layer was trained with it. The last matrix follows nobody: a new head must not get a trained layer's rate.
+    In a tie, a matrix follows the one after it, because what feeds a trained layer was trained with it. A normalization
+    without a verdict has left its initial values, so it prefers a trained neighbor at any distance.
+    The last matrix follows nobody: a new head must not get a trained layer's rate.
     Nor does a trainable matrix follow a frozen layer, because it may be a new input layer or a prompt.
     """
     matrices = [
@@ -154,8 +155,11 @@ def _follow_neighbors(layers: dict[str, nn.Module], verdicts: dict[str, Verdict]
     verdicts = dict.fromkeys(matrices[-1:], _NO_SIGN) | verdicts
     before, after = _nearest_judged(layers, verdicts), _nearest_judged(reversed(layers), verdicts)
     for name in layers.keys() - verdicts.keys():
-        preferred = (after[name], before[name]) if name in matrices else (before[name], after[name])
-        depths = {other: _shared_depth(name, other) for other in preferred if other is not None}
+        order = (after[name], before[name]) if name in matrices else (before[name], after[name])
+        preferred = [other for other in order if other is not None]
+        if name not in matrices and "weight" in readable_parameters(layers[name]):
+            preferred = [other for other in preferred if verdicts[other].is_trained] or preferred
+        depths = {other: _shared_depth(name, other) for other in preferred}
         if name in matrices and _is_trainable(layers[name]):
             depths = {other: depth for other, depth in depths.items() if _is_trainable(layers[other])}
         verdicts[name] = _NO_SIGN

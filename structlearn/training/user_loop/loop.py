@@ -269,7 +269,7 @@ class UserLoop:
             # torch.distributed.checkpoint allocates the state by such a step, with gradients of zero.
             if self._fsdp_modules:
                 return not total_norm(gradients)
-            if gradients and not any(gradient.any() for gradient in gradients):
+            if self.evaluation is not None and gradients and not any(gradient.any() for gradient in gradients):
                 self.has_allocated_state = True
                 return True
         if gradients:

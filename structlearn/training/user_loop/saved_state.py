@@ -173,7 +173,7 @@ class SavedState:
                 saved.update(optimizer.state_dict())  # torch has given this hook a shallow copy
         elif state is None:
             self._loop.lacks_state = bool(saved["state"]) and not self._loop.loads.is_resuming
-            if self._loop.has_allocated_state and self._loop.evaluation is not None:
+            if self._loop.has_allocated_state:
                 self._loop.loads.has_stepped = True  # so that auto does not take the checkpoint for a pretrained model
             self._loop.loads.resume({})
         elif not self._only_resets_optimizer(state):

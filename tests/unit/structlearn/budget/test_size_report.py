@@ -25,8 +25,10 @@ def test_a_script_without_logging_shows_reach_and_widths_once(way, capsys):
     for _ in range(4):
         model(inputs).square().mean().backward()
         optimizer.step()
-    assert capsys.readouterr().err.splitlines() == [
+    about_auto = optimizer.explain().splitlines()[:2] if way == "one line" else []
+    assert capsys.readouterr().err.replace("structlearn: auto", "auto").splitlines() == [
         "structlearn: pruning can remove 96 % of the FLOPs, and the budget needs 50 %",
+        *about_auto,
         "structlearn: after step 2 the model is within its budget: 352 FLOPs, 0.5 of the uncut model",
         "  0  32 -> 16",
     ]

@@ -88,3 +88,8 @@ def test_the_layer_before_a_trained_batch_norm_is_trained_unless_it_was_replaced
     assert trained_names(model) == {"1"}
     model[0].weight.data *= 1.1
     assert trained_names(model) == {"0", "1"}
+
+
+def test_a_trained_normalization_stays_so_behind_a_new_adapter():
+    block = nn.Sequential(nn.Linear(32, 32), with_structure(nn.LayerNorm(32)))
+    assert trained_names(nn.Sequential(block, with_structure(nn.Linear(32, 32)))) == {"0.1", "1"}

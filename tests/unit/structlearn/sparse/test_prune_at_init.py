@@ -354,7 +354,8 @@ def test_a_trained_network_is_not_rescaled_and_only_named_layers_are_pruned():
 
 def test_one_call_sees_by_itself_that_a_network_was_trained():
     net, x = models.build("mlp", (10,), 5, batch_norm=True), torch.randn(4, 10)
-    net(x)
+    net(x).square().mean().backward()
+    torch.optim.SGD(net.parameters(), lr=0.1).step()
     assert set(pruned(net, "magnitude", share=0.5, example=x).levels[0].factors.values()) == {1.0}
 
 

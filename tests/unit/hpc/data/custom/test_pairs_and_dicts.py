@@ -127,7 +127,8 @@ def test_predictions_scores_and_exports_are_the_same(configure, user_module, tmp
     inputs, targets, _ = KINDS[kind]
     found = []
     for form in FORMS:
-        train(configure(form, *KINDS[kind]))
+        # Both forms predict in batches of one size, on which the rounding of some CPUs depends.
+        train(configure(form, *KINDS[kind], evaluation={"batch_size": 16}))
         user_module.other = lambda form=form: Samples(form, -inputs[2::3], targets[2::3])  # of one class
         new = inputs if form == "pairs" else list(Samples(form, inputs, targets))
         scores = [evaluate(tmp_path / form, data)["test_loss"] for data in (None, {"name": "mine:other"})]
