@@ -127,13 +127,14 @@ def test_predictions_scores_and_exports_are_the_same(configure, user_module, tmp
     inputs, targets, _ = KINDS[kind]
     found = []
     for form in FORMS:
-        # Both forms predict in batches of one size, on which the rounding of some CPUs depends.
-        train(configure(form, *KINDS[kind], evaluation={"batch_size": 16}))
+        train(configure(form, *KINDS[kind]))
         user_module.other = lambda form=form: Samples(form, -inputs[2::3], targets[2::3])  # of one class
         new = inputs if form == "pairs" else list(Samples(form, inputs, targets))
         scores = [evaluate(tmp_path / form, data)["test_loss"] for data in (None, {"name": "mine:other"})]
         exported = load_exportable(tmp_path / form).model(torch.from_numpy(inputs).cpu()).tolist()
-        found.append((predict(tmp_path / form), predict(tmp_path / form, new), scores, exported))
+        # Both forms get the same batches, because the rounding of some CPUs depends on their size.
+        batches = [predict(tmp_path / form, new[start : start + 8]) for start in range(0, N, 8)]
+        found.append((predict(tmp_path / form), batches, scores, exported))
     np.testing.assert_equal(*found)
 
 
