@@ -67,7 +67,7 @@ class DistributedTraining(Training):
       and residuals that an exact continuation needs. All ranks load that of the optimizer.
     - An uncaught exception on one rank ends all of them. So does a rank that hangs, after ``deadline_s``. A rank whose
       script ends without :meth:`finish` says so and leaves. When a rank leaves, ``peers="matrix"`` becomes uniform.
-    - A rank that calls `sys.exit` with a status other than 0 or 75 ends the ranks that go on training. For that,
+    - A rank that calls `sys.exit` with a status other than 0 or 75 ends the ranks that still train. For that,
       `sys.exit`, `exit` and `quit` are wrapped until the training is finished. Python does not reveal the status of
       ``raise SystemExit(1)``, or of a `sys.exit` that was looked up earlier, as in ``sys.exit(main())``: such a rank
       only leaves.

@@ -42,7 +42,7 @@ class TwinModels:
         self._samples = weakref.WeakKeyDictionary[nn.Module, Tensor]()
         """The copies that may yet follow, each with the weights that it had at first, or has loaded from the model."""
         self._updated = weakref.WeakSet[nn.Module]()
-        """Those that follow, or were updated before a resume: the next cut may come before their next update."""
+        """The copies that follow, or were updated before a resume: a cut may come before their next update."""
         self._handles: list[Handle] = []
         self._has_stepped = False
 
