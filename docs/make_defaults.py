@@ -11,8 +11,8 @@ INTRODUCTION = f"""\
 # Changed defaults
 
 Defaults come in numbered sets, and a new run takes the latest, {latest_defaults_version()}. A run or sweep that has
-begun keeps its set after an upgrade. To repeat an earlier experiment, set `defaults_version`: the released commit
-9edf4fe has set 1, 02c42bf set 3, and c17e1dc set 6. To undo a single change, give its key.
+begun keeps its set after an upgrade. To repeat an earlier experiment, set `defaults_version`.
+[Upgrading](../upgrading.md#your-version) lists the set of each version. To undo a single change, give its key.
 
 The [configuration reference](configuration.md) has the current defaults. `structlearn train FILE --print-config`
 prints the values that a run gets.

@@ -71,7 +71,7 @@ def _has_min_interval(section: Any) -> bool:
 _PENALTIES: Final = ("l1", "l2", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso")
 
 DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
-    1: (),  # release 9edf4fe
+    1: (),  # 0.1.0
     2: (
         Changed("answer", before="last", unless=_prunes_units),
         Changed("exchange.updates", before="sum", names=("downpour",)),
@@ -84,7 +84,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("standardize_regression_targets"),
         Derived("carry_lstm_state"),
     ),
-    3: (  # release 02c42bf
+    3: (  # 0.1.1
         Derived("lr_max_for_variational_weights"),
         Derived("end_pruning_before_fine_tuning"),
     ),
@@ -102,7 +102,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Derived("batches_as_given_for_custom_task"),
         Derived("small_init_for_scaled_layers"),
     ),
-    6: (  # release c17e1dc
+    6: (  # 0.1.2
         Changed("pruning.units", before=("channels",)),
         Changed("pruning.attention", before=False),
         Changed("sparsity.attention", before=False),
@@ -118,7 +118,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Changed("optimizer.weight_decay", before=0.0, names=("auto",)),
         Changed("exchange.tau", before=None, names=("persyn",)),
     ),
-    10: (  # release 6c92362
+    10: (  # 0.1.3
         Changed("pruning.init_std", before=1.0, names=("scalp",)),  # it is still that without a target
         Derived("auto_for_scalp_with_target"),
     ),

@@ -109,7 +109,7 @@ def test_all_files_give_one_version() -> None:
     assert project["version"] == structlearn.__version__ == citation["version"]
     assert project["license"] == citation["license"]
     changes = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-    assert f"## [{project['version']}]" in changes or f"## [Unreleased]\n\nThis will be {project['version']}" in changes
+    assert re.findall(r"^## (\d\S*)", changes, re.MULTILINE)[0] == project["version"]
 
 
 def test_citation_has_what_its_format_requires() -> None:

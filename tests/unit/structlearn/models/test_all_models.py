@@ -281,6 +281,6 @@ def test_cnn_and_vgg_take_hidden_layers(on_meta: OnMeta) -> None:
 
 
 def test_importing_the_package_does_not_import_torch() -> None:
-    code = "import sys, structlearn; assert structlearn.__version__ == '0.1.0'; print('torch' in sys.modules)"
+    code = "import sys, structlearn; assert structlearn.__version__; print('torch' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "False"
