@@ -38,11 +38,11 @@ demo: $(DEMO_INSTALLED)
 
 # The site, in build/docs/html. A broken link or anchor fails it.
 docs: $(INSTALLED)
-	PYTHONPATH=docs $(BIN)/python -m website
+	PYTHONPATH=docs/_tools $(BIN)/python -m website
 
 # The committed pages of docs/reference, from the docstrings. A test fails if they are out of date.
 reference: $(INSTALLED)
-	PYTHONPATH=docs $(BIN)/python -m website.reference
+	PYTHONPATH=docs/_tools $(BIN)/python -m website.reference
 
 # Every feature. The steps run in parallel; the static checks while torch is first imported.
 test: $(INSTALLED) $(OPENMPI)/.installed

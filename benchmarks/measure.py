@@ -1,7 +1,6 @@
-"""Shared by all benchmarks: interleave two measurements, report medians and quartiles, and write a dated file."""
+"""Shared by all benchmarks: interleave two measurements, report medians and quartiles, and write the result."""
 
 import argparse
-import datetime as dt
 import json
 import os
 import platform
@@ -91,7 +90,7 @@ def format_ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
 
 
 def publish_table(name: str, title: str, lines: Sequence[str]) -> None:
-    """Print a table and write it to ``results/NAME-DATE.md`` with the machine it was measured on."""
+    """Print a table and write it to ``results/NAME.md`` with the machine it was measured on."""
     gpu = torch.cuda.get_device_name() if torch.cuda.is_available() else "no GPU"
     machine = (
         f"{processor_name()}, {len(os.sched_getaffinity(0))} cores, {torch.get_num_threads()} thread(s), {gpu}; "
@@ -100,5 +99,4 @@ def publish_table(name: str, title: str, lines: Sequence[str]) -> None:
     text = "\n".join([f"# {title}", "", machine, "", *lines, ""])
     print(text)
     RESULTS.mkdir(exist_ok=True)
-    today = dt.datetime.now(tz=dt.UTC).date().isoformat()
-    (RESULTS / f"{name}-{today}.md").write_text(text)
+    (RESULTS / f"{name}.md").write_text(text)

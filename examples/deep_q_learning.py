@@ -20,9 +20,9 @@ reading. The target's switch is a copy of the online one's.
 
 Nor does Wolinski say which number a mixture of normal distributions answers. Here it is that of the head which the
 switch trusts most; ``--answer mean`` takes the mixture's mean, which does not learn to swing up the pendulum
-(experiments/alrao_pendulum). A head whose rate is far too high keeps about 1 / (t K) of the trust after t updates, and
-answers 1e5 before it is lost: the mean follows it, and with the mean the targets that all heads learn from. The loss is
-that of the mixture either way.
+(experiments/reproductions/wolinski/alrao_pendulum). A head whose rate is far too high keeps about 1 / (t K) of the
+trust after t updates, and answers 1e5 before it is lost: the mean follows it, and with the mean the targets that all
+heads learn from. The loss is that of the mixture either way.
 """
 
 from __future__ import annotations

@@ -62,7 +62,7 @@ class _MpiReceive:
     """Receive from any rank, by probing for a message and then receiving exactly that one.
 
     No receive is posted with MPI.ANY_SOURCE: between machines, MPICH 5.0.2 over UCX loses such messages (2 or 3 of
-    1,000 arrived; experiments/gossip_chaos). As a result there is never a posted receive to cancel.
+    1,000 arrived; tests/stress/gossip_chaos). As a result there is never a posted receive to cancel.
     """
 
     def __init__(self, mpi: Any, comm: Any, into: Buffer) -> None:

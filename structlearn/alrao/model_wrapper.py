@@ -186,7 +186,8 @@ class Alrao(nn.Module, ModelTraits):
 
         For classification these are the log-probabilities of the mixture. For regression it is the output of the head
         with the highest posterior. The mixture's mean would follow heads that diverge: after t steps each of them keeps
-        a weight of about 1 / (t K), and its output may be 1e9 (experiments/alrao_pendulum has both).
+        a weight of about 1 / (t K), and its output may be 1e9 (experiments/reproductions/wolinski/alrao_pendulum has
+        both).
         """
         per_head = outputs[0]
         if self.task == "classification":

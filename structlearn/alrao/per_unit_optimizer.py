@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 LOST_GROWTH_FRACTION: Final = 0.5
 """After a loss out of bounds, a unit is disabled if its weights have grown by at least this fraction of the fastest
 unit's growth, and are more than 1 / this times their initial size. (Measured on models without normalization:
-experiments/alrao_robustness.)
+experiments/reproductions/wolinski/alrao_robustness.)
 """
 
 

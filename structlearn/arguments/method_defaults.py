@@ -41,7 +41,7 @@ NORM_FACTORS: Final = "usual"
 SCALING: Final = "sqrt_log"
 SCALED_INIT_STD: Final = 0.1
 """Initial size of scaled weights before a BatchNorm. With the published 1 they hardly move
-(``experiments/scala_start``)."""
+(``experiments/reproductions/wolinski/scala_start``)."""
 SHRINKNETS_POWER: Final = 2
 SHRINKNETS_RULE: Final = "sign_variance"
 SHRINKNETS_GAMMA: Final = 0.99

@@ -87,7 +87,8 @@ def network_ceiling(
     """Estimate the :func:`ceiling` of a network on a training set, from the kernel of a random part of it.
 
     It is a limit, not the best rate: the noise of batches is large well below it. It is exact for a network that is
-    linear in its parameters; for others it was a safe rate in ``experiments/tangent_kernel``. It assumes:
+    linear in its parameters; for others it was a safe rate in ``experiments/reproductions/hayou/tangent_kernel``. It
+    assumes:
 
     - Squared loss. Use ``mse_loss`` of the result for torch's ``mse_loss``, and for ``optimizer.lr`` of a regression.
       Cross-entropy is not covered.

@@ -53,8 +53,9 @@ class ExchangeMethod(ExchangeOptions, Method):
     def _complete_without_frequency(cls, values: Any) -> Any:
         """Send signs after every step, unless a frequency is given.
 
-        In experiments/compressed_exchange, on 4 ranks with AdamW, local SGD then keeps 91 % of what sync gains over one
-        rank, and gossip 79 %, for a thirtieth of its bytes. Rare exact messages of as many bytes keep 34 and 20 %.
+        In experiments/methods/compressed_exchange, on 4 ranks with AdamW, local SGD then keeps 91 % of what sync gains
+        over one rank, and gossip 79 %, for a thirtieth of its bytes. Rare exact messages of as many bytes keep 34 and
+        20 %.
         """
         given = (values.kwargs or {}) if isinstance(values, ArgsKwargs) else values
         if not isinstance(given, dict) or given.keys() & cls.frequency_options:

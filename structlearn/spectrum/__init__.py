@@ -17,7 +17,7 @@ whiten or to precondition.
 | :func:`autoencoder` | the population eigenvalues | yes |
 | "sample" | nothing: no correction | yes |
 
-The estimates are poor in these cases (see ``experiments/eigenvalues``):
+The estimates are poor in these cases (see ``experiments/reproductions/hayou/eigenvalues``):
 
 - Heavy tails, as in gradients. The estimates stay near the sample's, and only more samples help. There is a warning.
 - Fewer samples than features. Much of the variance outside the samples' span is missed; with repeated samples, all.

@@ -60,7 +60,7 @@ def test_an_example_prints_what_it_shows(name, tmp_path, monkeypatch, request):
 
 
 def test_each_package_of_the_reference_has_an_example(monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "docs")
+    monkeypatch.syspath_prepend(ROOT / "docs" / "_tools")
     from make_python import PACKAGES
 
     packages = [*PACKAGES, "methods"]

@@ -13,7 +13,7 @@ from safetensors import safe_open
 from torch import nn
 
 import structlearn
-from docs.make_formats import pages
+from docs._tools.make_formats import pages
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.files.record_layout import ATTRIBUTES, TABLES
 from structlearn.hpc.files.record_tables import GROUPS

@@ -61,7 +61,7 @@ def read(name):
 @pytest.mark.slow
 def test_the_reference_is_current(cold, tmp_path):
     """In a narrow terminal, another folder and another home, none of which may show."""
-    env = cold | {"PYTHONPATH": f"{DOCS}:{cold['PYTHONPATH']}", "COLUMNS": "37", "HOME": str(tmp_path)}
+    env = cold | {"PYTHONPATH": f"{DOCS}/_tools:{cold['PYTHONPATH']}", "COLUMNS": "37", "HOME": str(tmp_path)}
     generated = json.loads(subprocess.check_output([sys.executable, "-c", GENERATE], cwd=tmp_path, env=env))
     committed = {str(page.relative_to(DOCS)): page.read_text(encoding="utf-8") for page in REFERENCE.rglob("*.md")}
     outdated = sorted(name for name in generated | committed if generated.get(name) != committed.get(name))
@@ -80,7 +80,7 @@ def test_no_page_shows_digits_that_depend_on_the_cpu():
 
 
 def test_a_docstring_becomes_markdown(monkeypatch):
-    monkeypatch.syspath_prepend(DOCS)
+    monkeypatch.syspath_prepend(DOCS / "_tools")
     from website.docstrings import docstring_to_markdown
 
     assert docstring_to_markdown(DOCSTRING) == MARKDOWN

@@ -35,7 +35,7 @@ def build(tmp_path: Path, cold: dict[str, str]) -> Callable[[str], subprocess.Co
         for name, text in (files | {"docs/index.md": f"# Home\n\n{index}\n"}).items():
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_text(text)
-        env = cold | {"PYTHONPATH": f"{DOCS}:{cold['PYTHONPATH']}"}
+        env = cold | {"PYTHONPATH": f"{DOCS}/_tools:{cold['PYTHONPATH']}"}
         line = [sys.executable, "-c", BUILD]
         return subprocess.run(line, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
 

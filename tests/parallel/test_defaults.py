@@ -1,6 +1,6 @@
 """Defaults train: one run for each that once did not, with a floor well below what it reaches today.
 
-``experiments/defaults`` measures all of them, and all pairs.
+``tests/stress/defaults`` measures all of them, and all pairs.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""A rank that is lost is named, with what it was doing (a sample of experiments/faults)."""
+"""A rank that is lost is named, with what it was doing (a sample of tests/stress/faults)."""
 
 import contextlib
 import json

@@ -20,7 +20,7 @@ from structlearn.hpc.exchange import push_sum
 from structlearn.hpc.files.checkpoints import tensorfile
 
 ROOT = Path(__file__).parents[2]
-CHAOS = ROOT / "experiments" / "gossip_chaos"
+CHAOS = ROOT / "tests" / "stress" / "gossip_chaos"
 FIRST = 1_000_000  # a seed that the experiment does not reach
 SAMPLE = 20
 COMMON = (

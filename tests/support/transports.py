@@ -10,7 +10,7 @@ ROUNDS = 20
 TRANSPORTS: dict[str, dict[str, str]] = {
     "shm": {},  # what the library takes among ranks of one machine
     # MPICH leaves its shared memory only if it is told that no rank is near. Its UCX, then the default, loses messages
-    # that are received from whoever sends (MPICH 5.0.2, see experiments/gossip_chaos); its OFI does not.
+    # that are received from whoever sends (MPICH 5.0.2, see tests/stress/gossip_chaos); its OFI does not.
     "tcp": {
         "OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "tcp,self",
         "MPIR_CVAR_NOLOCAL": "1", "MPIR_CVAR_CH4_NETMOD": "ofi", "FI_PROVIDER": "tcp",

@@ -18,12 +18,13 @@ from structlearn.methods.unit_pruning import UnitPruning, prunes_by_epochs
 
 FEW_STEPS: Final = 1000
 """With fewer steps than this, SGD trains scaled layers with `init_std: 1` less far than plain ones
-(``experiments/defaults``)."""
+(``tests/stress/defaults``)."""
 FEW_EVALUATIONS: Final = 5
 """With fewer, a strength that is `auto` keeps its first value, often 0, for much of the run."""
 DEEP_LAYER_COUNT: Final = 6
 """From this many hidden layers on, tanh and sigmoid train better with edge-of-chaos than with He initialization. With
-fewer, tanh gains less than half a point of accuracy, and sigmoid loses (``experiments/edge_of_chaos``).
+fewer, tanh gains less than half a point of accuracy, and sigmoid loses
+(``experiments/reproductions/hayou/edge_of_chaos``).
 """
 HE_GRADIENT_BEHAVIOR: Final = {"tanh": "grow", "sigmoid": "vanish"}
 """What happens to gradients under He initialization, by activation."""

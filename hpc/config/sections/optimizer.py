@@ -220,7 +220,7 @@ class AlraoAdam(PerUnit, methods.alrao_adam):
     """Alrao-Adam: Adam with a random learning rate for every unit. Less reliable than Alrao-SGD (Wolinski 2020)."""
 
     def weak_choices(self) -> Iterator[str]:
-        """Warn of the published upper end of the rates, at which it trains worse (``experiments/defaults``)."""
+        """Warn of the published upper end of the rates, at which it trains worse (``tests/stress/defaults``)."""
         if self.lr_max >= defaults.ALRAO_LR_MAX:
             yield (
                 f"optimizer.name: alrao-adam with lr_max: {self.lr_max:g} is less reliable than alrao, and mostly "

@@ -4,7 +4,8 @@ A round is applied after a fixed number of steps, and a pause only completes its
 or at a pause, results would depend on timing and on checkpoints.
 
 The mean of the compressed blocks is non-blocking, with error feedback. Rejected: leaving the error in the weights, as
-gossip does. That saves 6 bytes a weight, but the CNN of experiments/slow_link needs 9 % more steps (nine seeds).
+gossip does. That saves 6 bytes a weight, but the CNN of experiments/methods/slow_link needs 9 % more steps (nine
+seeds).
 """
 
 from collections.abc import Iterator, Mapping

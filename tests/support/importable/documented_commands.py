@@ -1,4 +1,4 @@
-"""The commands of benchmarks and experiments that the pages and the scripts' docstrings give."""
+"""The commands of benchmarks, experiments and stress trials that the pages and the scripts' docstrings give."""
 
 import ast
 import re
@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from doc_pages import MANUAL, ROOT, blocks, code_spans
 
-FOLDERS = (ROOT / "benchmarks", ROOT / "experiments")
-_OUR_SCRIPT = re.compile(r"\b(python|structlearn) .*\b(benchmarks|experiments)[./]")
+FOLDERS = (ROOT / "benchmarks", ROOT / "experiments", ROOT / "tests" / "stress")
+_OUR_SCRIPT = re.compile(r"\b(python|structlearn) .*\b(benchmarks|experiments|tests/stress)[./]")
 _PRINT_INSTEAD = """
 show() { printf '%q ' "$PWD" "$@"; echo; }
 python() { show python "$@"; }

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-FOLDER = Path(__file__).parents[3] / "experiments" / "architectures"
+FOLDER = Path(__file__).parents[3] / "experiments" / "methods" / "architectures"
 
 
 @pytest.fixture
 def script(monkeypatch):
     monkeypatch.syspath_prepend(FOLDER)
     monkeypatch.delitem(sys.modules, "zoo", raising=False)
-    yield import_module("experiments.architectures.run")
-    del sys.modules["zoo"], sys.modules["experiments.architectures.run"]
+    yield import_module("experiments.methods.architectures.run")
+    del sys.modules["zoo"], sys.modules["experiments.methods.architectures.run"]
 
 
 def test_a_halved_nanogpt_loses_what_its_shapes_say_and_trains(script):

@@ -2,7 +2,7 @@
 
 from itertools import combinations, product
 
-from experiments.defaults.covering import covering
+from tests.stress.defaults.covering import covering
 
 
 def test_all_pairs_meet_in_few_rows_but_for_those_that_are_kept_apart():

@@ -4,7 +4,7 @@ import runpy
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-RESULTS = ROOT / "experiments" / "imagenet" / "results"
+RESULTS = ROOT / "experiments" / "methods" / "imagenet" / "results"
 
 
 def test_the_script_makes_the_published_table(tmp_path, monkeypatch):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from waiting import PATIENCE_S, wait_until
 
-from experiments import leftover_processes
+from tests.stress import leftover_processes
 
 psutil = pytest.importorskip("psutil")
 SLEEP = "import time; time.sleep(600)"

@@ -19,7 +19,7 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "alrao_screening",
         "auto_strength",
         "budget_pruning",
-        "pruning_adamw",
+        "pretrained_pruning",
         "transformer_pruning",
         "compressed_exchange",
         "slow_link",
@@ -47,7 +47,7 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
 @pytest.mark.usefixtures("one_layout")
 def test_they_are_made_again_byte_for_byte(name, tmp_path, monkeypatch):
     """Pictures are compared only with the pinned libraries."""
-    folder = ROOT / "experiments" / name
+    (folder,) = (ROOT / "experiments").glob(f"**/{name}/")
     monkeypatch.setattr(sys, "argv", ["figure.py", "--out", str(tmp_path)])
     with mpl.rc_context():
         runpy.run_path(str(folder / "figure.py"), run_name="__main__")  # noqa: TID251

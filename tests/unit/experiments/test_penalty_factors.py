@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 pd = pytest.importorskip("pandas", reason="the extra analysis is not installed")
-HERE = Path(__file__).parents[3] / "experiments" / "penalty_factors"
+HERE = Path(__file__).parents[3] / "experiments" / "reproductions" / "wolinski" / "penalty_factors"
 
 
 @pytest.fixture(scope="module")

@@ -10,12 +10,12 @@ import h5py
 import pytest
 import yaml
 
-from experiments.sweep import named_combinations
+from experiments._shared.sweep import named_combinations
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.loading import config_from_stored, config_to_dict, load_config
 
-EXPERIMENTS = Path(__file__).parents[3] / "experiments"
+ROOT = Path(__file__).parents[3]
 TRAINING = ("answer", "epochs", "exchange", "optimizer", "penalties", "pruning", "regularizers", "schedule")
 
 
@@ -29,14 +29,14 @@ def training_settings(config):
 @pytest.mark.parametrize(
     "file",
     [
-        "exchange_learning/small.yaml",
-        "imagenette/small.yaml",
-        "imagenette/half.yaml",
-        "scalp_ranks/small.yaml",
+        "experiments/reproductions/blot/exchange_learning/small.yaml",
+        "experiments/methods/imagenette/small.yaml",
+        "experiments/methods/imagenette/half.yaml",
+        "tests/stress/scalp_ranks/small.yaml",
     ],
 )
 def test_a_file_gives_the_training_settings_of_its_records(file, tmp_path):
-    path, base = EXPERIMENTS / file, tmp_path / "base.yaml"
+    path, base = ROOT / file, tmp_path / "base.yaml"
     values = yaml_io.load_yaml(path)
     base.write_text(yaml_io.dump_yaml({key: values[key] for key in values if key not in {"sweep", "resources"}}))
     for name, chosen in named_combinations(path).items():
@@ -49,8 +49,9 @@ def test_a_file_gives_the_training_settings_of_its_records(file, tmp_path):
 
 def test_what_the_scripts_import_from_the_package_exists():
     missing = [
-        f"{script.relative_to(EXPERIMENTS)}: {node.module}.{each.name}"
-        for script in EXPERIMENTS.rglob("*.py")
+        f"{script.relative_to(ROOT)}: {node.module}.{each.name}"
+        for folder in ("experiments", "benchmarks", "tests/stress")
+        for script in (ROOT / folder).rglob("*.py")
         for node in ast.walk(ast.parse(script.read_text()))
         if isinstance(node, ast.ImportFrom) and node.module.startswith("structlearn")
         for each in node.names

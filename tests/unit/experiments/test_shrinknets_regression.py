@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-HERE = Path(__file__).parents[3] / "experiments" / "shrinknets_regression"
+HERE = Path(__file__).parents[3] / "experiments" / "reproductions" / "shrinknets" / "shrinknets_regression"
 PLAN = """
 seeds: 2
 descent: {steps: 12, batch: 16, momentum: 0.9}

@@ -8,20 +8,21 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from experiments._shared import limited_link
+
 pd = pytest.importorskip("pandas", reason="the extra analysis is not installed")
-EXPERIMENTS = Path(__file__).parents[3] / "experiments"
+FOLDER = Path(__file__).parents[3] / "experiments" / "methods" / "slow_link"
 
 
 @pytest.fixture
 def scripts(monkeypatch):
     """The modules of slow_link, whose names other experiments use as well."""
-    for folder in (EXPERIMENTS, EXPERIMENTS / "slow_link"):
-        monkeypatch.syspath_prepend(folder)
-    names = ("plan", "stopwatch", "tasks", "sides", "limited_link")
+    monkeypatch.syspath_prepend(FOLDER)
+    names = ("plan", "stopwatch", "tasks", "sides")
     try:
         yield SimpleNamespace(**{name: __import__(name) for name in names})
     finally:
-        for name in (*names, "budget_pruning", "budget_pruning.tasks"):
+        for name in names:
             sys.modules.pop(name, None)
 
 
@@ -59,8 +60,8 @@ def test_the_crossing_is_interpolated(scripts):
     assert found == (30, 1.5, 1.25, 10, 2.75)
 
 
-def test_the_limit_is_set_only_inside_a_new_namespace(scripts):
-    line = scripts.limited_link.over_link(["true"], 100)
+def test_the_limit_is_set_only_inside_a_new_namespace():
+    line = limited_link.over_link(["true"], 100)
     assert line[:4] == ["unshare", "--net", "sh", "-c"]
     assert "tbf rate 100mbit burst 3125 " in line[4]
 
@@ -85,7 +86,7 @@ def test_the_engine_trains_what_the_plain_loop_trains(scripts, tmp_path, monkeyp
 
 
 def test_the_usual_way_takes_the_rate_by_validation_and_counts_every_run():
-    from experiments.three_promises.figure import totals
+    from experiments.methods.three_promises.figure import totals
 
     rows = [
         ("ours", "", 1, None, 65, 60, 61, 30, 5),

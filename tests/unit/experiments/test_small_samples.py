@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 pd = pytest.importorskip("pandas", reason="the extra analysis is not installed")
-HERE = Path(__file__).parents[3] / "experiments" / "small_samples"
+HERE = Path(__file__).parents[3] / "experiments" / "reproductions" / "blot" / "small_samples"
 METHODS = ["none", "weight_decay", "dropout", "shade", "reve"]
 
 

@@ -5,10 +5,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from experiments.sweep import keep_records
+from experiments._shared.sweep import keep_records
 from structlearn.analysis import load
 
-SCRIPT = Path(__file__).parents[3] / "experiments" / "sweep.py"
+SCRIPT = Path(__file__).parents[3] / "experiments" / "_shared" / "sweep.py"
 SWEEP = """
 epochs: 1
 data: {name: digits, train_size: 64}

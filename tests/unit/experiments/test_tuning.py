@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import pytest
 
-from experiments.tuning import StoredRuns, climb
+from experiments._shared.tuning import StoredRuns, climb
 
 
 class Run(NamedTuple):
