@@ -13,7 +13,7 @@ FOLDER := import sysconfig; print(sysconfig.get_path("purelib"))
 TALK := tests/parallel/ -k "test_comm or chaos or rank_that_is_lost or thread and (replay or nothing_is_lost)"
 # Where coverage of every test is not wanted: make test PYTEST="-m 'not slow'"
 PYTEST ?=
-# The part of the tests that a step runs: see tests/suites.
+# The part of the tests that a step runs: see suite_plugin.py.
 SUITE ?= all
 # CI sets this, so that the device's tests cannot skip.
 REQUIRE_DEVICE ?=

@@ -1,5 +1,6 @@
 """The options that select tests: no test is lost between the suites, and a device that is missing is noticed."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -17,24 +18,49 @@ from simulated_cuda import build
 build.build_library = functools.partial(build.build_library, pathlib.Path(sys.argv[1]))  # an empty cache
 sys.exit(pytest.main(["--device", "cuda", "tests/unit/structlearn/torch_utils/test_seeding.py", *sys.argv[2:]]))
 """
+MARKED = """
+import pytest
+
+def test_new(): ...
+
+@pytest.mark.extended(except_for=["a-1"])
+@pytest.mark.scheduled(only=["b-*"])
+@pytest.mark.device_ci(only=["a-2"])
+@pytest.mark.parametrize("number", [1, 2])
+@pytest.mark.parametrize("letter", "ab")
+def test_cases(letter, number): ...
+"""
 
 
-def test_the_longest_line_decides_and_main_has_the_rest(tmp_path, monkeypatch):
-    (tmp_path / "suites").mkdir()
-    (tmp_path / "suites" / "extended.txt").write_text("# why\n!a/test_x.py::test_one[1\n\na/\n")
-    monkeypatch.setattr(suite_plugin, "TESTS", tmp_path)
-    monkeypatch.setattr(suite_plugin, "read_list", suite_plugin.read_list.__wrapped__)
-    tests = ["a/test_x.py::test_one[1]", "a/test_x.py::test_one[2]", "b/test_new.py::test_new"]
-    assert [suite_plugin.is_in_suite("extended", test) for test in tests] == [False, True, False]
-    assert [suite_plugin.is_in_suite("main", test) for test in tests] == [True, False, True]
-
-    (tmp_path / "a").mkdir()
-    (tmp_path / "a" / "test_x.py").touch()
-    suite_plugin._refuse_stale_lines("main", tests)
-    with pytest.raises(pytest.UsageError, match=r"no test starts with a/test_x.py::test_one\[1"):
-        suite_plugin._refuse_stale_lines("main", tests[1:])
+def run_marked(source, options, folder, cold):
+    (folder / "test_marked.py").write_text(source)
+    env = cold | {"PYTHONPATH": str(Path(suite_plugin.__file__).parent), "PYTEST_ADDOPTS": ""}
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "suite_plugin", "-rA", *options]
+    return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.parametrize(
+    ("option", "expected"),
+    [
+        ("--suite=main", ["test_new", "test_cases[a-1]"]),
+        ("-m=not extended", ["test_new", "test_cases[a-1]"]),
+        ("--suite=extended", ["test_cases[a-2]"]),
+        ("--suite=scheduled", ["test_cases[b-1]", "test_cases[b-2]"]),
+        ("--suite=device-ci", ["test_cases[a-2]"]),
+    ],
+)
+def test_markers_choose_the_suite_and_main_has_the_rest(option, expected, tmp_path, cold):
+    done = run_marked(MARKED, [option], tmp_path, cold)
+    assert re.findall(r"PASSED test_marked.py::(.*)", done.stdout) == expected, done.stdout + done.stderr
+
+
+def test_a_marker_that_names_no_case_fails_only_its_function(tmp_path, cold):
+    done = run_marked(MARKED.replace("a-1", "renamed"), [], tmp_path, cold)
+    assert "a marker of test_cases names ['renamed'], but no case has such an id" in done.stdout
+    assert re.findall(r"PASSED test_marked.py::(.*)", done.stdout) == ["test_new"]
+
+
+@pytest.mark.extended
 @pytest.mark.skipif(count_cuda_devices() > 0, reason="a GPU needs no simulation")
 @pytest.mark.parametrize(("options", "code", "word"), [([], 0, "SKIPPED"), (["--require-device"], 4, "ERROR")])
 def test_without_a_compiler_device_tests_skip_with_the_reason_except_in_ci(options, code, word, cold, tmp_path):

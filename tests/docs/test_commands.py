@@ -8,6 +8,8 @@ import pytest
 from doc_pages import ROOT
 from documented_commands import documented_commands
 
+pytestmark = pytest.mark.extended
+
 COMMANDS = documented_commands()
 SCRIPTS = [command for command in COMMANDS if "python" in command.words]
 LAUNCHES_ITS_FILE = """

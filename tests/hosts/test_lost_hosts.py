@@ -8,7 +8,12 @@ from tests.hosts import lab
 from tests.hosts.scenarios import OPEN_MPI, STEPS, Scenario, play, warm_environment
 from tests.slurm import cluster
 
-pytestmark = [pytest.mark.parallel, pytest.mark.slow, pytest.mark.timeout(1300)]  # the lab's own waits say more
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.parallel,
+    pytest.mark.slow,
+    pytest.mark.timeout(1300),  # the lab's own waits say more
+]
 
 AT_ONCE = 6
 """Scenarios, each in a lab of its own: most of their time is spent waiting."""

@@ -25,6 +25,7 @@ EXCHANGES = {
 PARTS = ("references", "resizing", "recovery")
 
 
+@pytest.mark.extended(except_for=["2-references"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)

@@ -26,6 +26,8 @@ def test_alone(name):
     BODIES["bodies"][name](SingleProcess())
 
 
+@pytest.mark.extended(except_for=["bodies-2"])
+@pytest.mark.device_ci(only=["sync_bodies-2"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("number", [2, 3])
 @pytest.mark.parametrize("file", BODIES)
@@ -37,6 +39,7 @@ def test_many(file, number, ranks):
     assert Counter(done.stdout.split("\n")) == {"": 1} | {f"passed {name}": number for name in names}, done.stderr
 
 
+@pytest.mark.extended(except_for=["bodies-2"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("number", [2, 3])
 @pytest.mark.parametrize("file", BODIES)

@@ -42,12 +42,14 @@ def accuracy(train, *options):
     return summary["test_accuracy"]
 
 
+@pytest.mark.extended(except_for=["scala"])
 @pytest.mark.parametrize("name", ALONE)
 def test_a_method_trains_with_its_defaults(name, train):
     floor, *options = ALONE[name]
     assert accuracy(train, *options) > floor
 
 
+@pytest.mark.extended(except_for=["downpour"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("name", TOGETHER)
 def test_two_ranks_train_with_the_defaults_of_their_exchange(name, train):

@@ -8,6 +8,7 @@ import pytest
 pytestmark = [pytest.mark.parallel, pytest.mark.slow]
 
 
+@pytest.mark.extended(except_for=["data-0-reading the data"])
 @pytest.mark.parametrize(
     ("place", "rank", "activity"), [("data", 0, "reading the data"), ("evaluation", 2, "evaluating")]
 )

@@ -81,6 +81,7 @@ def chaos(seed, name, master, progress):
     print("passed", flush=True)
 
 
+@pytest.mark.extended(except_for=["easgd-beside-thread"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("progress", ["thread", "inline"])
 @pytest.mark.parametrize("master", ["beside", "own"])
@@ -107,6 +108,7 @@ def model(tmp_path):
     shutil.copy(SUPPORT / "troubled.py", tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["kill", "term"])
@@ -122,6 +124,7 @@ def test_an_interrupted_synchronous_run_ends_bit_identical(trouble, train, tmp_p
     assert identical.differences(whole, broken) == []
 
 
+@pytest.mark.extended(except_for=["easgd-kill 1 27-beside"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("home", ["beside", "own"])

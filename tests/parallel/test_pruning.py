@@ -95,6 +95,7 @@ def live(name, method, run_dir):
         print(json.dumps({"everyone": everyone, "epochs": engine.state.record["epochs"].columns}), flush=True)
 
 
+@pytest.mark.extended(except_for=["sync-2-scalp"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "size", "method"), LIVES, ids=str)

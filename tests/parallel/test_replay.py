@@ -7,6 +7,7 @@ import pytest
 BODY = Path(__file__).parent / "programs" / "replay_body.py"
 
 
+@pytest.mark.device_ci(only=["2-thread"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("progress", ["thread", "inline"])
 @pytest.mark.parametrize("number", [2, 4])

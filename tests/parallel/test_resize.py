@@ -123,6 +123,7 @@ def live(name, run_dir, steps):
         print(json.dumps({**place, "state": state}), flush=True)
 
 
+@pytest.mark.extended(except_for=["gossip"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXCHANGES)

@@ -20,10 +20,12 @@ def run_cases(tmp_path, environment):
     return run
 
 
+@pytest.mark.device_ci
 def test_auto_trains_exports_and_resumes_as_without_shards(run_cases):
     run_cases(2, "auto_equals_ddp", "export_is_plain", "resuming_is_exact", "misuse_is_refused")
 
 
+@pytest.mark.extended
 def test_other_methods_and_loops_work_too(run_cases):
     run_cases(
         2,
@@ -38,9 +40,11 @@ def test_other_methods_and_loops_work_too(run_cases):
     )
 
 
+@pytest.mark.extended
 def test_other_places_of_the_state_work_too(run_cases):
     run_cases(2, "large_and_unused_layers_resume", "offloading_changes_nothing")
 
 
+@pytest.mark.extended
 def test_other_meshes_work_too(run_cases):
     run_cases(4, "auto_equals_ddp", "resuming_is_exact")

@@ -304,6 +304,7 @@ class Cases:
         run.train().assert_recovered(1, accuracy=0)
 
 
+@pytest.mark.extended(except_for=["core"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize(

@@ -11,7 +11,12 @@ import pytest
 from structlearn.jobs.sweep.attempts import read_attempts
 from tests.slurm import faults
 
-pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  # its own waits say more
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.slurm,
+    pytest.mark.slow,
+    pytest.mark.timeout(1300),  # its own waits say more
+]
 
 RUN = {
     "epochs": 15,

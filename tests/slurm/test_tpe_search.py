@@ -11,7 +11,12 @@ from structlearn.jobs.sweep.search.tpe import Result, suggest_setting
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from tests.slurm import faults
 
-pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  # its own waits say more
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.slurm,
+    pytest.mark.slow,
+    pytest.mark.timeout(1300),  # its own waits say more
+]
 
 SPACE = {"x": {"uniform": [0, 1]}}
 SCRIPT = """

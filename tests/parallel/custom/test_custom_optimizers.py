@@ -35,6 +35,7 @@ def read_checkpoint(run_dir):
     return [shared | each for each in states.values()]
 
 
+@pytest.mark.extended(except_for=["persyn"])
 @pytest.mark.parametrize(
     "exchange",
     [

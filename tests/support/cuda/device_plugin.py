@@ -18,6 +18,16 @@ HERE = Path(__file__).parent
 TESTS = HERE.parents[1]
 PLACED = ("unit/structlearn/", "unit/hpc/exchange/", "unit/hpc/own_loop/", "unit/hpc/script/")
 """The tests that play the part of a user's script. Others ask for it with the mark ``placed``."""
+DEVICE_FOLDERS = (
+    "parallel/",
+    "unit/examples/",
+    "unit/hpc/",
+    "unit/jobs/cli/",
+    "unit/jobs/commands/",
+    "unit/structlearn/",
+)
+"""Their tests get the marker ``device``, except in ``HOST_FOLDERS``."""
+HOST_FOLDERS = ("unit/hpc/config/", "unit/hpc/locks/", "unit/hpc/machine/")
 UNAVAILABLE = pytest.StashKey[str]()
 
 
@@ -54,6 +64,12 @@ def pytest_load_initial_conftests(early_config):
 def pytest_configure(config):
     if device_startup.DEVICE_VARIABLE in os.environ:
         config.pluginmanager.register(OnDevice())
+
+
+def pytest_itemcollected(item):
+    name = item.nodeid.removeprefix("tests/")
+    if name.startswith(DEVICE_FOLDERS) and not name.startswith(HOST_FOLDERS):
+        item.add_marker("device")
 
 
 def pytest_collection_modifyitems(config, items):

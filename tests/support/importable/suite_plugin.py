@@ -1,78 +1,79 @@
-"""``pytest --suite NAME``: select tests by the lists in tests/suites.
+"""``pytest --suite NAME``: select tests by their markers, which pyproject.toml lists.
 
-Each line of a list is the start of a node id, without ``tests/``: a folder, a file, a function or some of its cases.
-A line that starts with ``!`` is an exception, and the longest line that fits a test decides. ``main`` is whatever is
-not ``extended``, so a new test is in ``make test``, and no test is in neither.
+Each test is in exactly one of the suites ``main``, ``extended`` and ``scheduled``. Without a marker it is in ``main``.
+
+On a function, a suite's marker may name cases by their ids, in which ``*`` stands for any text::
+
+    @pytest.mark.extended(except_for=["mlp-sgd"])
+    @pytest.mark.device_ci(only=["bert-*"])
+
+``pytest.param(marks=...)`` cannot do that for a case of several ``parametrize`` marks.
 """
 
-from functools import cache
-from pathlib import Path
+from collections import defaultdict
+from fnmatch import fnmatchcase
 
 import pytest
 
-TESTS = Path(__file__).parents[2]
-LISTS = ("extended", "device", "device-ci")
-
-
-@cache
-def read_list(name):
-    """Return for each prefix whether it includes its tests, the longest first."""
-    lines = (TESTS / "suites" / f"{name}.txt").read_text(encoding="utf-8").splitlines()
-    rules = {line.removeprefix("!"): not line.startswith("!") for line in lines if line and not line.startswith("#")}
-    return {prefix: rules[prefix] for prefix in sorted(rules, key=len, reverse=True)}
-
-
-def is_in_suite(suite, test, *, default=False):
-    if suite == "main":
-        return not is_in_suite("extended", test)
-    return next((included for prefix, included in read_list(suite).items() if test.startswith(prefix)), default)
+SUITES = {
+    "all": lambda _: True,
+    "main": lambda markers: not markers & {"extended", "scheduled"},
+    "extended": lambda markers: "extended" in markers and "scheduled" not in markers,
+    "scheduled": lambda markers: "scheduled" in markers,
+    "device": lambda markers: bool(markers & {"device", "device_ci", "gpu"}),
+    "device-ci": lambda markers: bool(markers & {"device_ci", "gpu"}),
+}
+MARKERS = ("extended", "scheduled", "device", "device_ci")
+NAMED_CASES = pytest.StashKey[list[str]]()
+UNKNOWN_CASES = pytest.StashKey[list[str]]()
 
 
 def pytest_addoption(parser):
-    parser.addoption("--suite", choices=("all", "main", *LISTS), help="default: all, or device with --device cuda")
+    parser.addoption("--suite", choices=tuple(SUITES), help="default: all, or device with --device cuda")
 
 
-def _suite(config):
-    return config.getoption("--suite") or ("device" if config.getoption("--device") == "cuda" else "all")
+def pytest_itemcollected(item):
+    """Take a marker off the cases that it leaves out, so that ``-m`` agrees with ``--suite``."""
+    for marker in [marker for marker in item.own_markers if marker.name in MARKERS and marker.kwargs]:
+        named = item.stash.setdefault(NAMED_CASES, [])
+        named += [pattern for patterns in marker.kwargs.values() for pattern in patterns]
+        if not _is_among(item, **marker.kwargs):
+            item.own_markers.remove(marker)
 
 
-def _prefixes(suite):
-    return read_list("extended" if suite == "main" else suite)
+def _is_among(item, only=("*",), except_for=()):
+    return any(_matches(item, case) for case in only) and not any(_matches(item, case) for case in except_for)
 
 
-def pytest_ignore_collect(collection_path, config):
-    """Do not even import a file that has no test of the suite."""
-    suite = _suite(config)
-    if suite == "all" or not collection_path.match("test_*.py") or not collection_path.is_relative_to(TESTS):
-        return None
-    file = collection_path.relative_to(TESTS).as_posix()
-    if is_in_suite(suite, file) or any(prefix.startswith(f"{file}::") for prefix in _prefixes(suite)):
-        return None
-    if suite.startswith("device") and "mark.gpu" in collection_path.read_text(encoding="utf-8"):
-        return None
-    return True
+def _matches(item, pattern):
+    return fnmatchcase(item.name.partition("[")[2].removesuffix("]"), pattern)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    suite = _suite(config)
-    if suite == "all":
-        return
-    names = [item.nodeid.removeprefix("tests/") for item in items]
     if not any("::" in argument for argument in config.args) and not config.getoption("lf", False):
-        _refuse_stale_lines(suite, names)
+        _find_unknown_cases(items)
+    suite = config.getoption("--suite") or ("device" if config.getoption("--device", "cpu") == "cuda" else "all")
     selected, others = [], []
-    for item, name in zip(items, names, strict=True):
-        needs_device = suite.startswith("device") and item.get_closest_marker("gpu") is not None
-        (selected if is_in_suite(suite, name, default=needs_device) else others).append(item)
+    for item in items:
+        markers = {marker.name for marker in item.iter_markers()}
+        (selected if SUITES[suite](markers) else others).append(item)
     config.hook.pytest_deselected(items=others)
     items[:] = selected
 
 
-def _refuse_stale_lines(suite, names):
-    """A renamed test would otherwise leave its suite unnoticed."""
-    collected = {name.partition("::")[0] for name in names}
-    for prefix in _prefixes(suite):
-        path = prefix.partition("::")[0]
-        if not (TESTS / path).exists() or (path in collected and not any(name.startswith(prefix) for name in names)):
-            raise pytest.UsageError(f"tests/suites: no test starts with {prefix}; correct or delete that line")
+def _find_unknown_cases(items):
+    functions = defaultdict(list)
+    for item in items:
+        if NAMED_CASES in item.stash:
+            functions[item.parent, item.originalname].append(item)
+    for cases in functions.values():
+        unknown = [name for name in cases[0].stash[NAMED_CASES] if not any(_matches(case, name) for case in cases)]
+        for case in cases:
+            case.stash[UNKNOWN_CASES] = unknown
+
+
+def pytest_runtest_setup(item):
+    """A renamed case would otherwise leave its suite unnoticed."""
+    if unknown := item.stash.get(UNKNOWN_CASES, []):
+        pytest.fail(f"a marker of {item.originalname} names {unknown}, but no case has such an id", pytrace=False)

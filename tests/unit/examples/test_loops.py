@@ -36,6 +36,7 @@ def started(environment, *command):
     return ended.stdout
 
 
+@pytest.mark.extended(except_for=["by_hand"])
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
@@ -49,6 +50,7 @@ def test_an_example_learns_and_ends_with_a_smaller_network(environment, command)
     learnt(started(environment, EXAMPLES / command[0]))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @needs("transformers")
 def test_the_trainer_example_learns_and_saves_a_sparse_model(monkeypatch, capsys):
@@ -75,6 +77,7 @@ def on_two_ranks(environment, body, folder):
         return "".join(pool.map(lambda env: started(env, body, EXAMPLES, folder), ranks))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_processes_of_ddp_end_with_the_same_network(tmp_path, environment):
     body = tmp_path / "body.py"
@@ -107,6 +110,7 @@ def by_hand(*methods):
     return run.model.state_dict()
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize("proximal", [True, False])
 @pytest.mark.parametrize("fused", [True, False])
 @pytest.mark.parametrize("unscale", [True, False])
@@ -177,6 +181,7 @@ torch.save(dict(digits.named_parameters()), f"{sys.argv[2]}/{trainer.global_rank
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.cpu("Lightning would need a GPU for each process")
 @needs("lightning")

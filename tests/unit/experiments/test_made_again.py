@@ -8,6 +8,8 @@ from pathlib import Path
 import matplotlib as mpl
 import pytest
 
+pytestmark = pytest.mark.extended
+
 ROOT = Path(__file__).parents[3]
 PINNED = (ROOT / "constraints.txt").read_text().split()
 

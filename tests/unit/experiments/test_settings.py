@@ -16,6 +16,8 @@ from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.loading import config_from_stored, config_to_dict, load_config
 
 ROOT = Path(__file__).parents[3]
+
+pytestmark = pytest.mark.extended
 TRAINING = ("answer", "epochs", "exchange", "optimizer", "penalties", "pruning", "regularizers", "schedule")
 
 

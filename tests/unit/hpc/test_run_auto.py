@@ -31,6 +31,7 @@ def run(monkeypatch):
     torch.set_num_threads(threads)
 
 
+@pytest.mark.device_ci
 def test_schedule_free_takes_the_steps_of_the_package(run, tmp_path):
     options = {"lr": 0.01, "weight_decay": 0.1, "warmup_steps": 5}
     ours = run(tmp_path, epochs=1, optimizer={"name": "schedule_free", **options})
@@ -108,6 +109,7 @@ def test_stops_a_crash_and_more_epochs_change_no_bit(sections, run, tmp_path):
     assert [len(each.said("chose")) for each in (*parts, crashing, resumed)] == [1, 0, 0, 0, 0]
 
 
+@pytest.mark.device_ci
 def test_export_and_evaluate_use_the_average_with_its_own_statistics(run, tmp_path, monkeypatch, capsys):
     done = run(tmp_path / "run", model=BATCH_NORM, answer="best").train()
     assert done.engine.state.record.selected_epoch == 2

@@ -18,7 +18,7 @@ from lightning.pytorch.plugins.environments import SLURMEnvironment  # noqa: E40
 
 from structlearn.lightning import JobCallback, _callback_class  # noqa: E402
 
-pytestmark = pytest.mark.filterwarnings("ignore:::lightning", "ignore:::torch.utils._pytree")
+pytestmark = [pytest.mark.device_ci, pytest.mark.filterwarnings("ignore:::lightning", "ignore:::torch.utils._pytree")]
 EXAMPLE = Path(__file__).parents[3] / "examples" / "scripts" / "with_lightning.py"
 
 
@@ -66,6 +66,7 @@ def train(interruptions, *, own_generator=False, callbacks=list, plugins=list, *
     return trainer.global_step, [each.tolist() for each in module.state_dict().values()]
 
 
+@pytest.mark.extended(except_for=["options0-6"])
 @pytest.mark.parametrize(
     ("options", "epochs"),
     [

@@ -41,6 +41,7 @@ def train(tmp_path, capsys, optimizer, **sections):
         return summary, found, {name: column[()] for name, column in file["epochs"].items()}
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize("name", ["alrao", "alrao-adam"])
 def test_a_run_learns_and_records_rates_and_posterior(tmp_path, capsys, name):
     optimizer = {"name": name, "posterior_every": 10, **({"lr_max": 0.01} if name == "alrao-adam" else {})}

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from structlearn.hpc.comm.flat_buffer import FlatBuffer
 
-pytestmark = pytest.mark.placed
+pytestmark = [pytest.mark.device_ci, pytest.mark.placed]
 
 FLOATS = [torch.float32, torch.float64, torch.float16, torch.bfloat16]
 

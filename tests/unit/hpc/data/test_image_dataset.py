@@ -13,6 +13,8 @@ from structlearn.hpc.data import build_loader, load_dataset
 from structlearn.hpc.data.image_dataset import image_size_at
 from structlearn.hpc.runtime.errors import RunError
 
+pytestmark = pytest.mark.device_ci
+
 CHANCE = np.random.default_rng(3)
 EVERYTHING = ImageAugment(crop=0.3, trivial=True, jitter=0.2, erase=0.2, mixup=0.2, cutmix=1.0)
 

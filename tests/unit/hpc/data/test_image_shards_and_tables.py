@@ -24,6 +24,8 @@ from structlearn.hpc.images.open_dataset import open_images
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.cli import app
 
+pytestmark = pytest.mark.device_ci
+
 CLASSES = ("None", "bär", "cat")
 SPLITS = ("train",) * 3 + ("val", "test")
 

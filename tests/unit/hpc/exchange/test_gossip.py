@@ -46,6 +46,7 @@ CHAOS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @given(**CHAOS)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -15,6 +15,8 @@ from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.structure import Plan, Structure
 from tests.support.averaging_ranks import together
 
+pytestmark = pytest.mark.device_ci
+
 # Its ranks poison values in flight, and check that all start the same means in the same order.
 
 SHAPES = {"tall": (24, 10), "twin": (24, 10), "wide": (9, 4, 3, 3), "table": (1, 12, 20), "thin": (3, 40), "bias": (7,)}

@@ -28,6 +28,8 @@ from structlearn.hpc.exchange.strategy import STOP_VOTE_EVERY, ExchangeCounters
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from tests.support import channel
 
+pytestmark = pytest.mark.device_ci
+
 
 class World(channel.World):
     """A world with non-blocking maxima."""

@@ -146,6 +146,7 @@ def test_a_model_wholly_in_eval_trains_as_any_other(run):
     assert state_checksum(loaded.values()) == state_checksum(usual.values())
 
 
+@pytest.mark.device_ci
 @pytest.mark.gpu
 @pytest.mark.parametrize("key", ["initialisation", "weights"])
 def test_a_model_that_its_function_moves_to_the_gpu_trains_as_any_other(run, key):
@@ -157,6 +158,7 @@ def test_a_model_that_its_function_moves_to_the_gpu_trains_as_any_other(run, key
     assert state_checksum(moved.values()) == state_checksum(usual.values())
 
 
+@pytest.mark.device_ci
 def test_loading_a_run_leaves_the_random_generators_alone(run):
     folder = run("layers", {"variant": "usual"})
     before = rng_state()

@@ -15,7 +15,7 @@ from structlearn.hpc.config.sections.optimizer import Adagrad, Adam, Alrao, Alra
 from structlearn.hpc.methods.build_optimizer import build_optimizer
 from structlearn.hpc.methods.build_training import configured_methods
 
-pytestmark = pytest.mark.placed
+pytestmark = [pytest.mark.device_ci, pytest.mark.placed]
 
 PLAIN: dict[str, Any] = {"foreach": False, "fused": False}
 CASES: dict[str, tuple[OptimizerConfig, Callable[..., Optimizer]]] = {

@@ -9,6 +9,8 @@ import structlearn
 from structlearn import methods as m
 from structlearn.methods.method import Setting
 
+pytestmark = pytest.mark.device_ci
+
 INPUTS = torch.randn(24, 16, 6, generator=torch.Generator().manual_seed(0))
 
 

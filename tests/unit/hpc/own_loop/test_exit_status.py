@@ -7,6 +7,8 @@ import pytest
 
 from structlearn.hpc.own_loop import exit_status
 
+pytestmark = pytest.mark.device_ci
+
 START = f"""
 import atexit, runpy, sys
 watch = runpy.run_path({exit_status.__file__!r})["ExitWatch"]()

@@ -7,6 +7,8 @@ from torch import nn
 import structlearn
 from structlearn import methods as m
 
+pytestmark = pytest.mark.device_ci
+
 
 def trained(*methods):
     torch.manual_seed(0)

@@ -18,6 +18,8 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.script.script_objects import ScriptObjects, restore
 from structlearn.tasks.batch_tree import map_tensors
 
+pytestmark = pytest.mark.device_ci
+
 
 class Pair(NamedTuple):
     tensor: torch.Tensor

@@ -100,6 +100,7 @@ def accumulated(objective, model, inputs, targets, size):
     return step.loss(), model.weight.grad
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize("name", LOSSES)
 def test_the_reduction_is_detected_and_the_random_state_is_kept(name):
     task, loss, kind = LOSSES[name]
@@ -115,6 +116,7 @@ def test_the_reduction_is_detected_for_outputs_in_16_bits(name, kind):
     assert detect_reduction(lambda x, y: LOSSES[name][1](x.float(), y), output, targets).kind == kind
 
 
+@pytest.mark.device_ci
 @pytest.mark.gpu
 def test_a_loss_of_probabilities_gets_no_other_values_on_a_gpu():
     """Its kernel would fail an assertion, after which the process cannot use the GPU."""

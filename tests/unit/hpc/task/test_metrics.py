@@ -24,7 +24,7 @@ from structlearn.hpc.task.metrics.entries import configured_entry, task_entries
 from structlearn.hpc.task.metrics.metric_set import MetricError, MetricSet
 from structlearn.hpc.task.score import Score
 
-pytestmark = pytest.mark.placed
+pytestmark = [pytest.mark.device_ci, pytest.mark.placed]
 
 SECTION = TypeAdapter(MetricConfig)
 MINE = "custom_metrics"

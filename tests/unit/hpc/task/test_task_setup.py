@@ -91,6 +91,7 @@ def train(components):
     return engine.state.record["epochs"].last()
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize("case", CASES)
 def test_accumulated_steps_and_uneven_evaluation_equal_a_plain_loop_on_whole_batches(case):
     sections, loss_of = CASES[case]

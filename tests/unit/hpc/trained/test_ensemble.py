@@ -68,6 +68,7 @@ def pair(name):
     return [trained(name, 0), trained(name, 1)]
 
 
+@pytest.mark.device_ci
 def test_probabilities_of_differently_pruned_members_are_averaged():
     pruned = trained(
         "kinds", 2, "-pruned", pruning={"name": "budget", "parameters": 0.5}, data=KINDS | {"batch_size": 7}
@@ -98,6 +99,7 @@ def test_a_regression_is_averaged_in_the_units_of_its_targets():
     assert found["test_loss"] == pytest.approx(((mean - TABLE.price[300:]) ** 2).mean(), rel=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["tags", "masks", "tokens", "text"])
 def test_other_tasks_on_a_published_test_part(name):
     key = "probability" if name == "tags" else "probabilities"

@@ -202,6 +202,7 @@ def test_a_tokenizer_beside_the_users_function_keeps_its_added_tokens(tmp_path, 
     assert AutoTokenizer.from_pretrained(tmp_path)("two")["input_ids"] == [2, 12, 3]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("onnx_registry_once")
 def test_an_onnx_file_of_an_adapted_model_has_its_classes_and_its_tokenizer_beside_it(tmp_path):
     export("lora head", tmp_path / "model.onnx")
@@ -241,6 +242,7 @@ def test_save_pruned_has_the_tokenizer_and_promises_only_what_loads(tmp_path, ca
     torch.testing.assert_close(loaded(**INPUTS).logits, model(**INPUTS).logits)
 
 
+@pytest.mark.device_ci
 @pytest.mark.gpu
 @pytest.mark.parametrize("name", ["plain", "lora head"])
 def test_a_model_downloads_no_kernels_on_a_gpu(name, monkeypatch):

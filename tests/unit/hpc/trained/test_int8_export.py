@@ -57,6 +57,7 @@ def trained(name):
     return Path(name)
 
 
+@pytest.mark.device_ci
 def test_a_pruned_model_is_calibrated_on_training_samples_and_scores_as_printed(monkeypatch):
     fed, quantize = [], int8_export._quantize
     monkeypatch.setattr(int8_export, "_quantize", lambda *given: (fed.extend(given[2]), quantize(*given)))
@@ -85,6 +86,7 @@ def test_a_pruned_model_is_calibrated_on_training_samples_and_scores_as_printed(
     assert matrices == {(onnx.TensorProto.INT8, 64, width), (onnx.TensorProto.INT8, 10, width)}
 
 
+@pytest.mark.extended(except_for=["prices"])
 @pytest.mark.parametrize("name", ["prices", "masks", "stream"])
 def test_other_tasks_score_as_the_run_does(name):
     files = int8_export.export_int8(trained(name), Path(f"{name}.onnx")).files

@@ -20,6 +20,8 @@ from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.predictions import predict, predict_to_file
 from structlearn.hpc.trained.score_samples import evaluate
 
+pytestmark = pytest.mark.device_ci
+
 COLUMNS = ["a", "b", "c"]
 RINGS = """
 import torch
@@ -112,6 +114,7 @@ def content(run_dir):
     return {path: hashlib.sha256(path.read_bytes()).digest() for path in run_dir.rglob("*") if path.is_file()}
 
 
+@pytest.mark.extended(except_for=["digits"])
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_scores_as_its_record_says_and_its_folder_stays(name, run_of):
     run_dir = run_of(name)

@@ -120,6 +120,7 @@ def test_a_model_of_transformers_trains_as_in_a_plain_loop_and_resumes(name):
     torch.testing.assert_close(whole, model.state_dict())
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize("name", RUNS)
 def test_evaluate_gives_every_score_of_the_run(name, capsys):
     wanted = {key: values[-1] for key, values in recorded(trained(name), ("valid_", "test_")).items()}
@@ -188,6 +189,7 @@ def test_inputs_that_do_not_fit_are_refused(inputs, words):
         structlearn.predict(trained("bert"), inputs)
 
 
+@pytest.mark.device_ci
 def test_labels_masks_and_outputs_have_their_own_columns():
     rows, images = torch.randn(3, 5), torch.randn(3, 1, 6, 6)
     np.savez("rows.npz", x=rows.numpy())
@@ -204,6 +206,7 @@ def test_labels_masks_and_outputs_have_their_own_columns():
     assert points["probabilities"] == pytest.approx(model_of(trained("stream"))(rows[:, :2]).softmax(-1).numpy())
 
 
+@pytest.mark.extended(except_for=["bert-onnx"])
 @pytest.mark.usefixtures("onnx_registry_once")
 @pytest.mark.filterwarnings("ignore::UserWarning:torch.export._unlift", "ignore::UserWarning:torch.fx.graph")  # 2.6
 @pytest.mark.parametrize(("name", "kind"), [("bert", "onnx"), ("gpt", "pt2")])

@@ -435,6 +435,7 @@ def test_who_was_lost_is_said_where_the_others_could_not_know(
 # --- export --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.device_ci
 def test_export_says_what_it_wrote(structlearn: Called, tmp_path: Path) -> None:
     """The command itself; what is in the files is the business of tests/unit/hpc/trained/test_export_model.py."""
     pytest.importorskip("safetensors")
@@ -449,6 +450,7 @@ def test_export_says_what_it_wrote(structlearn: Called, tmp_path: Path) -> None:
     assert structlearn("export", "run", "--out", "out/net.safetensors") == (0, out, "")  # as the file's name ends
 
 
+@pytest.mark.device_ci
 def test_a_trained_network_scores_and_answers(structlearn: Called, tmp_path: Path) -> None:
     """The commands themselves; the numbers are the business of tests/unit/hpc/trained/test_trained_model.py."""
     model = ("--epochs", "1", "--data.train_size", "64", "--model.widths", "[8]", "--progress", "none")

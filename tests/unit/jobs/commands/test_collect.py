@@ -27,6 +27,8 @@ from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_states import read_run_states
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
 
+pytestmark = pytest.mark.cpu("it only reads records")
+
 COLUMNS = {
     "epochs": {
         "epoch": int, "step": int, "seconds": float, "train_loss": float, "valid_loss": float, "valid_accuracy": float,
@@ -434,6 +436,7 @@ def test_analysis_reads_the_file_as_it_reads_the_folder(folder, tmp_path, load) 
     assert damaged.got.startswith("left out when it was collected: record.h5 cannot be read (")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.usefixtures("one_layout")
 def test_a_report_of_the_file_is_that_of_the_folder(folder, tmp_path, load) -> None:
@@ -504,6 +507,7 @@ def test_files_that_analysis_does_not_take(folder, tmp_path, load) -> None:
         load(out)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_damaged_file_is_refused_and_never_read_wrong(folder, tmp_path, load, monkeypatch) -> None:
     from structlearn.analysis import RecordError

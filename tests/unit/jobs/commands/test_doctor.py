@@ -139,6 +139,7 @@ sys.exit(doctor.run_doctor(as_json=True))
     assert (done.returncode, done.stderr) == (1, "")
 
 
+@pytest.mark.device_ci
 @pytest.mark.slow
 def test_it_works_on_this_machine(tmp_path: Path, environment: dict[str, str]) -> None:
     pytest.importorskip("torch")

@@ -14,6 +14,8 @@ from structlearn.jobs.commands.evaluate import evaluate_command
 from structlearn.jobs.commands.export import export_command
 from structlearn.jobs.commands.submit import submit_sweep
 
+pytestmark = pytest.mark.device_ci
+
 
 class Ticking(nn.Module):
     """Moves a clock of its own: by so much a sample, and every other call is disturbed."""

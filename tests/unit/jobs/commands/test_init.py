@@ -106,6 +106,7 @@ DATA = {
 }
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize(("make", "expected"), DATA.values(), ids=DATA)
 def test_the_file_for_data_trains_as_it_is(make, expected, capsys):
     assert expected.items() <= init(make())["data"].items()

@@ -103,6 +103,7 @@ def command(run_of, capsys):
     return call
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize("name", RUNS)
 def test_each_kind_of_run_has_the_spectra_of_its_network(name, run_of):
     run_dir = run_of(name)
@@ -174,6 +175,7 @@ def test_flat_takes_each_position(command):
     assert found["layers"][0]["features"] == 9 * 8
 
 
+@pytest.mark.extended
 def test_it_works_in_a_process_of_its_own(run_of, environment, tmp_path):
     line = [sys.executable, "-m", "structlearn.jobs", "spectrum", run_of("digits")]
     done = subprocess.run(line, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
@@ -227,6 +229,7 @@ def test_the_figure_takes_any_name_and_a_dead_layer():
     assert figure.axes[0].get_title("left") == r"$\a$: 3 features, 3 dead"
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize("name", ["alrao", "pruned", "sparse", "own", "text"])
 def test_the_hessian_of_a_run_is_that_of_its_network_and_loss(name, run_of, command):
     said = json.loads(command(name, "--hessian", "1", "--samples", "20", "--json").out)

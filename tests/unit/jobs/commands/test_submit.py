@@ -73,6 +73,7 @@ def test_what_fails_in_this_process_is_the_commands_failure(sweep, tmp_path, cap
     assert "compute.device" in found["runs"][0]["error"]
 
 
+@pytest.mark.device_ci
 @pytest.mark.slow
 def test_a_sweep_in_this_process(sweep, tmp_path, capsys) -> None:
     folder = tmp_path / "s"

@@ -12,7 +12,7 @@ from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from tests.support.identical import differences
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="a worker needs Linux")
+pytestmark = [pytest.mark.device, pytest.mark.skipif(sys.platform != "linux", reason="a worker needs Linux")]
 
 MODEL = """
 import atexit, json, os, sys, torch
@@ -35,6 +35,7 @@ print(type(child).__name__, child.wait(120))
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_runs_of_a_worker_have_the_same_bits_and_nothing_of_each_other(cold, train, tmp_path):
     (tmp_path / "mine.py").write_text(MODEL)
@@ -57,6 +58,7 @@ def test_runs_of_a_worker_have_the_same_bits_and_nothing_of_each_other(cold, tra
         assert not differences(run_dir, tmp_path / run_dir.name)
 
 
+@pytest.mark.extended(except_for=["as a rule"])
 @pytest.mark.parametrize(
     ("before", "after", "kind"),
     [

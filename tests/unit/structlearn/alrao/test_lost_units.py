@@ -191,6 +191,7 @@ def test_a_unit_whose_gradient_is_not_finite_is_lost_and_no_other(kind: type[Per
     assert all(each.isfinite().all() for each in net.parameters())
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize("stop", range(1, 8))
 def test_a_unit_is_lost_at_the_same_step_after_a_resume(stop: int) -> None:
     whole, resumed = adopted(SGD), adopted(SGD)
@@ -261,6 +262,7 @@ def test_the_way_without_a_look_gives_the_same_bits(
     assert all(torch.equal(one, other) for one, other in zip(*results, strict=True))
 
 
+@pytest.mark.extended(except_for=["looked at-mlp"])
 @both_ways
 @pytest.mark.parametrize("name", MODELS)
 def test_every_model_takes_steps_at_all_rates(name: str) -> None:

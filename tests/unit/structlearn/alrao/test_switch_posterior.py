@@ -72,12 +72,14 @@ def test_the_chances_of_all_sequences_add_up_to_one() -> None:
     assert total == pytest.approx(1, abs=1e-12)
 
 
+@pytest.mark.device_ci
 @settings(max_examples=40, deadline=None)
 @given(tables(4, 4), st.sampled_from([0.999, 0.9999, 0.5, 0.01]))
 def test_the_posterior_is_that_of_all_sequences(rows: list[list[float]], theta: float) -> None:
     assert_as_enumerated(rows, theta)
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize(("steps", "count"), [(8, 2), (6, 3), (5, 4)])
 @pytest.mark.parametrize("theta", [0.999, 0.6])
 def test_the_posterior_is_that_of_all_sequences_over_more_steps(steps: int, count: int, theta: float) -> None:
@@ -85,6 +87,7 @@ def test_the_posterior_is_that_of_all_sequences_over_more_steps(steps: int, coun
     assert_as_enumerated(rows.tolist(), theta)
 
 
+@pytest.mark.device_ci
 @pytest.mark.slow
 def test_the_posterior_is_that_of_all_sequences_of_four_over_eight_steps() -> None:
     rows = torch.randn(8, 4, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
@@ -216,6 +219,7 @@ def test_losers_keep_about_one_part_in_all_steps_and_a_change_becomes_unlikely()
     assert_fates(FATES)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.cpu("100,000 steps of the recursion, which only NumPy makes quickly")
 def test_after_many_steps_a_change_is_unlikely() -> None:

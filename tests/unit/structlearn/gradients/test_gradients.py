@@ -115,6 +115,7 @@ def test_every_pass_draws_the_same_random_numbers():
     assert found.smoothness.isnan()
 
 
+@pytest.mark.device_ci
 def test_pruned_weights_neither_move_nor_count():
     torch.manual_seed(0)
     model, x, y = nn.Sequential(nn.Linear(6, 1, bias=False)).double(), torch.randn(9, 6).double(), torch.randn(9, 1)

@@ -179,6 +179,7 @@ def test_trainer_refuses_an_exchange(name, tmp_path):
         trainer_of(prepared("bert", EXCHANGES[name]), "bert", tmp_path)
 
 
+@pytest.mark.extended(except_for=["bert-auto"])
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.parametrize("kind", ["bert", "gpt2"])
 def test_trainer_gives_the_weights_of_a_plain_loop_or_the_method_is_refused(kind, name, tmp_path):
@@ -216,6 +217,7 @@ def test_accumulated_batches_with_different_numbers_of_tokens_equal_one_large_ba
     torch.testing.assert_close(run.model.state_dict(), model.state_dict())
 
 
+@pytest.mark.extended(except_for=["bert-alrao_adam shade reve swa"])
 @pytest.mark.parametrize(
     ("kind", "names"),
     [
@@ -277,6 +279,7 @@ def test_arguments_that_would_bypass_a_method_are_refused(name, options, problem
         trainer_of(prepared("bert", METHODS[name]), "bert", tmp_path, **options)
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize(("kind", "others"), [("bert", [m.auto()]), ("gpt2", [])])
 def test_budget_gets_its_steps_from_trainer_and_resumes_between_two_cuts(kind, others, tmp_path, caplog):
     options = {"max_steps": 28, "gradient_accumulation_steps": 1, "eval_strategy": "no"}

@@ -9,6 +9,8 @@ from script_attempts import attempt, interrupt, tables
 
 import structlearn
 
+pytestmark = pytest.mark.device_ci
+
 transformers = pytest.importorskip("transformers")
 
 from structlearn.huggingface import JobCallback, Trainer  # noqa: E402

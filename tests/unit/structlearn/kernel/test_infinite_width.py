@@ -90,7 +90,9 @@ def test_correlations_on_the_edge_are_those_of_the_mean_field():
         assert 1 - covariance.item() / edge.q == pytest.approx(gap, rel=1e-4)
 
 
-@pytest.mark.parametrize("activation", [torch.tanh, "elu", "maxmin", nn.Hardtanh(), nn.PReLU()], ids=str)
+@pytest.mark.parametrize(
+    "activation", [pytest.param(torch.tanh, id="tanh"), "elu", "maxmin", nn.Hardtanh(), nn.PReLU()], ids=str
+)
 def test_wide_networks_have_the_infinite_kernel(activation):
     options = {"widths": [400, 300], "activation": activation, "weight": [1.0, 1.5, 0.8], "bias": [0.5, 0.0, 0.3]}
     kernels = drawn(lambda: ntk_perceptron(10, 3, **options), 24)

@@ -57,6 +57,7 @@ def plain_kinds(model: nn.Module) -> list[type]:
     return [type(layer) for layer in model.modules()]
 
 
+@pytest.mark.extended(except_for=["uniform-mlp"])
 @pytest.mark.parametrize("name", MODELS)
 @SEQUENCE
 @torch.no_grad()

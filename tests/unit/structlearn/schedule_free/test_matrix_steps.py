@@ -7,6 +7,8 @@ from torch import nn
 from structlearn.interfaces.replicas import SingleReplica
 from structlearn.schedule_free.matrix_steps import INPUTS, OUTPUTS, RELATIVE_EPS, SHIFT, MatrixStack, choose_blocks
 
+pytestmark = pytest.mark.device_ci
+
 
 def directions_of(gradients, blocks):
     """Return the stack, and its directions for (steps, matrices, ...) gradients."""

@@ -137,6 +137,7 @@ def test_bad_input_is_refused():
             whole(call())
 
 
+@pytest.mark.device_ci
 def test_the_callers_draws_between_blocks_are_its_own():
     rows = spectrum.activations(Noisy(), [torch.ones(2, 50)] * 2)
     torch.manual_seed(1)

@@ -91,6 +91,7 @@ def train(
     return losses
 
 
+@pytest.mark.extended(except_for=["lenet-sgd"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("name", NETS)
 def test_the_cut_network_trains_like_the_masked_one(name: str, optimizer: str) -> None:

@@ -17,6 +17,8 @@ from structlearn.torch_utils.lazy_weights import MAX_RECOMPUTATIONS, LazyWeight,
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.reductions import sum_except_axis, sum_squares_except_axis
 
+pytestmark = pytest.mark.device_ci
+
 
 @pytest.fixture(autouse=True)
 def small_weights_count_as_large(monkeypatch):

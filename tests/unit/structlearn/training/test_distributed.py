@@ -3,6 +3,7 @@
 import subprocess
 import sys
 
+import pytest
 import torch
 
 ALRAO = """
@@ -132,6 +133,7 @@ def test_all_processes_judge_alraos_output_layers_alike(tmp_path, environment):
     assert_both_ranks_save_the_same(ALRAO, tmp_path, environment)
 
 
+@pytest.mark.device_ci
 def test_auto_keeps_processes_identical_through_a_recovery(tmp_path, environment):
     assert_both_ranks_save_the_same(AUTO, tmp_path, environment)
 

@@ -81,6 +81,7 @@ def assert_same(run, expected):
     assert run.learning_rate == expected.learning_rate
 
 
+@pytest.mark.extended(except_for=["auto-model first"])
 @pytest.mark.parametrize("order", ["model first", "optimizer first", "model before there is an optimizer"])
 @pytest.mark.parametrize("name", METHODS)
 def test_the_two_state_dicts_resume_bit_for_bit(name, order):
@@ -234,6 +235,7 @@ def test_weights_of_a_larger_model_get_torchs_error():
         run.model.load_state_dict(network(seed=0).state_dict())
 
 
+@pytest.mark.device_ci
 @pytest.mark.filterwarnings("ignore:::lightning", "ignore:::torch.utils._pytree")
 @pytest.mark.parametrize("name", ["auto", "auto budget"])
 def test_lightning_resumes_from_ckpt_path(name, tmp_path):
@@ -274,6 +276,7 @@ def test_lightning_resumes_from_ckpt_path(name, tmp_path):
     assert resumed.outputs.equal(evaluated.outputs)
 
 
+@pytest.mark.device_ci
 @pytest.mark.parametrize("name", ["auto", "auto budget"])
 def test_accelerate_resumes_from_load_state(name, tmp_path):
     accelerate = pytest.importorskip("accelerate")

@@ -16,6 +16,8 @@ from structlearn.hpc.data import DataSet, build_loader
 from structlearn.hpc.data.dataset import TensorSamples
 from structlearn.hpc.runtime.errors import RunError
 
+pytestmark = pytest.mark.device_ci
+
 N = 60
 IMAGES = torch.arange(N * 2 * 3 * 4).view(N, 2, 3, 4) % 256
 CLASSES = np.arange(N) % 3

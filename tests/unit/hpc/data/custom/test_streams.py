@@ -20,6 +20,8 @@ from structlearn.hpc.data.trees import stream_split
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 
+pytestmark = pytest.mark.device_ci
+
 Loaded = Callable[..., DataSet]
 ALL = {"validation": 0.0, "test": 0.0}
 

@@ -21,6 +21,8 @@ from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.tasks.batch_tree import describe_tree
 
+pytestmark = pytest.mark.device_ci
+
 N = 60
 X, Y = torch.arange(N * 3.0).view(N, 3), torch.arange(N) % 3
 Loaded = Callable[..., DataSet]

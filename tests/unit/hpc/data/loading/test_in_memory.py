@@ -18,6 +18,8 @@ from structlearn.hpc.data.loading.in_memory import Batch, InMemoryLoader, crop_a
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.seeding import make_generator
 
+pytestmark = pytest.mark.device_ci
+
 NOISE = torch.Generator().manual_seed(0)
 
 

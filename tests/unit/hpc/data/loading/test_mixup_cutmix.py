@@ -9,7 +9,7 @@ from scipy.stats import kstest
 from structlearn.hpc.config.sections.data_images import ImageAugment
 from structlearn.hpc.data.loading.mixup_cutmix import MIXING_DRAWS, BatchMixer
 
-pytestmark = pytest.mark.placed
+pytestmark = [pytest.mark.device_ci, pytest.mark.placed]
 
 CHANCE = np.random.default_rng(2)
 IMAGES = torch.from_numpy(CHANCE.integers(0, 256, (40, 3, 16, 16), dtype=np.uint8)).to(DEVICE)

@@ -18,6 +18,8 @@ from structlearn.hpc.data.loading.prefetching_loader import PrefetchingLoader
 from structlearn.hpc.data.reading.prefetch import PendingBatch
 from structlearn.hpc.runtime.errors import RunError
 
+pytestmark = pytest.mark.device_ci
+
 
 class Numbers:
     """Samples whose input is their number and, in training, the epoch."""

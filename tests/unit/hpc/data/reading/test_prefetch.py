@@ -6,6 +6,8 @@ from devices import DEVICE, host_waits
 
 from structlearn.hpc.data.reading.prefetch import DeviceCopier, pin_batch
 
+pytestmark = pytest.mark.device_ci
+
 
 @pytest.mark.gpu
 def test_trees_are_copied_without_a_wait() -> None:

@@ -182,6 +182,8 @@ REFERENCES = [
 ]
 
 
+@pytest.mark.extended(except_for=["section0-<lambda>"])
+@pytest.mark.device_ci
 @pytest.mark.parametrize(("section", "build"), REFERENCES)
 def test_an_interrupted_run_equals_a_plain_loop_with_clipping_and_a_schedule(tmp_path, section, build):
     sections = {"optimizer": {**section, "clip_norm": 1.0}, "schedule": {"name": "exponential", "factor": 0.5}}
@@ -307,6 +309,7 @@ def test_prodigy_trains_the_levels_of_a_ticket(tmp_path):
     assert losses[-1] < losses[0] / 2
 
 
+@pytest.mark.device_ci
 def test_prodigy_leaves_standard_output_to_the_summary(tmp_path, capsys):
     start(tmp_path, notify=lambda _: None, optimizer={"name": "prodigy", "weight_decay": 0.1})
     assert not capsys.readouterr().out
@@ -368,6 +371,7 @@ def overflowing(engine):
     return engine
 
 
+@pytest.mark.device_ci
 def test_float16_equals_a_plain_loop_with_a_scaler_and_averages_only_the_steps_taken(tmp_path):
     sections = {"compute": FLOAT16, "ema": {}, "optimizer": {"name": "adam", "clip_norm": 0.5}}
     engine = overflowing(start(tmp_path, **sections))

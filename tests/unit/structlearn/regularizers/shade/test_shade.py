@@ -187,6 +187,7 @@ def test_two_forward_passes_before_a_backward_do_not_share_the_room():
         torch.testing.assert_close(y.grad, 2 * alone.grad)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("g++") is None, reason="torch.compile needs a C++ compiler, and there is no g++")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own, when its compiler is imported
