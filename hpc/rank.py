@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.hpc.comm.connect import connect_ranks, may_start_mpi
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.comm.ulfm import UlfmCommunicator
@@ -67,9 +67,11 @@ def run_rank(config: Config, stop: StopRequest, *, progress: str = "auto", as_js
         return abort_all_ranks(error, config, comm, holding=holding, began=began)
 
     with contextlib.suppress(ConfigError, ImportError):  # raised again when the ranks connect
-        if (launch := detect_launch()) is not None and launch.torch_launcher:  # connecting imports torch
+        if (launch := detect_launch()) is not None and not may_start_mpi(launch):  # connecting imports torch
             set_up_process(optimizer=True)
-    return run_connected(train, abort, config.compute.deadline_s, _communicator_class(config))
+    needs_mpi = config.exchange.is_asynchronous or config.compute.backend == "mpi"
+    kind = _communicator_class(config)
+    return run_connected(train, abort, config.compute.deadline_s, kind, run_dir=run_dir, needs_mpi=needs_mpi)
 
 
 def abort_before_joining(error: Exception) -> int:

@@ -23,6 +23,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `logs/output.log` | what the run has printed; each logger also has a file in `logs/` |
 | `logs/rank-0000.json`, `logs/rank-0000.err` | a rank's last heartbeat; its traceback if it crashed |
 | `logs/hosts/` | on several hosts: an empty file for each rank that runs, or was lost with its host |
+| `logs/address-STEP.json` | while the tasks of srun connect without MPI: where rank 0 listens |
 | `logs/seal` | of a finished run: a checksum of the sizes and times of its files and data; safe to delete |
 | `.lock`, `.lock.owner/` | the lock of the process that trains here; its heartbeat, for other machines |
 """
@@ -58,6 +59,7 @@ REHEARSAL_LOG: Final = "rehearsal.jsonl"
 MASKS_DIR: Final = "masks"
 LOGS_DIR: Final = "logs"
 HOST_MARKERS_DIR: Final = f"{LOGS_DIR}/hosts"
+ADDRESS_FILE: Final = f"{LOGS_DIR}/address-{{step}}.json"
 METRICS_LOG: Final = f"{LOGS_DIR}/metrics.jsonl"
 STOP_FILE: Final = f"{LOGS_DIR}/stop"
 MESSAGES_DIR: Final = f"{LOGS_DIR}/messages"

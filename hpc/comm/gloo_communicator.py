@@ -1,9 +1,11 @@
-"""Communicator of the processes that torchrun or a similar launcher has started. It never loads MPI."""
+"""Communicator of ranks without MPI, which torchrun, a similar launcher or srun has started."""
 
 import json
 import os
 import socket
 import sys
+import time
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -26,18 +28,20 @@ class GlooCommunicator(Communicator):
     Args:
         rendezvous: the launcher's store.
         launcher: its name, for messages.
+        variables: its LOCAL_RANK and LOCAL_WORLD_SIZE. Without them, the ranks of each host are counted.
     """
 
     transport = "gloo"
 
-    def __init__(self, rendezvous: Rendezvous, launcher: str) -> None:
+    def __init__(self, rendezvous: Rendezvous, launcher: str, variables: Mapping[str, str]) -> None:
+        self._variables = variables
         self.rendezvous, self.launcher = rendezvous, launcher
         self.rank, self.size, self._deadline_s = rendezvous.rank, rendezvous.size, rendezvous.deadline_s
         self._group = self._open_group()
         self._all_to_all: AllToAll | None = None
         hosts = self.all_gather(socket.gethostname(), "find the ranks of this machine")
-        self.local_rank = int(os.environ.get("LOCAL_RANK", hosts[: self.rank].count(hosts[self.rank])))
-        self.local_size = int(os.environ.get("LOCAL_WORLD_SIZE", hosts.count(hosts[self.rank])))
+        self.local_rank = int(variables.get("LOCAL_RANK", hosts[: self.rank].count(hosts[self.rank])))
+        self.local_size = int(variables.get("LOCAL_WORLD_SIZE", hosts.count(hosts[self.rank])))
 
     def _open_group(self) -> TorchGroup:
         return self.rendezvous.create_group(
@@ -80,7 +84,7 @@ class GlooCommunicator(Communicator):
 
     def subgroup(self, members: list[int]) -> Communicator:
         """Create the communicator, through the same store."""
-        return GlooCommunicator(self.rendezvous.among(members), self.launcher)
+        return GlooCommunicator(self.rendezvous.among(members), self.launcher, self._variables)
 
     def open_channel(self, *, threaded: bool = True) -> Channel:
         """Raise ConfigError: gloo cannot test or cancel a receive from any rank."""
@@ -101,8 +105,17 @@ class GlooCommunicator(Communicator):
         return count == 1
 
     def abort(self, code: int) -> None:
-        """Exit at once. The other ranks lose their connection to this one in their next collective."""
+        """Exit. The other ranks lose their connection to this one in their next collective."""
         for stream in (sys.stdout, sys.stderr):
             with suppress(AttributeError, OSError, ValueError):  # it is missing or closed
                 stream.flush()
+        if self.rank == 0 and "TORCHELASTIC_RUN_ID" not in self._variables:  # the store ends with this process
+            with suppress(RuntimeError, RankTimeoutError):
+                call_with_deadline(self._wait_for_other_claims, "report", _CLAIM_TIMEOUT_S)
         os._exit(code)
+
+    def _wait_for_other_claims(self) -> None:
+        """Let ranks with the same error learn that it is reported. Otherwise each prints it, with a C++ stack."""
+        while 0 < self.rendezvous.store.add("errors", 0) < self.size:
+            time.sleep(0.1)
+        time.sleep(0.1)  # for the store's last reply

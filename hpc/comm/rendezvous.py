@@ -154,37 +154,42 @@ def start_store(comm: Communicator, deadline_s: float, limit_s: float) -> Rendez
         OSError: on all ranks, if rank 0 cannot listen.
     """
     hosts, one_machine = comm.all_gather(socket.gethostname(), "start torch.distributed"), comm.local_size == comm.size
-    timeout, store, told = library_timeout(deadline_s), None, {}
+    store, told = None, {}
     if comm.rank == 0:
         try:
-            listen_on, host = (_LOOPBACK, _LOOPBACK) if one_machine else _reachable_address(hosts)
-            listener = socket.create_server((listen_on, 0), backlog=socket.SOMAXCONN)
-            port = listener.getsockname()[1]
-            store = distributed.TCPStore(
-                listen_on or _LOOPBACK, port, is_master=True, timeout=timeout, wait_for_workers=False,
-                master_listen_fd=listener.detach(), use_libuv=False,
-            )  # fmt: skip
-            told = {"host": host, "port": port}
+            store, told = serve_store(deadline_s, one_machine=one_machine, one_hostname=len(set(hosts)) == 1)
         except (OSError, RuntimeError) as error:
             told = {"error": f"rank 0 cannot listen on {hosts[0]}: {error}"}
     address: dict[str, Any] = comm.all_gather(told, "hear the address of rank 0")[0]
     if "error" in address:
         raise OSError(address["error"])
     if store is None:
-        store = call_with_deadline(
-            lambda: distributed.TCPStore(address["host"], address["port"], timeout=timeout, use_libuv=False),
-            f"reach rank 0 at {address['host']}:{address['port']}",
-            limit_s,
-        )
+        store = connect_to_store(address, deadline_s, limit_s)
     return Rendezvous(store, comm.rank, comm.size, one_machine, deadline_s)
 
 
-def _reachable_address(hosts: list[str]) -> tuple[str, str]:
-    """Return (the address on which rank 0 listens, the one to which the others connect)."""
-    address = socket.gethostbyname(hosts[0])
-    if ipaddress.ip_address(address).is_loopback and len(set(hosts)) > 1:  # Debian's /etc/hosts: only others know it
-        return "", hosts[0]
-    return address, address
+def serve_store(deadline_s: float, *, one_machine: bool, one_hostname: bool) -> tuple[Any, dict[str, Any]]:
+    """Start a store on a free port, and return it with its address: ``host`` and ``port``."""
+    listen_on = host = _LOOPBACK if one_machine else socket.gethostbyname(socket.gethostname())
+    if ipaddress.ip_address(host).is_loopback and not (one_machine or one_hostname):
+        listen_on, host = "", socket.gethostname()  # Debian's /etc/hosts: only the others know our address
+    listener = socket.create_server((listen_on, 0), backlog=socket.SOMAXCONN)
+    port = listener.getsockname()[1]
+    store = distributed.TCPStore(
+        listen_on or _LOOPBACK, port, is_master=True, timeout=library_timeout(deadline_s), wait_for_workers=False,
+        master_listen_fd=listener.detach(), use_libuv=False,
+    )  # fmt: skip
+    return store, {"host": host, "port": port}
+
+
+def connect_to_store(address: Mapping[str, Any], deadline_s: float, limit_s: float) -> Any:
+    """Connect to the store of `serve_store`, within ``limit_s``."""
+    host, port = address["host"], address["port"]
+    return call_with_deadline(
+        lambda: distributed.TCPStore(host, port, timeout=library_timeout(deadline_s), use_libuv=False),
+        f"reach rank 0 at {host}:{port}",
+        limit_s,
+    )
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """Detect the launcher that started this process, and the world size that it announced.
 
 mpiexec and srun start MPI ranks. Launchers of torch.distributed (torchrun, accelerate, deepspeed) do not.
+The tasks of srun can also do without MPI (`srun_step.py`).
 """
 
 import os
@@ -8,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from structlearn.hpc.machine.srun_step import SrunStep, detect_srun_step, is_port
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -28,6 +30,8 @@ class LaunchInfo:
     """False if the number may be that of a SLURM allocation, seen by a batch script that starts its own ranks."""
     torch_launcher: str = ""
     """Name of the launcher if it is one of torch.distributed, whose processes have no MPI; otherwise empty."""
+    srun_step: SrunStep | None = None
+    """The step, if the ranks are tasks of srun."""
 
     @property
     def has_peers(self) -> bool:
@@ -63,7 +67,7 @@ def detect_launch(environ: Mapping[str, str] = os.environ) -> LaunchInfo | None:
     valid = {
         "RANK": rank.isdecimal() and int(rank) < size,
         "MASTER_ADDR": bool(environ.get("MASTER_ADDR")),
-        "MASTER_PORT": port.isdecimal() and int(port) < 2**16,
+        "MASTER_PORT": is_port(port),
         **{name: environ.get(name, "0").isdecimal() for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")},
     }
     if wrong := [f"{name}={environ[name]!r}" if name in environ else f"no {name}" for name in valid if not valid[name]]:
@@ -76,10 +80,10 @@ def detect_launch(environ: Mapping[str, str] = os.environ) -> LaunchInfo | None:
 
 
 def needs_mpi_message(what: str, torch_launcher: str, ranks: int, remedy: str) -> str:
-    """Return the error message for something that needs MPI, under a launcher of torch.distributed."""
+    """Return the error message for something that needs MPI, on ranks that have connected without it."""
     return (
         f"{what} needs MPI, but this is one of {ranks} processes started by {torch_launcher}, which have none. "
-        f"{remedy}, or start it with --ranks {ranks}, mpiexec or srun"
+        f"{remedy}, or start it with --ranks {ranks}, mpiexec or srun with the --mpi plugin of mpi4py's library"
     )
 
 
@@ -89,7 +93,7 @@ def _detect_torch_launcher(environ: Mapping[str, str], mpi: LaunchInfo | None) -
     if not size.isdecimal() or int(size) < 2 or not ("RANK" in environ or "LOCAL_RANK" in environ):
         return ""
     if _TORCHRUN not in environ and _DEEPSPEED not in environ:
-        # Job scripts often export these variables for other programs. Under mpiexec or srun they mean nothing.
+        # Job scripts often export these variables for other programs. The ranks are those of mpiexec or srun.
         under_mpi = mpi is not None and (mpi.certain or mpi.ranks > 1 or "SLURM_STEP_ID" in environ)
         return "" if under_mpi else "torchrun or a similar launcher"
     # The only child of each MPI task can take its place, unless it needs a descriptor that it has not inherited.
@@ -108,7 +112,11 @@ def _detect_mpi_launch(environ: Mapping[str, str]) -> LaunchInfo | None:
         if not size.isdigit() or int(size) < 1:
             raise ConfigError(f"{size_name}: got {size!r} in the environment, but it is a number of ranks; unset it")
         certain = size_name != "SLURM_NTASKS" or "PMIX_RANK" in environ  # srun --mpi=pmix sets no size of its own
-        return LaunchInfo(size_name, int(size), int(rank) if rank.isdigit() else None, certain)
+        number = int(rank) if rank.isdigit() else None
+        step = detect_srun_step(environ, number, int(size))
+        if step is not None and step.has_master_address:
+            certain = True
+        return LaunchInfo(size_name, int(size), number, certain, srun_step=step)
     return None
 
 

@@ -102,7 +102,7 @@ class DistributedTraining(Training):
         (method,) = (method for method in methods if isinstance(method, ExchangeMethod))
         compute = Compute(deadline_s=self.default_deadline_s if deadline_s is None else deadline_s)
         self._config = Config(exchange=method, compute=compute)
-        self._world = connect_ranks(self._config.compute.deadline_s)
+        self._world = connect_ranks(self._config.compute.deadline_s, needs_mpi=method.is_asynchronous)
         self._guard = ExitGuard(self._world, has_run=setting.has_run)
         self._guard.arm()
         check_exchange_options(self._config, methods, self._world.size)
@@ -383,8 +383,8 @@ def check_transport(config: Config, comm: Communicator) -> None:
     """Raise ValueError if the launcher's processes cannot send messages to single ranks."""
     if config.exchange.is_asynchronous and comm.size > 1 and not comm.has_channels:
         raise ValueError(
-            f"{config.exchange.name} needs MPI, but these processes were started by a launcher of torch.distributed; "
-            f"start them with mpiexec or srun, or use methods.local_sgd(...)"
+            f"{config.exchange.name} needs MPI, but these processes are connected by torch.distributed alone; "
+            f"start them with mpiexec, or srun with the --mpi plugin of mpi4py's library, or use methods.local_sgd(...)"
         )
 
 

@@ -8,6 +8,7 @@ wait for it in MPI's initialization.
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
@@ -31,6 +32,9 @@ def run_connected(
     on_error: Callable[[BaseException, Communicator], int],
     deadline_s: float,
     kind: type[MpiCommunicator] = MpiCommunicator,
+    *,
+    run_dir: Path | None = None,
+    needs_mpi: bool = False,
 ) -> int:
     """Connect to the other ranks, do this rank's work, and return its exit code. Collective.
 
@@ -40,10 +44,12 @@ def run_connected(
             wait for this one, and returns the exit code if there are none.
         deadline_s: longest wait for another rank.
         kind: the communicator's class under MPI.
+        run_dir: see `connect_ranks`.
+        needs_mpi: see `connect_ranks`.
     """
     comm: Communicator = SingleProcess()
     try:
-        comm = connect_ranks(deadline_s, kind=kind)
+        comm = connect_ranks(deadline_s, kind=kind, run_dir=run_dir, needs_mpi=needs_mpi)
         code = work(comm)
         comm.set_exit_deadline()
     except BaseException as error:  # noqa: BLE001 - any error that ends one rank must end all ranks

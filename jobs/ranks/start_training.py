@@ -98,7 +98,8 @@ def _check_and_train(
         _report_done(config, progress=progress, as_json=as_json)
         return 0
     check_can_resume(config)
-    _check_installed(config, 1 if torch_launcher else ranks or found)
+    joins_srun = launcher is not None and launcher.srun_step is not None and (launched or ranks is None)
+    _check_installed(config, 1 if torch_launcher or joins_srun else ranks or found)
     if progress != "none" and (launcher is None or not launcher.rank):
         _announce_start(config, ranks or found, message_stream(as_json), defaults=path is None and not overrides)
     if ranks is not None and not launched and (ranks > 1 or found > 1):

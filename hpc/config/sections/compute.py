@@ -84,7 +84,8 @@ class Compute:
     """
     backend: Literal["auto", "mpi", "nccl", "gloo"] = "auto"
     """Library that sums and averages the ranks' tensors. auto: NCCL on GPUs if it passes a trial on all ranks within
-    120 s, else MPI (under torchrun: gloo); nccl: NCCL, or an error that says why not. Gossip, parameter servers and
+    120 s, else MPI, or gloo under torchrun and under an srun whose tasks have no MPI;
+    nccl: NCCL, or an error that says why not. Gossip, parameter servers and
     `fault_tolerance: shrink` always use MPI. It may change on resume; with more than two ranks, the libraries round
     sums differently. A run that began before this key existed keeps `mpi`: to resume it under torchrun, give `auto`.
     """
