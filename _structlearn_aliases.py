@@ -1,7 +1,7 @@
-"""Keeps the module paths and module-level names of released versions importable.
+"""Keeps the module paths, module-level names and method names of released versions working.
 
-The tables are in ``structlearn/_old_names.py``. ``structlearn.pth`` imports this module whenever Python starts, so it
-imports nothing slow.
+The tables are in ``structlearn/_compat/old_names.py``. ``structlearn.pth`` imports this module whenever Python starts,
+so it imports nothing slow.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def forward_package(old: str) -> None:
     """Make a package forward to the current one. It gets no search path, or Python would load each module twice."""
     from importlib import import_module
 
-    from structlearn._old_names import MOVED_MODULES
+    from structlearn._compat.old_names import MOVED_MODULES
 
     package, new = vars(sys.modules[old]), current_path(old)
     real = import_module(new)
@@ -94,7 +94,7 @@ def forward_package(old: str) -> None:
 
 def current_path(old: str) -> str:
     """Return today's dotted path of a module."""
-    from structlearn._old_names import MOVED_MODULES
+    from structlearn._compat.old_names import MOVED_MODULES
 
     full = old if old.startswith("structlearn.") else f"structlearn.{old}"
     return MOVED_MODULES.get(old) or MOVED_MODULES.get(full, full)
@@ -104,16 +104,22 @@ def keep_old_names() -> None:
     """Give the modules of ``structlearn`` their old attributes as they are imported. The package calls this once."""
     from importlib.machinery import PathFinder, SourceFileLoader
 
-    from structlearn._old_names import MOVED_MODULES, RENAMED_ATTRIBUTES
+    from structlearn._compat import old_names
 
+    with_old_methods = {*old_names.RENAMED_METHODS, *old_names.FUNCTIONS_WITH_COLLECTIVES}
     affected = {
-        *RENAMED_ATTRIBUTES,
-        *(old.rpartition(".")[0] for old in MOVED_MODULES if old.startswith("structlearn.")),
+        *with_old_methods,
+        *old_names.RENAMED_ATTRIBUTES,
+        *(old.rpartition(".")[0] for old in old_names.MOVED_MODULES if old.startswith("structlearn.")),
     }
 
     class OldNameLoader(SourceFileLoader):
         def exec_module(self, module: ModuleType) -> None:
             super().exec_module(module)
+            if module.__name__ in with_old_methods:
+                from structlearn._compat.old_methods import keep_old_methods
+
+                keep_old_methods(module)
             _add_old_names(module)
 
     class OldNameFinder:
@@ -130,7 +136,7 @@ def keep_old_names() -> None:
 def _add_old_names(module: ModuleType) -> None:
     from importlib import import_module
 
-    from structlearn._old_names import MOVED_MODULES, RENAMED_ATTRIBUTES
+    from structlearn._compat.old_names import MOVED_MODULES, RENAMED_ATTRIBUTES
 
     attributes, path = vars(module), module.__name__
     renamed = RENAMED_ATTRIBUTES.get(path, {})

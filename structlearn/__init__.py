@@ -10,7 +10,7 @@ store a pruned model without pickle. :func:`job` connects a script of your own t
 from typing import TYPE_CHECKING, Any, Final
 
 from _structlearn_aliases import keep_old_names
-from structlearn._old_names import MOVED_MODULES
+from structlearn._compat.old_names import MOVED_MODULES
 
 if TYPE_CHECKING:
     from structlearn import methods as methods

@@ -43,17 +43,17 @@ class RankProcesses(Replicas):
         named._label = purpose  # noqa: SLF001 - one of this class
         return named
 
-    def gather(self, value: Any) -> list[Any]:
+    def all_gather(self, value: Any) -> list[Any]:
         """Return the plain value of each rank."""
         return self._comm.all_gather(value, self._label)
 
-    def first(self, values: Tensor) -> Tensor:
+    def broadcast(self, values: Tensor) -> Tensor:
         """Return rank 0's tensor, on the device of this one."""
         message = values.to("cpu", copy=True).contiguous()
         self._comm.broadcast_(message.view(-1).view(torch.uint8), self._label)
         return message.to(values.device)
 
-    def total(self, values: Tensor) -> Tensor:
+    def all_reduce(self, values: Tensor) -> Tensor:
         """Return the sum of all ranks' tensors, on the device of this one."""
         message = values.to("cpu", copy=True).contiguous()
         self._comm.all_reduce_(message.view(-1), self._label)

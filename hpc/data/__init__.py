@@ -8,7 +8,7 @@ batches.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-from structlearn._old_names import MOVED_MODULES
+from structlearn._compat.old_names import MOVED_MODULES
 
 if TYPE_CHECKING:
     from structlearn.hpc.data.dataset import DataSet, TensorSamples

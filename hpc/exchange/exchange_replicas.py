@@ -29,7 +29,7 @@ class ExchangeReplicas(RankProcesses):
         group = self._exchange.shard_comm
         return super().in_step if self.replicated or group.size == 1 else RankProcesses(group)
 
-    def sum_shares(self, values: Tensor) -> None:
+    def all_reduce_(self, values: Tensor) -> None:
         """All-reduce a tensor where it is, as gradients are."""
         self._comm.all_reduce_(values.view(-1), "share the optimizer's work")
 

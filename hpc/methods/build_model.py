@@ -271,7 +271,7 @@ def init_weights(config: Config, network: nn.Module, dataset: DataSet, loader: B
             initialise(network, name, batch, activation=activation)
     except ValueError as error:
         raise ConfigError(f"model.initialisation: got {name}, but {error}") from error
-    RankProcesses(comm, "hear the initial weights").align(network)
+    RankProcesses(comm, "hear the initial weights").broadcast_parameters(network)
 
 
 def enter_training_mode(model: nn.Module) -> None:

@@ -215,7 +215,7 @@ def begin_training(
             raise
         problem = f"{section}.{cause.option}: {cause.reason}"
     if target is not None:
-        for of_rank in training.replicas.to("ask whether the size can be reached").gather(problem):
+        for of_rank in training.replicas.to("ask whether the size can be reached").all_gather(problem):
             if of_rank:
                 raise ConfigError(of_rank)
     training.cuts.leave_counting_to_caller()

@@ -56,7 +56,7 @@ class RunInputs:
             return
         batches = self._first_batches(math.ceil(samples / (data.batch_size * self.exchange.num_workers)))
         recompute_batch_norm_statistics(
-            average.model, batches, frozen=average.frozen, total=replicas.total, forward=self.task.run_model
+            average.model, batches, frozen=average.frozen, total=replicas.all_reduce, forward=self.task.run_model
         )
 
     def _first_batches(self, count: int) -> Iterator[Batch]:

@@ -162,7 +162,7 @@ class DistributedTraining(Training):
         super().begin(optimizer, samples, cuts=cuts, warn=warn)
         with self._guard.communicating():
             own_seed = torch.initial_seed() % 2**31 if self._seed is None else self._seed
-            seed = self.replicas.to("hear the seed of rank 0").agree(own_seed)
+            seed = self.replicas.to("hear the seed of rank 0").broadcast_value(own_seed)
             self._loop.config = replace(self._loop.config, seed=seed)
             self._loop.group = group = RankGroup(self._world, self._loop, self._config.compute.deadline_s, self._guard)
             self._start(group)
@@ -185,7 +185,7 @@ class DistributedTraining(Training):
             broadcast_model(self.model, self._world)
             if self.distillation is not None:  # each rank has judged by its own weights
                 own = [self.distillation.enabled, self.distillation.has_trained_outputs]
-                agreed = self.replicas.to("hear whether the model is pretrained").agree(own)
+                agreed = self.replicas.to("hear whether the model is pretrained").broadcast_value(own)
                 self.distillation.enabled, self.distillation.has_trained_outputs = agreed
 
     def _agree_on_schedule(self) -> None:

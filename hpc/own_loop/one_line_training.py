@@ -76,7 +76,7 @@ class OneLineReplica(Replica):
                 self.group.wake()
 
     def _prune_if_due(self, step: int) -> None:
-        if not any(self.core.replicas.gather(self.core.awaits_example)):  # a slow rank may not have its pruner yet
+        if not any(self.core.replicas.all_gather(self.core.awaits_example)):  # a slow rank may not have its pruner yet
             super()._prune_if_due(step)
 
     def exchanging(self) -> AbstractContextManager[None]:

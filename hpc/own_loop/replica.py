@@ -168,7 +168,7 @@ class Replica(UserLoop):
     def at_pause(self, step: int, calls: set[str]) -> None:
         """Recover if any rank has diverged, then prune if that is due. Collective."""
         if self.evaluation is not None:
-            self.evaluation.start_again()  # the weights may have been mixed since the last step
+            self.evaluation.after_restart()  # the weights may have been mixed since the last step
         if self._world.size > 1 or self.core.replicas.has_other_weights:
             self.core.rate_control.recover_if_diverged(inspects=not calls.isdisjoint({"consensus", FINISH}))
         if self._makes_cuts:

@@ -183,7 +183,7 @@ def _merge_optimizers(
 
 def _count_averaged_steps(average: WeightAverage, steps: list[int]) -> None:
     if not any(steps):  # the run was stopped before the average began
-        average.start_again()
+        average.after_restart()
     elif not average.in_optimizer:  # there the count must stay that of the optimizer's state
         average.steps = max(steps)
 

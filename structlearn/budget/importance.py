@@ -141,7 +141,7 @@ class BudgetPruner(StepPruner):
     def _new_scales(self, state: Tensor | None = None) -> UnitScales:
         return UnitScales(widths_of(self.structure), self.limit.measure.counted, self._taylor.gathered.device, state)
 
-    def regularise(self) -> None:
+    def before_step(self) -> None:
         """Add this step's importance, before penalties change the gradients."""
         if self.is_approaching:
             self._slopes = self._taylor.gather(self.steps, self.schedule)
@@ -181,7 +181,7 @@ class BudgetPruner(StepPruner):
             self._scales = self._new_scales()
         return super().accept(proposal)
 
-    def follow_move(self) -> None:
+    def after_move(self) -> None:
         """Gather on the model's new device."""
         gathered, self._taylor = self._taylor.gathered, TaylorImportance(self.structure)
         self._taylor.load(gathered)

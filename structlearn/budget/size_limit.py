@@ -126,7 +126,7 @@ class SizeLimit:
         """Return rank 0's value of a latency. Counts are the same on all ranks."""
         if self.sizes[-1].measure != "latency":
             return size
-        (agreed,) = ranks.agree([size])
+        (agreed,) = ranks.broadcast_value([size])
         return float(agreed)
 
     def _smallest_size(self, ranks: Collectives) -> float:

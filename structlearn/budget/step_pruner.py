@@ -144,7 +144,7 @@ class StepPruner(BasePruner):
             weights: Returns a context in which the model has the weights that represent all ranks.
         """
         local = self.statistics()
-        statistics = collectives.total(local.to("cpu", torch.float64, copy=True)).to(local)
+        statistics = collectives.all_reduce(local.to("cpu", torch.float64, copy=True)).to(local)
         proposal, shifts = None, dict[str, "Tensor"]()
         all_take_part = has_shards(self.structure.model)  # no rank can read its weights or call it alone
         with weights():
@@ -153,15 +153,15 @@ class StepPruner(BasePruner):
             elif all_take_part:
                 self.importance(statistics)
             if all_take_part:
-                proposal = collectives.agree(proposal)
+                proposal = collectives.broadcast_value(proposal)
             if proposal is not None:
                 shifts = self.shifts(self.structure, Plan.from_dict(proposal["decision"]["plan"]), run_model)
-        proposal, names = collectives.agree([proposal, list(shifts)])
+        proposal, names = collectives.broadcast_value([proposal, list(shifts)])
         tensors = self.structure.tensors()
         shifts = {name: shifts.get(name, tensors[name].detach()) for name in names}
         for name in names:  # shifts of weights are too large for JSON
             shift = full_tensor(shard_like(shifts[name], tensors[name]))  # sharded on all ranks, so all gather
-            shifts[name] = shard_like(collectives.first(shift), tensors[name])
+            shifts[name] = shard_like(collectives.broadcast(shift), tensors[name])
         decision = self.accept(proposal or {})
         return replace(decision, shifts={**decision.shifts, **shifts})
 

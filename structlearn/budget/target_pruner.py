@@ -170,7 +170,7 @@ class TargetPruner(StepPruner):
             f"method budget"
         )
 
-    def regularise(self) -> None:
+    def before_step(self) -> None:
         """Measure the loss's gradient, and add the penalty's."""
         if not self.is_approaching:
             return
@@ -179,7 +179,7 @@ class TargetPruner(StepPruner):
             self._gathered += torch.stack([norm, norm.isfinite()]).nan_to_num_(0.0, 0.0)
         if self._taylor is not None:
             self._taylor.gather(self.steps, self.schedule)
-        self.method.regularise()
+        self.method.before_step()
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Let the method take its proximal step or update its statistics, and count the step."""

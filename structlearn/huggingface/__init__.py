@@ -149,7 +149,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         """Return the batches of a step, and the number of their targets, averaged over the processes."""
         batches, _ = super().get_batch_samples(epoch_iterator, num_batches, device)
         count = sum((self._count_targets(each).to(device) for each in batches), torch.zeros((), device=device))
-        return batches, Collectives(device).total(count) / self.args.world_size
+        return batches, Collectives(device).all_reduce(count) / self.args.world_size
 
     def compute_loss(
         self,

@@ -64,7 +64,7 @@ class AveragingOptimizer(Optimizer, OptimizerTraits):
 class OptimizerAverage(WeightAverage):
     """The averaged weights of a model that an :class:`AveragingOptimizer` trains.
 
-    The model's BatchNorm statistics belong to the training weights. Whoever calls :meth:`answer` recomputes them.
+    The model's BatchNorm statistics belong to the training weights. Whoever calls :meth:`finalize` recomputes them.
     """
 
     in_optimizer = True
@@ -92,7 +92,7 @@ class OptimizerAverage(WeightAverage):
         return self.optimizer.lead(parameter)
 
     @torch.no_grad()
-    def answer(self, model: nn.Module) -> None:
+    def finalize(self, model: nn.Module) -> None:
         """Turn the weights of the model, or of a copy of it, into their average."""
         parameters, leads = dict(model.named_parameters()), self.leads()
         for name, lead in leads.items():
@@ -114,7 +114,7 @@ class OptimizerAverage(WeightAverage):
             if name in names:
                 lead.zero_()
 
-    def start_again(self) -> None:
+    def after_restart(self) -> None:
         """Begin a new average at the model's current weights."""
         self.optimizer.restart()
         self.steps = 0

@@ -21,7 +21,7 @@ def is_first_rank() -> bool:
 
 def broadcast_value(value: Any, device: torch.device) -> Any:
     """Broadcast a JSON-serializable value from rank 0 through a device, and return it."""
-    return Collectives(device).agree(value)
+    return Collectives(device).broadcast_value(value)
 
 
 class Collectives:
@@ -58,24 +58,24 @@ class Collectives:
         """Whether this process is rank 0."""
         return self.rank == 0
 
-    def gather(self, value: Any) -> list[Any]:
+    def all_gather(self, value: Any) -> list[Any]:
         """All-gather a value. It is sent as JSON, so nothing is unpickled."""
         if self.size == 1:
             return [value]
         text = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
         own_length = torch.zeros(self.size, dtype=torch.int64, device="cpu")
         own_length[self.rank] = len(text)
-        lengths = self.total(own_length).tolist()
+        lengths = self.all_reduce(own_length).tolist()
         # Each rank fills its own part, so the sum has all parts.
         texts = text.new_zeros(sum(lengths))
         texts.split(lengths)[self.rank].copy_(text)
-        return [json.loads(bytes(part.numpy())) for part in self.total(texts).split(lengths)]
+        return [json.loads(bytes(part.numpy())) for part in self.all_reduce(texts).split(lengths)]
 
-    def agree(self, value: Any) -> Any:
+    def broadcast_value(self, value: Any) -> Any:
         """Broadcast a JSON-serializable value from rank 0, and return it."""
-        return self.gather(value if self.is_first else None)[0]
+        return self.all_gather(value if self.is_first else None)[0]
 
-    def first(self, values: Tensor) -> Tensor:
+    def broadcast(self, values: Tensor) -> Tensor:
         """Broadcast a tensor from rank 0, and return it on the device of `values`."""
         if self.size == 1:
             return values
@@ -83,12 +83,12 @@ class Collectives:
         distributed.broadcast(message.view(-1).view(torch.uint8), 0)
         return message.to(values.device)
 
-    def align(self, model: nn.Module) -> None:
+    def broadcast_parameters(self, model: nn.Module) -> None:
         """Overwrite a model's parameters with those of rank 0."""
         for parameter in model.parameters():
-            parameter.detach().copy_(self.first(parameter.detach()))
+            parameter.detach().copy_(self.broadcast(parameter.detach()))
 
-    def total(self, values: Tensor) -> Tensor:
+    def all_reduce(self, values: Tensor) -> Tensor:
         """All-reduce a tensor, and return the sum on the device of `values`."""
         if self.size == 1:
             return values

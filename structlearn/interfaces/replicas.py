@@ -54,9 +54,9 @@ class Replicas(Collectives):
         """Return these ranks, with the words that name the coming operations if they time out."""
         return self
 
-    def sum_shares(self, values: Tensor) -> None:
+    def all_reduce_(self, values: Tensor) -> None:
         """All-reduce in place, within a step, a contiguous tensor of which each rank has computed a part."""
-        values.copy_(self.total(values))
+        values.copy_(self.all_reduce(values))
 
     def consensus(self) -> AbstractContextManager[None]:
         """Return a context in which the model holds the weights that represent all ranks."""

@@ -22,9 +22,9 @@ class StepHook:
     share: Tensor | float = 1.0
     """The factor by which gradient clipping shortened the current step. Proximal steps are shortened by it, too."""
     loads_average = False
-    """Whether :meth:`answer` loads averaged weights or their statistics, which must not be done twice."""
+    """Whether :meth:`finalize` loads averaged weights or their statistics, which must not be done twice."""
     can_move = False
-    """Whether the model may go to another device. If the hook holds tensors, it implements :meth:`follow_move`."""
+    """Whether the model may go to another device. If the hook holds tensors, it implements :meth:`after_move`."""
 
     def bind(self, optimizer: Optimizer) -> None:
         """Receive the optimizer, before its first step."""
@@ -32,8 +32,8 @@ class StepHook:
     def observe_loss(self, loss: Tensor) -> None:
         """Receive the loss of a training batch. A loop that computes its own loss never calls this."""
 
-    def regularise(self) -> Tensor | None:
-        """Modify the gradients, after the backward pass and before the optimizer step.
+    def before_step(self) -> Tensor | None:
+        """Read or modify the gradients, after the backward pass and before the optimizer step.
 
         Returns:
             The factor by which all gradients were multiplied, or None if they were not scaled.
@@ -42,19 +42,19 @@ class StepHook:
     def after_step(self, optimizer: Optimizer) -> None:
         """Run after the optimizer step, while the gradients are still available."""
 
-    def absorb(self, shifts: Mapping[str, Tensor]) -> None:
-        """Update the state for the shifts, by tensor name, that were added to the model right before it is pruned."""
+    def after_shift(self, shifts: Mapping[str, Tensor]) -> None:
+        """Update the state for the shifts, by tensor name, that a cut has added. :meth:`after_cut` comes next."""
 
-    def follow(self, cut: Cut) -> None:
-        """Update the state after the model was pruned."""
+    def after_cut(self, cut: Cut) -> None:
+        """Update the state after the model was pruned. The pruner, which has made the cut, is not called."""
 
-    def follow_move(self) -> None:
+    def after_move(self) -> None:
         """Put the state on the device, and into the dtype, that the model has now."""
 
-    def start_again(self) -> None:
+    def after_restart(self) -> None:
         """Reset the state: the model has new weights, and its training restarts."""
 
-    def inspect_weights(self) -> None:
+    def after_init(self) -> None:
         """Take note of new initial weights, which the user has given the model before the first step."""
 
     def after_load(self, names: Collection[str], *, is_whole: bool) -> None:
@@ -65,11 +65,11 @@ class StepHook:
             is_whole: Whether they are most of the trained weights, and not just a head or a target network.
         """
 
-    def parameters_added(self, added: Sequence[Tensor]) -> None:
+    def after_parameters_added(self, added: Sequence[Tensor]) -> None:
         """Take note of parameters that have joined the optimizer, right before their first step."""
 
-    def answer(self, model: nn.Module) -> None:
-        """Turn a copy of the model into the final model, in place; a weight average loads its weights, for example."""
+    def finalize(self, model: nn.Module) -> None:
+        """At an export, turn a copy of the model into the final one, in place; a weight average loads its weights."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return all state, as plain values and tensors."""

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class WeightAverage(StepHook):
-    """An average of a model's weights. :meth:`answer` loads it into the model, or into a copy.
+    """An average of a model's weights. :meth:`finalize` loads it into the model, or into a copy.
 
     Its `state_dict` has at least `steps` and `values`.
     """
@@ -44,7 +44,7 @@ class WeightAverage(StepHook):
 
     def reset_to_model(self) -> None:
         """Let the model's current weights be the average."""
-        self.start_again()
+        self.after_restart()
 
     def replace_if_diverged(self, model: nn.Module) -> None:
-        """Load the last good state, if there is one, into a model in which :meth:`answer` has left NaN."""
+        """Load the last good state, if there is one, into a model in which :meth:`finalize` has left NaN."""

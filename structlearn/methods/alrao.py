@@ -85,7 +85,7 @@ class AllRates(OptimizerMethod):
         refuse_tasks(setting, "it mixes the likelihoods of one class or of real numbers", "multilabel", "custom")
         return Alrao(
             model, task="regression" if setting.task == "regression" else "classification", heads=self.heads,
-            head=self.head, theta=self.theta, per=self.per, same=setting.keeps(model),
+            head=self.head, theta=self.theta, per=self.per, same=setting.is_pretrained(model),
         )  # fmt: skip
 
     def optimizer(self, model: "nn.Module", seed: int) -> "PerUnit":  # type: ignore[override]

@@ -156,7 +156,7 @@ class budget(UnitRemoval, SizeTarget):
         ):
             return None
         distillation = SelfDistillation(model, task=setting.task, optional=optional)
-        distillation.decide(pretrained=setting.keeps(model), example=setting.inputs)
+        distillation.decide(pretrained=setting.is_pretrained(model), example=setting.inputs)
         return distillation
 
     def prune(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "BudgetPruner":
@@ -165,5 +165,5 @@ class budget(UnitRemoval, SizeTarget):
 
         limit, schedule = self.limit_and_schedule(structure, setting, uniform=self.uniform)
         pruner = BudgetPruner(limit, schedule)
-        pruner.adapt(pretrained=setting.keeps(structure.model))
+        pruner.adapt(pretrained=setting.is_pretrained(structure.model))
         return pruner

@@ -47,7 +47,7 @@ class Clipping(StepHook):
         self.parameters = [parameter for parameter in model.parameters() if id(parameter) not in heads]
         self._norm, self._shorten = norm, shorten
 
-    def regularise(self) -> "Tensor | None":
+    def before_step(self) -> "Tensor | None":
         """Clip the gradients, and return the factor by which proximal steps are shortened."""
         from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
 

@@ -51,7 +51,7 @@ class MovingAverage(WeightAverage):
     Unlike torch's AveragedModel, it holds no second model, and keeps working after the model is pruned.
 
     Attributes:
-        values: The averages by name, in float32 or wider. Those of constant buffers may be NaN: :meth:`answer` skips
+        values: The averages by name, in float32 or wider. Those of constant buffers may be NaN: :meth:`finalize` skips
             them, so that a step need not distinguish them from running statistics.
         is_outdated: Whether the user has loaded other weights since the last step. These are then the result.
     """
@@ -92,7 +92,7 @@ class MovingAverage(WeightAverage):
         """Return the weight of the last step's values in the average."""
         return 1 - min(self._decay, self.steps / (self.steps + 9))
 
-    def absorb(self, shifts: "Mapping[str, Tensor]") -> None:
+    def after_shift(self, shifts: "Mapping[str, Tensor]") -> None:
         """Add to the average the shifts that were added to the model's biases."""
         for name, shift in shifts.items():
             self.values[name] += shift
@@ -104,7 +104,7 @@ class MovingAverage(WeightAverage):
         self.values = {name: _float32_copy(value) for name, value in averaged_tensors(self.model).items()}
         self.steps, self._slots, self.is_outdated = steps, [], False
 
-    def inspect_weights(self) -> None:
+    def after_init(self) -> None:
         """Reset the average to the new initial weights."""
         self.restart(0)
 
@@ -116,16 +116,16 @@ class MovingAverage(WeightAverage):
         for name in self.values.keys() & set(names):
             self.values[name].copy_(self.model.get_parameter(name).detach())
 
-    def start_again(self) -> None:
+    def after_restart(self) -> None:
         """Reset the average to the model's current values."""
         self.restart(0)
 
-    def follow(self, cut: "Cut") -> None:
+    def after_cut(self, cut: "Cut") -> None:
         """Prune the average like the model."""
         self.values = {name: cut.carry(name, value) for name, value in self.values.items()}
         self._slots = []
 
-    def answer(self, model: "nn.Module") -> None:
+    def finalize(self, model: "nn.Module") -> None:
         """Load the average into the model, or into a copy of it that holds the current values."""
         from structlearn.torch_utils.averaging_rules import load_average
 

@@ -97,7 +97,7 @@ class Setting:
             )
         return self.inputs
 
-    def keeps(self, model: "nn.Module") -> bool:
+    def is_pretrained(self, model: "nn.Module") -> bool:
         """Return whether the model is pretrained, so that new layers must preserve its function."""
         from structlearn.inspection.is_pretrained import looks_pretrained
 
@@ -127,7 +127,7 @@ class Method(MethodFacts):
     order of the methods. A hook raises ValueError to explain why the method cannot be applied to the model.
 
     The order is `convert`, `attach`, and with the optimizer `act` and `prune`. A run keeps a step hook's `state_dict`
-    in its checkpoints. The hook's `answer` changes only ``run.export_model()``, not the result of a run.
+    in its checkpoints. The hook's `finalize` changes only ``run.export_model()``, not the result of a run.
     """
 
     stream: ClassVar[Literal["pruning", "heads"]] = "pruning"

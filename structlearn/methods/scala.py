@@ -24,7 +24,7 @@ def add_scaling(
     """
     from structlearn import scala
 
-    if setting.keeps(model):
+    if setting.is_pretrained(model):
         return scala.adopt(model, scaling=scaling, keep_function=True)
     return scala.adopt(model, scaling=scaling, batch_norm=batch_norm, init_std=init_std)
 
@@ -84,7 +84,7 @@ class Scaled(Method):
                     )
                     return model
             return scala.adopt_transformer(
-                model, setting.example, scaling=self.scaling, keep_function=setting.keeps(model)
+                model, setting.example, scaling=self.scaling, keep_function=setting.is_pretrained(model)
             )
         return add_scaling(model, self.scaling, setting, batch_norm=self.batch_norm, init_std=self.init_std)
 

@@ -67,7 +67,7 @@ class shrinknets(UnitPruning):
         """Insert a switch after each unit."""
         from structlearn import shrinknets
 
-        keep = setting.keeps(model)
+        keep = setting.is_pretrained(model)
         model = shrinknets.adopt(model, setting.example, init=self.init, units=self.units)
         for each in model.modules() if keep else ():
             if isinstance(each, shrinknets.Switch):

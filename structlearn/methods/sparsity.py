@@ -55,7 +55,7 @@ class AtStart(Sparsity):
     reinitialise: the positions stay, and the initial values of the whole layer are permuted."""
 
     def _sparsifier_options(self, structure: "Structure", setting: Setting, seed: int | None) -> dict[str, Any]:
-        rescale = not setting.keeps(structure.model) if self.rescale is None else self.rescale
+        rescale = not setting.is_pretrained(structure.model) if self.rescale is None else self.rescale
         options = {"layers": self.layers, "remove_units": self.remove_units, "control": self.control}
         return options | {"attention": self.attention, "rescale": rescale, "seed": seed}
 

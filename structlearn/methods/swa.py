@@ -69,7 +69,7 @@ class UniformAverage(MovingAverage):
     Args:
         model: The model.
         wait: Number of steps before averaging starts.
-        batches: Batches on which :meth:`answer` recomputes BatchNorm statistics; None: average the statistics, too.
+        batches: Batches on which :meth:`finalize` recomputes BatchNorm statistics; None: average the statistics, too.
         length: Number of steps after which the mean is complete, if that is known.
     """
 
@@ -92,22 +92,22 @@ class UniformAverage(MovingAverage):
             self.restart(0)
         super().after_step(optimizer)
 
-    def start_again(self) -> None:
+    def after_restart(self) -> None:
         """Discard the mean, and wait for the initial number of steps again."""
-        super().start_again()
+        super().after_restart()
         self.wait = self._initial_wait
 
     def begin_level(self, step: int) -> None:
         """Give the next size a mean of its own, if this one is complete."""
         if self._length is not None and step >= self._length:
-            self.start_again()
+            self.after_restart()
 
-    def answer(self, model: "nn.Module") -> None:
+    def finalize(self, model: "nn.Module") -> None:
         """Load the mean into a copy of the model and recompute its statistics. Do nothing before averaging starts."""
         from structlearn.torch_utils.batch_norm_statistics import recompute_batch_norm_statistics
 
         if self.steps and not self.is_outdated:
-            super().answer(model)
+            super().finalize(model)
             if self._batches is not None:
                 recompute_batch_norm_statistics(model, (inputs for inputs, _ in self._batches), frozen=self.frozen)
 

@@ -176,7 +176,7 @@ class UnitPruning(UnitRemoval):
         if self.target.until_step is None:
             schedule = replace(schedule, until_step=max(1, round(PENALTY_SHARE * schedule.stage_steps)))
         samples = setting.typical_inputs if self.absorb else None
-        multiple, pretrained = self.target.multiple_of, setting.keeps(structure.model)
+        multiple, pretrained = self.target.multiple_of, setting.is_pretrained(structure.model)
         return TargetPruner(pruner, limit, schedule, multiple=multiple, samples=samples, pretrained=pretrained)
 
     def _pruner(self, structure: "Structure", setting: Setting, optimizer: "Optimizer") -> "StrengthPruner":

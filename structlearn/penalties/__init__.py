@@ -6,7 +6,7 @@ They are from Wolinski 2020, sections 3.4.1, 3.5.3 and 4.5. One line makes a pen
     penalty = penalise(model, "group_lasso", strength=1 / len(training_set))
     ...
     loss.backward()
-    penalty.regularise()
+    penalty.before_step()
     optimizer.step()
 
 :class:`Penalty` is the interface below it: the value, the gradient in closed form and the proximal step for given

@@ -65,7 +65,7 @@ class NetworkPenalty(StepHook):
         """Return the term to add to a batch's mean loss: a differentiable scalar, with this strength or its own."""
         return (self.strength if strength is None else strength) * self._current_penalty().value()
 
-    def regularise(self) -> None:
+    def before_step(self) -> None:
         """Add the gradient of :meth:`value` to .grad, after backward and before the optimizer's step.
 
         Does not synchronize with the device. Weights without a gradient are left alone. With `proximal` nothing
@@ -142,7 +142,7 @@ def penalise(
         penalty = penalise(model, "group_lasso", strength=1 / len(training_set))
         for x, y in batches:
             loss(model(x), y).backward()      # the mean over the batch
-            penalty.regularise()
+            penalty.before_step()
             optimizer.step()
 
     or, for the same, `(loss(model(x), y) + penalty.value()).backward()`, which takes longer.

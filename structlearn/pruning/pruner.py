@@ -121,7 +121,7 @@ class Pruner(BasePruner):
     In any training loop::
 
         loss.backward()
-        pruner.regularise()
+        pruner.before_step()
         optimizer.step()
         pruner.after_step(optimizer)
         ...
@@ -191,7 +191,7 @@ class Pruner(BasePruner):
             return self._penalty()
         return next(self.structure.model.parameters()).new_zeros(())
 
-    def regularise(self) -> None:
+    def before_step(self) -> None:
         """Add the penalty's gradient to the parameters' gradients, after backward and before the optimizer's step.
 
         Does not synchronize with the device. Parameters without a gradient are left alone.

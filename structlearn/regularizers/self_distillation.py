@@ -108,7 +108,7 @@ class SelfDistillation(Distillation):
         enabled = self.enabled and not (self.optional and has_teacher(self.model))
         if enabled and self.has_trained_outputs is None:
             self.has_trained_outputs = _has_trained_output_layer(self.model)
-        enabled, self.has_trained_outputs = self._ranks.agree([enabled, self.has_trained_outputs])
+        enabled, self.has_trained_outputs = self._ranks.broadcast_value([enabled, self.has_trained_outputs])
         if not enabled:
             return
         self._register_hooks()
@@ -125,7 +125,7 @@ class SelfDistillation(Distillation):
         super().set_teacher(teacher)
         assert self.teacher is not None
         for tensor in (*self.teacher.parameters(), *self.teacher.buffers()):
-            tensor.data = self._ranks.first(tensor.data)
+            tensor.data = self._ranks.broadcast(tensor.data)
 
     def copy_of(self, teacher: nn.Module) -> nn.Module:
         """Return a copy of the model that computes with its own weights."""

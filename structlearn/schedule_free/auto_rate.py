@@ -151,13 +151,13 @@ class AutoRate(LastGoodState, RateControl):
         if self._step_control is not None:
             self._step_control.optimizer.replicas = replicas.in_step
 
-    def inspect_weights(self) -> None:
+    def after_init(self) -> None:
         """Choose the first learning rate for the weights that were loaded, and take them as the last good state."""
         self.rule.inspect_weights(SingleReplica(), pretrained=self.pretrained)
         self._copy_model()
         self._apply_rule()
 
-    def follow_move(self) -> None:
+    def after_move(self) -> None:
         """Allocate the state again, beside the model's weights."""
         state = self.state_dict()
         self._device = next(self.model.parameters()).device
@@ -166,16 +166,16 @@ class AutoRate(LastGoodState, RateControl):
             self._step_control.optimizer.forget_batches()
         self.load_state_dict(state)
 
-    def parameters_added(self, added: Sequence[Tensor]) -> None:
+    def after_parameters_added(self, added: Sequence[Tensor]) -> None:
         """Start again if most of the trained weights are new: they need a warm-up, and an average of their own."""
         trained = sum(parameter.numel() for group in self.optimizer.param_groups for parameter in group["params"])
         if 2 * sum(parameter.numel() for parameter in added) > trained and self.steps:
             self.read_measurement()
             self.probe.keeps_loss |= self.steps >= PROBE_EVERY  # the present loss is lower, and would lower the rate
             recoveries = self.health.recoveries
-            self.start_again()
+            self.after_restart()
             self.health.recoveries = recoveries
-        super().parameters_added(added)
+        super().after_parameters_added(added)
         self.rule.parameters_added(added)
         self._apply_rule()
 
@@ -236,7 +236,7 @@ class AutoRate(LastGoodState, RateControl):
 
     # --- measuring -------------------------------------------------------------------------------------
 
-    def regularise(self) -> None:
+    def before_step(self) -> None:
         """Measure the gradient, if that is due. This hook runs after penalties and masks, and before clipping."""
         if not self.steps:  # a wrapper may have broadcast the weights; the buffers have seen a batch, which may be bad
             for name, each in self.model.named_parameters():
@@ -336,7 +336,7 @@ class AutoRate(LastGoodState, RateControl):
         diverged = self.health.diverged
         if inspects and not (has_finite_losses() and self.has_sound_weights()):
             diverged = True
-        votes = self._all_ranks.to("ask whether training has diverged").gather([diverged, self.health.recoveries])
+        votes = self._all_ranks.to("ask whether training has diverged").all_gather([diverged, self.health.recoveries])
         self.health.recoveries = max(recoveries for _, recoveries in votes)
         if not any(vote for vote, _ in votes) or self.health.recoveries >= MAX_RECOVERIES:
             return False
@@ -349,7 +349,7 @@ class AutoRate(LastGoodState, RateControl):
         """Give a dedicated server, which writes the record and the messages, a worker's rate and steps. Collective."""
         state, before = self.state_dict(), self.steps
         plain = {key: value for key, value in state.items() if key not in {"values", "losses", "pending", "control"}}
-        of_worker = self._all_ranks.to("hear the learning rate").gather(plain)[-1]
+        of_worker = self._all_ranks.to("hear the learning rate").all_gather(plain)[-1]
         if self._all_ranks.is_first:
             self.load_state_dict(state | of_worker)
             if before < self.rule.report_step <= self.steps:
@@ -375,9 +375,9 @@ class AutoRate(LastGoodState, RateControl):
             f"{last if self.health.recoveries == MAX_RECOVERIES else ''}",
         )
 
-    def start_again(self) -> None:
+    def after_restart(self) -> None:
         """Take the model's current weights as the last good state, and choose the learning rate again."""
-        super().start_again()
+        super().after_restart()
         self.rule.start_again()
         self.health, self._pending = Health(), None
         self._copy_model()

@@ -100,7 +100,7 @@ class LastGoodState(ScheduleFreeAverage):
 
     @torch.no_grad()
     def replace_if_diverged(self, model: nn.Module) -> None:
-        """Load the last good state into a model in which :meth:`answer` has left NaN; training notices it later."""
+        """Load the last good state into a model in which :meth:`finalize` has left NaN; training notices it later."""
         tensors, leads = averaged_tensors(model), self.leads()
         if not any(full_tensor(tensors[name].isnan().any()) for name in leads):
             return
@@ -109,13 +109,13 @@ class LastGoodState(ScheduleFreeAverage):
                 local_shard(tensors[name]).data.copy_(part_for(tensors[name], self.values[name]))
         self.report(logging.WARNING, "auto: training has diverged; evaluation and export use the last good weights")
 
-    def absorb(self, shifts: Mapping[str, Tensor]) -> None:
+    def after_shift(self, shifts: Mapping[str, Tensor]) -> None:
         """Add to the last good state the shifts that were added to the model's biases."""
         self._wait_for_copies()
         for name in shifts.keys() & self.values.keys():
             self.values[name] += shifts[name].to(self.values[name].device)
 
-    def follow(self, cut: Cut) -> None:
+    def after_cut(self, cut: Cut) -> None:
         """Prune the last good state like the model."""
         self._wait_for_copies()
         tensors = averaged_tensors(self.model)
@@ -128,7 +128,7 @@ class LastGoodState(ScheduleFreeAverage):
         if is_whole:
             self._copy_model()
 
-    def parameters_added(self, added: Sequence[Tensor]) -> None:
+    def after_parameters_added(self, added: Sequence[Tensor]) -> None:
         """Add these parameters to the last good state."""
         for name, tensor in self._changing_tensors().items():
             if name not in self.values:

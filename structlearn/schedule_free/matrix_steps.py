@@ -109,7 +109,7 @@ def _divided_power_iteration(covariances: Tensor, bases: Tensor, replicas: Repli
     own = slice(replicas.rank, None, replicas.size)
     renewed = torch.zeros_like(bases)
     renewed[own] = _power_iteration(covariances[own], bases[own])
-    replicas.sum_shares(renewed)
+    replicas.all_reduce_(renewed)
     return renewed
 
 

@@ -114,6 +114,6 @@ class RowCounter(ModelHooks):
         mean_square = sum(float(squares) / max(1, self._rows[layer]) for layer, squares in self._squares.items())
         self._rows.clear()
         self._squares.clear()
-        of_ranks = ranks.gather([rows, mean_square if math.isfinite(mean_square) else 0.0])
+        of_ranks = ranks.all_gather([rows, mean_square if math.isfinite(mean_square) else 0.0])
         self.input_norm = math.sqrt(fmean(square for _, square in of_ranks))
         return float(sum(count for count, _ in of_ranks))

@@ -109,14 +109,14 @@ class Ticket(Sparsifier):
             if self._steps == self.rewind:
                 self.keep()
 
-    def absorb(self, shifts: Mapping[str, Tensor]) -> None:
+    def after_shift(self, shifts: Mapping[str, Tensor]) -> None:
         """Add the bias shifts from removed units to the saved rewind weights."""
         for name, shift in shifts.items():
             self._rewind_values[name] += shift.cpu()
 
-    def follow(self, cut: Cut) -> None:
+    def after_cut(self, cut: Cut) -> None:
         """Prune the masks and the saved rewind weights as the model was pruned."""
-        super().follow(cut)
+        super().after_cut(cut)
         self._rewind_values = {name: cut.carry(name, value) for name, value in self._rewind_values.items()}
 
     def state_dict(self) -> dict[str, Any]:

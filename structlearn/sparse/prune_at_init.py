@@ -62,7 +62,7 @@ class PruneAtInit(Sparsifier):
         """Return the method's masks, before any `control` is applied."""
 
     def _choose(self, batches: Batches, criterion: Criterion, processes: Collectives) -> MaskChoice:
-        self._seed = processes.agree(self._seed)
+        self._seed = processes.broadcast_value(self._seed)
         choice = self._select_masks(batches, criterion, processes)
         if self._control != "shuffle":
             return choice
@@ -227,8 +227,8 @@ def sparsify(
     sparsifier = Scored(structure, by, **options) if isinstance(by, str) else Given(structure, lambda: by, **options)
     decision = sparsifier.apply(sparsifier.choose(batches, criterion, processes), example, processes)
     decision.shift(structure)
-    sparsifier.follow(structure.apply(decision.plan, optimizer))
+    sparsifier.after_cut(structure.apply(decision.plan, optimizer))
     reset_optimizer_state(optimizer)
-    optimizer.register_step_pre_hook(lambda *_: sparsifier.regularise())
+    optimizer.register_step_pre_hook(lambda *_: sparsifier.before_step())
     optimizer.register_step_post_hook(lambda *_: sparsifier.after_step(optimizer))
     return sparsifier

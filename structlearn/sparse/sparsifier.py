@@ -144,7 +144,7 @@ class Sparsifier(StepHook, ABC):
             ValueError: the weights cannot be scored.
         """
         if not self.levels:
-            processes.align(self.model)
+            processes.broadcast_parameters(self.model)
         return broadcast_choice(self._choose(batches, criterion, processes), processes)
 
     @abstractmethod
@@ -164,14 +164,16 @@ class Sparsifier(StepHook, ABC):
         self.masks.put(choice.masks)
         self.masks.on_weights()
         left = {name: layer.squares() for name, layer in layers.items()} if self._rescale else {}
-        factors = processes.agree({name: sqrt(before[name] / left[name]) if left.get(name) else 1.0 for name in layers})
+        factors = processes.broadcast_value(
+            {name: sqrt(before[name] / left[name]) if left.get(name) else 1.0 for name in layers}
+        )
         for name, layer in layers.items():
             layer.weight.mul_(factors[name])
         decision, note, wiring = Decision(), "", self._connectivity()
         if self._remove_units:
             arguments = place_example(self.model, example)
             decision, note = decide_unit_removal(self.structure, wiring, choice.masks, arguments)
-        shared, note = processes.agree([decision.as_dict(), note])
+        shared, note = processes.broadcast_value([decision.as_dict(), note])
         self.levels.append(Level(count_kept(choice.masks), wiring.live(choice.masks), choice.guarded, factors, note))
         return Decision.from_dict(shared)
 
@@ -185,7 +187,7 @@ class Sparsifier(StepHook, ABC):
     # --- around the steps ------------------------------------------------------------------------------
 
     def begin(self, beside: Iterable[StepHook], processes: Collectives) -> None:
-        """Prepare for steps on the model's current device. :meth:`regularise` must be called before each step.
+        """Prepare for steps on the model's current device. :meth:`before_step` must be called before each step.
 
         This package's methods never move a zero weight. If the optimizer does not either, masking the gradients is
         enough, which halves the cost.
@@ -199,13 +201,13 @@ class Sparsifier(StepHook, ABC):
         """
         self.masks.attach()
         self._zeros_are_kept = all(type(each).__module__.startswith("structlearn.") for each in beside)
-        if processes.agree(digest := self.masks.digest()) != digest:
+        if processes.broadcast_value(digest := self.masks.digest()) != digest:
             raise ValueError(
                 "this process has pruned other weights than rank 0; call prepare after init_process_group, or with the "
                 "same weights, batches and seed in all processes"
             )
 
-    def regularise(self) -> None:
+    def before_step(self) -> None:
         """Set the gradients of pruned weights to zero."""
         self.masks.on_gradients()
 
@@ -218,11 +220,11 @@ class Sparsifier(StepHook, ABC):
         """Set the pruned weights among the loaded ones to zero."""
         self.masks.on_weights()
 
-    def follow(self, cut: Cut) -> None:
+    def after_cut(self, cut: Cut) -> None:
         """Cut the masks as the model was cut."""
         self.masks.follow(cut)
 
-    def answer(self, model: nn.Module) -> None:
+    def finalize(self, model: nn.Module) -> None:
         """Remove the masks from a copy of the model for export; its pruned weights stay zero."""
         for module in model.modules():
             vars(module).pop(MASK_ATTRIBUTE, None)
@@ -240,5 +242,6 @@ class Sparsifier(StepHook, ABC):
 def broadcast_choice(choice: MaskChoice, processes: Collectives) -> MaskChoice:
     """Return rank 0's choice. Collective."""
     return MaskChoice(
-        {name: processes.first(each) for name, each in choice.masks.items()}, processes.agree(choice.guarded)
+        {name: processes.broadcast(each) for name, each in choice.masks.items()},
+        processes.broadcast_value(choice.guarded),
     )

@@ -203,11 +203,11 @@ def _sum_over_batches(
             for total, mean in zip(sums, of_batch(outputs, targets, weights), strict=True):
                 total.add_(mean, alpha=count)
             samples += count
-    if not (samples := int(processes.total(torch.tensor([samples], device="cpu")))):
+    if not (samples := int(processes.all_reduce(torch.tensor([samples], device="cpu")))):
         raise ValueError(
             f"{score} scores weights by the loss of samples, and got none; give batches=[(inputs, targets)]"
         )
-    return [processes.total(total) for total in sums], samples
+    return [processes.all_reduce(total) for total in sums], samples
 
 
 @contextmanager

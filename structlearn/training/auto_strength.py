@@ -186,6 +186,6 @@ class AutoStrength:
 def _mean_of_finite(values: Sequence[float], ranks: Collectives) -> list[float]:
     """Return the mean of each value over the ranks on which it is finite; nan if there is none."""
     own = torch.tensor(values, dtype=torch.float64, device="cpu")
-    sums, counts = ranks.total(torch.stack([own.nan_to_num(0.0, 0.0, 0.0), own.isfinite().double()]))
+    sums, counts = ranks.all_reduce(torch.stack([own.nan_to_num(0.0, 0.0, 0.0), own.isfinite().double()]))
     means: list[float] = (sums / counts).tolist()
     return means

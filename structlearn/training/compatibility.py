@@ -104,7 +104,7 @@ def check_options(methods: Sequence[Method], model: nn.Module, setting: Setting)
                 raise ValueError(f"{method.name}: {error}") from None
         for option, reason in method.overridden_options():
             raise ValueError(f"{method.name}: {option}: {reason}")
-        for option, reason in method.unused_options(lambda: setting.keeps(model)):
+        for option, reason in method.unused_options(lambda: setting.is_pretrained(model)):
             warnings.warn(f"{method.name}: {option}: {reason}", stacklevel=3)
 
 

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from structlearn._compat.old_methods import adapt_step_hook
 from structlearn.budget import BudgetPruner, StepPruner
 from structlearn.interfaces.rate_control import RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
@@ -126,7 +127,7 @@ class TrainingCore:
         setting = _with_declaration(setting, methods)
         self.setting, self._seed = setting, seed
         is_redrawn = any(method.adds_scaling for method in methods)
-        self._first_setting = replace(setting, trained=setting.keeps(model)) if is_redrawn else setting
+        self._first_setting = replace(setting, trained=setting.is_pretrained(model)) if is_redrawn else setting
         """The setting for converting the model again, when its weights no longer show whether it was pretrained."""
         if any(method.removes_units or method.masks_weights for method in methods):
             disable_hub_kernels(model)
@@ -233,7 +234,7 @@ class TrainingCore:
         if self.shards is not None:
             self.shards.apply(example_arguments(self.model, self.example_on_device()), optimizer)
             if self.pruner is not None:
-                self.pruner.follow_move()
+                self.pruner.after_move()
         hooks = self._create_step_hooks(optimizer)
         self._optimizer = optimizer
         self._initial_lrs = [copy.copy(group.get("lr")) for group in optimizer.param_groups]
@@ -251,7 +252,7 @@ class TrainingCore:
         """Create the pruner of a training that has begun without an example."""
         assert self.unit_removal is not None
         assert self._optimizer is not None
-        self.setting = replace(self.setting, inputs=example, trained=self.setting.keeps(self.model))
+        self.setting = replace(self.setting, inputs=example, trained=self.setting.is_pretrained(self.model))
         if knows_uncut_sizes(self.model):  # the model is pruned in place, and the script's line has run again
             self.setting = replace(self.setting, restore_uncut=restore_uncut)
         with self._copyable(), preserve_rng_state(self.model):
@@ -264,7 +265,7 @@ class TrainingCore:
         for method in self.methods:
             if isinstance(method, Sparsity):
                 # Masks that were chosen by gradients would make untrained weights look pretrained.
-                self.rate_control.pretrained = self.setting.keeps(self.model)
+                self.rate_control.pretrained = self.setting.is_pretrained(self.model)
                 with attribute_errors_to(method):
                     self.structure = Structure(self.model, self.example_on_device(), ["channels"])
                     self.sparsifier = method.sparsifier(self.structure, self.setting, self._seed)
@@ -290,6 +291,7 @@ class TrainingCore:
                 ranks=self.replicas.to("hear the latency of rank 0"),
             )
             self.pruner = method.prune(self.structure, setting, optimizer)
+        adapt_step_hook(self.pruner)
         if isinstance(self.pruner, StepPruner) and method.size_target is not None:
             self.cuts = StepCuts(self.pruner, method.size_target)
         elif isinstance(self.pruner, Pruner) and isinstance(method, UnitPruning):
@@ -338,11 +340,11 @@ class TrainingCore:
         with self._copyable():
             # Weights from a checkpoint before the first step are masked already.
             if self.sparsifier is not None and not self.sparsifier.masks.are_applied():
-                self.rate_control.pretrained = self.setting.keeps(self.model)
+                self.rate_control.pretrained = self.setting.is_pretrained(self.model)
                 self._choose_masks_again(self.sparsifier)
             # With an exchange, a rank cannot tell here what the others have loaded, and all must cut alike.
             if isinstance(self.pruner, BudgetPruner) and self.unit_removal is not None and self.replicas.replicated:
-                self.pruner.adapt(pretrained=self.setting.keeps(self.model))
+                self.pruner.adapt(pretrained=self.setting.is_pretrained(self.model))
                 if self.distillation is not None:
                     self.distillation.remove()
                     self.distillation.decide(pretrained=self.pruner.merges, example=self.setting.inputs)
@@ -351,7 +353,7 @@ class TrainingCore:
     def agree_on_pruning_rules(self) -> None:
         """Prune as rank 0 does: each rank has judged its own weights, before a wrapper broadcast them. Collective."""
         if isinstance(self.pruner, BudgetPruner):
-            pretrained = self.replicas.in_step.agree(self.pruner.merges)
+            pretrained = self.replicas.in_step.broadcast_value(self.pruner.merges)
             if pretrained != self.pruner.merges:
                 self.pruner.adapt(pretrained=pretrained)
 
@@ -360,7 +362,7 @@ class TrainingCore:
         if self.plan or self.replicas.has_other_weights:
             earlier.masks.on_weights()
             return
-        earlier.answer(self.model)
+        earlier.finalize(self.model)
         self._create_sparsifier()
         assert self.sparsifier is not None
         hooks = self._optimizer_hooks.acting
@@ -397,7 +399,7 @@ class TrainingCore:
         if self.distillation is None or self.cuts.position.last_cut:
             return
         # If a rank was lost during an earlier try, only some of the others may have their copy.
-        if not any(self.replicas.to("ask whether the teacher is copied").gather(self.distillation.waits_for_cut)):
+        if not any(self.replicas.to("ask whether the teacher is copied").all_gather(self.distillation.waits_for_cut)):
             return
         # This early, the averages of `ema` and `swa` lag far behind the model, or have not begun.
         uses_average = self.average is not None and self.average.in_optimizer
@@ -430,7 +432,7 @@ class TrainingCore:
                     if lr is not None:
                         group["lr"] = copy.deepcopy(lr)
             for hook in self.acting:
-                hook.start_again()
+                hook.after_restart()
         self.auto_strength.start_again()
 
     @contextmanager
@@ -457,7 +459,7 @@ class TrainingCore:
     @contextmanager
     def _merged_average(self, average: WeightAverage, replicas: Replicas) -> Iterator[None]:
         with preserve_values(map(real_view, averaged_tensors(self.model).values()), offload=True):
-            average.answer(self.model)
+            average.finalize(self.model)
             replicas.merge_averages()
             yield
 
@@ -493,7 +495,7 @@ class TrainingCore:
         if decision:
             self.follow(decision)
         assert self.structure is not None
-        held = self.replicas.to("compare what is cut").gather([self.plan.digest, self.structure.widths])
+        held = self.replicas.to("compare what is cut").all_gather([self.plan.digest, self.structure.widths])
         others = [str(rank) for rank, structure in enumerate(held) if structure != held[0]]
         if others:
             raise self.replicas.error(
@@ -526,8 +528,8 @@ class TrainingCore:
         """Notify all methods except the pruner that the model was pruned, and of the bias shifts made before."""
         self.regularizers.restructured()
         for hook in self.step_hooks():
-            hook.absorb(shifts)
-            hook.follow(cut)
+            hook.after_shift(shifts)
+            hook.after_cut(cut)
         self.wrappers.follow(cut)
         self.replicas.restructure(cut, shifts)
         self.version += 1
@@ -626,7 +628,7 @@ class TrainingCore:
                     f"units; prepare the model again (a sparse one with resuming=True), then load the state"
                 )
             if self.sparsifier is not None:
-                self.sparsifier.answer(self.model)
+                self.sparsifier.finalize(self.model)
             for method in changed:
                 convert_again(self.model, method, self._first_setting)
             self.methods = saved

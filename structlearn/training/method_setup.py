@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from torch import distributed
 
+from structlearn._compat.old_methods import adapt_step_hook
 from structlearn.interfaces.process_group import is_distributed
 from structlearn.interfaces.step_hook import StepHook
 from structlearn.methods.method import Method
@@ -44,7 +45,7 @@ class EvidenceAllReduce(StepHook):
     def __init__(self, model: nn.Module) -> None:
         self._model = model_traits(model)
 
-    def regularise(self) -> None:
+    def before_step(self) -> None:
         """Sum the evidence over all ranks."""
         if is_distributed():
             for tensor in self._model.summed_tensors():
@@ -126,6 +127,7 @@ def create_step_hooks(
             hook = method.act(model, replace(setting, ranks=replicas))
         if hook is None:
             continue
+        adapt_step_hook(hook)
         of_methods.append(hook)
         if method.chooses_lr:
             measuring.append(hook)

@@ -59,7 +59,7 @@ class ModelExporter:
         """
         model, regularizers = self._copy()
         for each in hooks:
-            each.answer(model)
+            each.finalize(model)
         if cut is not None:
             cut(model)
         regularizers.remove()

@@ -83,7 +83,7 @@ class OptimizerHooks:
         _unscale_gradients(optimizer)
         share: Tensor | float = 1.0
         for each in self._hooks:
-            if (factor := each.regularise()) is not None:
+            if (factor := each.before_step()) is not None:
                 share = share * factor
         for each in self._hooks:
             each.share = share
@@ -114,7 +114,7 @@ class OptimizerHooks:
                     elif key != "step" and torch.is_tensor(value) and value.shape == parameter.shape:
                         state[key] = value.to(parameter if value.is_floating_point() else parameter.device)
         for hook in self._hooks:
-            hook.follow_move()
+            hook.after_move()
 
     def _check_step(self, optimizer: Optimizer) -> None:
         """Raise RuntimeError if gradients or regularizer terms are missing."""

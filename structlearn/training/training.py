@@ -322,7 +322,7 @@ class Training(TrainingCore):
 
     def _end_epoch(self, score: float, valid_loss: float | None) -> Epoch:
         loop = self._loop
-        score = self.replicas.to("hear the score of the first rank").agree(score)
+        score = self.replicas.to("hear the score of the first rank").broadcast_value(score)
         is_better = score > loop.best_score
         loop.best_score = max(loop.best_score, score)
         with loop.training_weights(detaches=False):
@@ -392,7 +392,7 @@ class Training(TrainingCore):
     def _keep_head(self, head: int | None) -> None:
         if self.head is None:
             chosen = model_traits(self.model).best_head() if head is None else head
-            self.follow(Decision(head=self.replicas.to("hear which head stays").agree(chosen)))
+            self.follow(Decision(head=self.replicas.to("hear which head stays").broadcast_value(chosen)))
 
     # --- results ---------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parent.parent.parent
-PACKAGE = {"structlearn", "structlearn._old_names"}
+PACKAGE = {"structlearn", "structlearn._compat", "structlearn._compat.old_names"}
 OPTIONS = {
     f"structlearn.arguments{name}"
     for name in ("", ".method_defaults", ".option_error", ".prior_data", ".sizes", ".spellings")
@@ -42,7 +42,7 @@ def modules_of(*packages: str) -> list[str]:
 
 def methods(names: set[str]) -> set[str]:
     """Of the modules, those that a network is trained with: structlearn without options and the rest of the house."""
-    rest = {"hpc", "jobs", "analysis", "methods", "training", "_old_names", "huggingface", "lightning"}
+    rest = {"hpc", "jobs", "analysis", "methods", "training", "_compat", "huggingface", "lightning"}
     return {name for name in names - OPTIONS if name.startswith("structlearn.") and name.split(".")[1] not in rest}
 
 
@@ -112,11 +112,8 @@ def test_structlearn_waits_with_torch_until_a_method_is_asked_for() -> None:
 def test_structlearn_loads_nothing_of_ours_beside_itself() -> None:
     loaded = loaded_by("structlearn", *methods(set(modules_of("structlearn"))))
     assert "torch" in loaded
-    assert {name for name in loaded if name.startswith("structlearn.")} == {
-        *methods(loaded),
-        *OPTIONS,
-        "structlearn._old_names",
-    }
+    ours = {name for name in loaded if name.startswith("structlearn.") and name.split(".")[1] != "_compat"}
+    assert ours == {*methods(loaded), *OPTIONS}
     assert not loaded & {"mpi4py", "h5py", "pydantic", "yaml", "typer"}
 
 

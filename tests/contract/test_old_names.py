@@ -9,7 +9,7 @@ from pkgutil import resolve_name
 
 import pytest
 
-from structlearn._old_names import MOVED_MODULES, RENAMED_ATTRIBUTES
+from structlearn._compat.old_names import MOVED_MODULES, RENAMED_ATTRIBUTES
 
 ROOT = Path(__file__).parents[2]
 RELEASED = {

@@ -74,7 +74,7 @@ class Rule(ABC):
 
     def inspect_weights(self, ranks: Collectives, *, pretrained: bool | None) -> None:
         """Take the weights of rank 0 as the initial ones. `pretrained` is what is known of the model as a whole."""
-        self.probe = RateProbe(**ranks.agree(asdict(RateProbe.from_model(self.model, pretrained=pretrained))))
+        self.probe = RateProbe(**ranks.broadcast_value(asdict(RateProbe.from_model(self.model, pretrained=pretrained))))
 
     def bind(self, optimizer: ScheduleFreeAdamW, control: StepControl | None) -> None:
         """Receive the optimizer, and its control if it is that of `auto`."""

@@ -91,7 +91,7 @@ class LayerRule(ControlledRule):
         """Judge each layer by the weights of rank 0."""
         verdicts = choose_verdicts(self.model, declared=self.declared.pretrained, pretrained=pretrained)
         own = {name: asdict(facts) for name, facts in collect_facts(self.model, verdicts).items()}
-        self._load_facts(ranks.agree(own))
+        self._load_facts(ranks.broadcast_value(own))
         self._count_batch_norms()
 
     def _load_facts(self, by_name: dict[str, dict[str, Any]]) -> None:

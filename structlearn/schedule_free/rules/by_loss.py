@@ -54,7 +54,7 @@ class LossRule(Rule):
 
     def complete(self, measured: Tensor, step: int, ranks: Collectives) -> Tensor:
         """Add the first losses of all ranks to the first measurement."""
-        losses = ranks.total(self._losses) if step == PROBE_EVERY else torch.zeros_like(self._losses)
+        losses = ranks.all_reduce(self._losses) if step == PROBE_EVERY else torch.zeros_like(self._losses)
         return torch.cat([measured, losses])
 
     def read(self, measured: Sequence[float]) -> float:

@@ -75,7 +75,7 @@ class EpochCuts(Cuts):
             return None
         with replicas.consensus():
             proposal = self._propose(epoch, inputs) if replicas.is_first else None
-        decision, self.floor = replicas.to("hear what is cut").agree(proposal)
+        decision, self.floor = replicas.to("hear what is cut").broadcast_value(proposal)
         return Decision.from_dict(decision)
 
     def _propose(self, epoch: int, inputs: TrainingInputs) -> list[Any]:

@@ -208,18 +208,18 @@ class AveragedEvaluation(ModelUses, StepHook):
         self.restore()
         self.inputs.before_step()
         self._note_step()
-        self.start_again()
+        self.after_restart()
 
-    def follow(self, cut: Cut) -> None:
+    def after_cut(self, cut: Cut) -> None:
         """Discard the statistics in the old shapes."""
         self._swap.forget()
 
-    def start_again(self) -> None:
+    def after_restart(self) -> None:
         """Discard the statistics of the old weights."""
         self.has_loaded_weights = False
         self._swap.forget()
 
-    def answer(self, model: nn.Module) -> None:
+    def finalize(self, model: nn.Module) -> None:
         """Recompute the BatchNorm statistics of the model, or of a copy, which holds the averaged weights."""
         self._average.replace_if_diverged(model)
         self._fit_statistics(model)
@@ -238,7 +238,7 @@ class AveragedEvaluation(ModelUses, StepHook):
         self.inputs.load_state_dict(state)
         self._reads.steps = list(state.get("reads", ()))
         self._expect_steps(in_evaluation=bool(state.get("trains_in_evaluation")))
-        self.start_again()
+        self.after_restart()
 
 
 def end_copying() -> None:

@@ -65,7 +65,7 @@ def fit_statistics(model: nn.Module, inputs: InputRecorder, frozen: Collection[s
     """
     calls, is_sharded = inputs.calls(), has_shards(model)
     if is_sharded:  # each call is collective, and the ranks' batches may differ in size
-        calls = calls[len(calls) - min(Replicas(model).gather(len(calls))) :]
+        calls = calls[len(calls) - min(Replicas(model).all_gather(len(calls))) :]
     if not calls:
         reason = "no module around them was called as a whole in training; train with model(inputs)"
         warnings.warn(f"{_UNFITTED} {reason}", stacklevel=2)

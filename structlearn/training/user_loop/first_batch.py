@@ -109,7 +109,7 @@ class FirstBatch:
         with self._copyable():
             yield
             for hook in self._core.acting:
-                hook.inspect_weights()
+                hook.after_init()
         self._core.wrappers.invalidate(set(map(id, self._model.parameters())))
 
     def _begin(self, state: dict[str, Any], recorder: InputRecorder) -> None:

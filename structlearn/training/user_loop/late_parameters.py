@@ -113,7 +113,7 @@ class LateParameters:
         for parameter in self._late:
             if parameter.requires_grad:
                 gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
-                parameter.grad = Collectives(parameter.device).total(gradient) / torch.distributed.get_world_size()
+                parameter.grad = Collectives(parameter.device).all_reduce(gradient) / torch.distributed.get_world_size()
 
     def names(self) -> GroupNames:
         """Return the present arrangement, by which a saved state of the optimizer finds its parameters."""

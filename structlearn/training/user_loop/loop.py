@@ -244,11 +244,11 @@ class UserLoop:
         """Fit the BatchNorm statistics to each rank's latest inputs, and average them over the ranks."""
         if self.evaluation is None:
             return
-        self.evaluation.answer(self.model)
+        self.evaluation.finalize(self.model)
         norms = tracking_batch_norms(self.model).values()
         values = [buffer for norm in norms for buffer in (norm.running_mean, norm.running_var)]
         if values and replicas.size > 1:
-            means = replicas.total(torch.cat(values).cpu().double()) / replicas.size
+            means = replicas.all_reduce(torch.cat(values).cpu().double()) / replicas.size
             for value, mean in zip(values, means.split(list(map(len, values))), strict=True):
                 value.copy_(mean)
 
@@ -326,7 +326,7 @@ class UserLoop:
     def _compare_batches(self, sketch: BatchSketch) -> None:
         if self.loads.has_stepped:  # resumed ranks do not meet
             return
-        warning = identical_batches_warning(self.core.replicas.gather(sketch))
+        warning = identical_batches_warning(self.core.replicas.all_gather(sketch))
         if warning and self.core.wrappers.is_data_parallel():
             self.core.warn(warning)
 
@@ -354,7 +354,7 @@ class UserLoop:
         self._is_data_parallel = self.core.wrappers.is_data_parallel()
         if added:
             for hook in self.core.acting:
-                hook.parameters_added(added)
+                hook.after_parameters_added(added)
 
     def before_first_step(self) -> None:
         """Decide again what depends on the initial weights, if the user has replaced them in any way."""
@@ -367,7 +367,7 @@ class UserLoop:
         now = take_fingerprint(self.model)
         changes = [are_different(now, self._prepared_weights), are_different(now, self._begun_weights)]
         if self.schedule is not None or core.structure is not None:
-            changes = core.replicas.in_step.agree(changes)  # only rank 0 may have loaded weights
+            changes = core.replicas.in_step.broadcast_value(changes)  # only rank 0 may have loaded weights
         since_prepare, since_begin = changes
         if since_prepare:
             core.adopt_initial_weights()
@@ -378,7 +378,7 @@ class UserLoop:
 
     def _inspect_weights(self, optimizer: Optimizer) -> None:
         for hook in self.core.acting:
-            hook.inspect_weights()
+            hook.after_init()
         optimizer_traits(optimizer).inspect_weights()
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -407,7 +407,7 @@ class UserLoop:
 
     def _after_load(self, is_new: bool) -> None:
         if self.evaluation is not None:
-            self.evaluation.start_again()
+            self.evaluation.after_restart()
             self.evaluation.has_loaded_weights = is_new and self.loads.has_stepped
             self.evaluation.load_if_evaluating()
 

@@ -135,7 +135,7 @@ class SizeModels:
             return True
         evaluation = next((hook for hook in self._core.acting if isinstance(hook, AveragedEvaluation)), None)
         if evaluation is not None and self.pruner.steps:
-            evaluation.answer(model)  # it keeps the latest training inputs
+            evaluation.finalize(model)  # it keeps the latest training inputs
         elif batches is not None:
             first_inputs = (inputs for inputs, _ in islice(batches, STATISTICS_BATCHES))
             recompute_batch_norm_statistics(model, first_inputs, frozen=frozen)

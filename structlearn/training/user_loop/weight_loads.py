@@ -185,7 +185,7 @@ class WeightLoads(ModelHooks):
             self._continue_resuming(module)
         elif not self.has_stepped:
             for hook in self._hooks():
-                hook.inspect_weights()
+                hook.after_init()
         else:
             is_new = self._settle(earlier)
         self._after(is_new)

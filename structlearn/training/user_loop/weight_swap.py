@@ -93,7 +93,7 @@ class WeightSwap:
             for parameter in filterfalse(is_sharded, self._parameters):
                 parameter.data = parameter.data.clone()
             with use_buffer_copies(model) if buffers else nullcontext():  # a graph may have saved the originals
-                self._average.answer(model)
+                self._average.finalize(model)
                 self._average.replace_if_diverged(model)
                 if buffers and refits and not is_fitted:
                     self._refit()

@@ -110,7 +110,7 @@ def test_a_run_that_stops_before_at_and_between_cuts_ends_with_the_same_bits(run
 )
 def test_other_runs_meet_the_budget_and_resume_with_the_same_bits(runs, name, pretrained, tmp_path, monkeypatch):
     if pretrained:
-        monkeypatch.setattr(Setting, "keeps", lambda *_: True)
+        monkeypatch.setattr(Setting, "is_pretrained", lambda *_: True)
     monkeypatch.chdir(tmp_path)
     for part in ("train", "valid", "test"):
         Path(f"{part}.txt").write_text(TEXT, encoding="utf-8")

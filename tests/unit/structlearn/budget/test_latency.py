@@ -102,7 +102,7 @@ def test_an_impossible_latency_is_refused_with_the_shortest(device, task):
 
 
 def test_the_times_of_rank_0_decide_on_a_refusal(device, task, monkeypatch):
-    monkeypatch.setattr(Collectives, "agree", lambda _, times: [10 * each for each in times])
+    monkeypatch.setattr(Collectives, "broadcast_value", lambda _, times: [10 * each for each in times])
     with pytest.raises(ValueError, match="cannot be reached"):
         prepared(task, m.budget(latency="3ms")).optimizer()
 

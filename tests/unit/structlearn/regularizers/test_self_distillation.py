@@ -122,9 +122,9 @@ def test_a_training_built_with_random_weights_resumes_with_its_teacher(trained_h
 def test_a_rank_that_has_not_loaded_the_weights_gets_the_teacher_of_rank_0(monkeypatch):
     sent, first = [], network()
     tensors = (each.detach() for each in (*first.parameters(), *first.buffers()))
-    monkeypatch.setattr(Collectives, "agree", lambda _, value: sent.append(value) or sent[0])
+    monkeypatch.setattr(Collectives, "broadcast_value", lambda _, value: sent.append(value) or sent[0])
     prepared(first)
-    monkeypatch.setattr(Collectives, "first", lambda *_: next(tensors))
+    monkeypatch.setattr(Collectives, "broadcast", lambda *_: next(tensors))
     assert_equal(teacher_of(prepared(network(trained_head=False), trained=None)).state_dict(), first.state_dict())
 
 

@@ -7,6 +7,7 @@ Private names are listed if ``torch.save(model)`` stores them. ``_structlearn_al
 from typing import Final
 
 MOVED_MODULES: Final = {
+    "structlearn._old_names": "structlearn._compat.old_names",
     "structlearn.acting": "structlearn.interfaces.step_hook",
     "structlearn.alrao.clip": "structlearn.alrao.step_clipping",
     "structlearn.alrao.hand": "structlearn.alrao.array_backend",
@@ -1325,3 +1326,45 @@ RENAMED_ATTRIBUTES: Final = {
     },
 }
 """Today's name by module and old name; ``module:name`` if it is in another module now."""
+
+STEP_HOOK_METHODS: Final = {
+    "absorb": "after_shift",
+    "answer": "finalize",
+    "follow": "after_cut",
+    "follow_move": "after_move",
+    "inspect_weights": "after_init",
+    "parameters_added": "after_parameters_added",
+    "regularise": "before_step",
+    "start_again": "after_restart",
+}
+COLLECTIVES_METHODS: Final = {
+    "agree": "broadcast_value",
+    "align": "broadcast_parameters",
+    "first": "broadcast",
+    "gather": "all_gather",
+    "sum_shares": "all_reduce_",
+    "total": "all_reduce",
+}
+RENAMED_METHODS: Final = {
+    "structlearn.interfaces.process_group": {"Collectives": COLLECTIVES_METHODS},
+    "structlearn.interfaces.step_hook": {"StepHook": STEP_HOOK_METHODS},
+    "structlearn.methods.method": {"Setting": {"keeps": "is_pretrained"}},
+}
+"""Today's name by module, class and old name. It holds for subclasses, too."""
+
+FUNCTIONS_WITH_COLLECTIVES: Final = {
+    "structlearn.budget.size_limit": {"SizeLimit.__init__": "ranks"},
+    "structlearn.budget.step_pruner": {"StepPruner.decide": "collectives"},
+    "structlearn.regularizers.self_distillation": {"SelfDistillation.begin": "ranks"},
+    "structlearn.schedule_free.auto_rate": {"AutoRate.__init__": "ranks", "AutoRate.connect": "replicas"},
+    "structlearn.sparse.sparsifier": {
+        "Sparsifier.apply": "processes",
+        "Sparsifier.begin": "processes",
+        "Sparsifier.choose": "processes",
+        "broadcast_choice": "processes",
+    },
+    "structlearn.sparse.weight_scores": {"obd_scores": "processes", "snip_scores": "processes"},
+    "structlearn.training.auto_strength": {"AutoStrength.end_epoch": "ranks", "AutoStrength.update": "ranks"},
+    "structlearn.training.core": {"TrainingCore.connect": "replicas"},
+}
+"""The argument through which a released function may receive a duck-typed `Collectives` with the old method names."""

@@ -1,0 +1,1 @@
+"""What only programs and stored files of earlier releases need. Importing this package loads nothing."""
