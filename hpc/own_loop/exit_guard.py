@@ -73,7 +73,7 @@ class ExitGuard:
             return
         error = self._error if _uncaught_error() is self._earlier_error else _uncaught_error()
         if error is None and self.finish is not None:
-            if self._has_run and not self._error_status():
+            if self._has_run and not self.error_status():
                 self._say(
                     "has ended without run.finish(), so a model that it has saved is its own and not the consensus; "
                     "call run.finish() on all ranks after the loop. Ranks that still train continue without this one"
@@ -92,7 +92,7 @@ class ExitGuard:
 
         Rejected: aborting at once. All ranks may be about to exit with that status, one of them after it has saved.
         """
-        status = self._error_status()
+        status = self.error_status()
         if status:
             self._say(f"has exited with the status {status}, which ends all ranks")
             self._comm.abort(status)
@@ -100,8 +100,8 @@ class ExitGuard:
             self._say(self.leaving_notice)
             self.leaving_notice = ""
 
-    def _error_status(self) -> int:
-        """Return 0 also after a stop signal: the other ranks must still reach their checkpoints."""
+    def error_status(self) -> int:
+        """Return the exit status, but 0 after a stop signal: the other ranks must still reach their checkpoints."""
         status = self._exit.status
         return 0 if status is None or status == EXIT_STOPPED else status
 

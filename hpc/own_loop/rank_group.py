@@ -12,6 +12,9 @@ A *meeting* is a call that all ranks make, each at a step of its own: an evaluat
 An *update* is no meeting: a rank whose weights were loaded, or which trains other parameters now, asks for one pause.
 There all ranks merge their weights, take over the change, and continue with a new exchange.
 
+A rank that exits with an error ends the others in step 2. In an asynchronous strategy they may only be behind it, on
+their way to save and exit at the same step. So it stays, and asks for further pauses, until one has passed that step.
+
 Ranks that have left only take part in step 2. The others pause ten times in a deadline, so that these do not time out.
 
 Ranks of a synchronous strategy also vote in each step on whether any of them has trained. Only a waiting rank needs
@@ -47,6 +50,8 @@ LOAD: Final = "load"
 _CALLS_WITHOUT_RUN: Final = {LAST_STEP: "its last optimizer.step()", LOAD: "optimizer.load_state_dict()"}
 MAX_OPEN_VOTES: Final = 8
 """Steps by which a rank that trains may be ahead of the slowest one between two exchanges."""
+MAX_CATCH_UP_S: Final = 30.0
+"""How long a rank that exits with an error waits for slower ones to reach its step."""
 _PAUSES_PER_DEADLINE: Final = 10
 _ENDLESS_EPOCH: Final = 2**40
 _MAX_IDLE_STEP_S: Final = 1.0
@@ -127,7 +132,7 @@ class RankGroup:
         self._exchange: Exchange | None = None
         self._votes: deque[PendingMax] = deque()
         self._call, self._announced, self._paused = "", False, True
-        self._resumed_at = self._stepped_at = time.monotonic()
+        self._resumed_at = self._stepped_at = self._finished_at = time.monotonic()
         self._step_s = POLL_S
         self.is_suspended = self._has_compared_batches = False
 
@@ -287,6 +292,7 @@ class RankGroup:
 
     def finish(self) -> None:
         """Leave, and wait until all ranks have finished. Those that were the last are still members, in a pause."""
+        self._finished_at = time.monotonic()
         self._wait_for_members(FINISH)
         with self._guard.communicating():
             while not self.is_member and set(self._hear_calls()) != {FINISH}:
@@ -346,7 +352,8 @@ class RankGroup:
         exchange.consensus_errors.clear()
         everyone = self._hear_calls()
         calls = {rank: everyone[rank] for rank in self.members}
-        self._announced = UPDATE not in calls.values()  # a meeting needs another pause
+        # After an update, or if this rank's call was postponed, it needs another pause.
+        self._announced = UPDATE not in calls.values() and everyone[self._world.rank] == self._call
         self._participant.at_pause(exchange.global_step(self.steps), set(calls.values()))
         if UPDATE in calls.values():
             self._participant.merge()
@@ -366,10 +373,22 @@ class RankGroup:
         return all(staying.values())
 
     def _hear_calls(self) -> list[str]:
-        calls: list[str] = self._world.all_gather(self._call, "hear which ranks still train")
-        if self._call == FINISH and set(calls) != {FINISH}:  # before this rank's weights are merged into theirs
-            self._guard.before_leaving_others()
+        """Return the call of each rank. One that waits for slower ranks before it ends them counts as training."""
+        own = [self._call, self.steps, self._waits_for_slower_ranks()]
+        reports = self._world.all_gather(own, "hear which ranks still train")
+        training_steps = [steps for call, steps, _ in reports if not call]
+        calls: list[str] = []
+        for call, steps, waits in reports:
+            is_postponed = waits and training_steps and max(training_steps) <= steps
+            calls.append("" if is_postponed else call)
+        if calls[self._world.rank] == FINISH and set(calls) != {FINISH}:
+            self._guard.before_leaving_others()  # before this rank's weights are merged into theirs
         return calls
+
+    def _waits_for_slower_ranks(self) -> bool:
+        if self._call != FINISH or self._transport is None or not self._guard.error_status():
+            return False
+        return time.monotonic() - self._finished_at < MAX_CATCH_UP_S
 
     def _continue_with(self, members: list[int]) -> None:
         self._participant.merge()

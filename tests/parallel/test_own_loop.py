@@ -130,8 +130,9 @@ REAL_INTERPRETER = {"PYTHONOPTIMIZE": "0"}
 
 
 @pytest.mark.slow
-def test_a_rank_that_exits_with_an_error_ends_those_that_train(ranks):
-    done = ranks(2, str(LINE_ENDS), "local_sgd", "exits", env=REAL_INTERPRETER)
+@pytest.mark.parametrize("method", ["local_sgd", "gossip"])
+def test_a_rank_that_exits_with_an_error_ends_those_that_train(method, ranks):
+    done = ranks(2, str(LINE_ENDS), method, "exits", env=REAL_INTERPRETER)
     assert done.returncode != 0
     assert "rank 1 has exited with the status 3, which ends all ranks" in done.stderr
     assert "ended" not in done.stdout

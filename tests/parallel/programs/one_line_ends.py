@@ -25,8 +25,9 @@ for step in range(5 if end == "lingers" else 30 - 25 * rank):
         raise KeyError("a bad sample")
     if end == "exits" and rank == 1 and step == 3:
         sys.exit(3)
+    if end in {"exits", "all exit"} and rank == 0:
+        time.sleep(0.3)  # under gossip it falls behind
     if end == "all exit" and step == 3:
-        time.sleep(1 - rank)
         print("saved\n", end="", flush=True)
         sys.exit(3)
     optimizer.zero_grad()
