@@ -89,9 +89,10 @@ class budget(UnitRemoval, SizeTarget):
     copies: InitVar[Copies] = None
     """In your own loop: the copies of the model that are pruned with it, such as an average or a target network. Each
     is a module that is or holds a copy, or a list of tensors in the order of the parameters, the trainable ones or the
-    `state_dict`. Such a list is pruned in place, and must stay the same list. For an optimizer of several modules, a
-    copy is a list with one module for each. None: `structlearn.optimizer` searches the process for modules with the
-    model's class and weights. A list, even an empty one, turns that search off."""
+    `state_dict`. Such a list is pruned in place. If the script replaces the list, give a function that returns it:
+    ``lambda: ema.shadow_params``. For an optimizer of several modules, a copy is a list with one module for each. None:
+    `structlearn.optimizer` searches the process for modules with the model's class and weights. A list, even an empty
+    one, turns that search off."""
     examples: InitVar[Examples] = None
     """In your own loop: further calls that must keep working, with outputs of the same shapes. Each is a batch, a tuple
     or dict of arguments, or a function that takes a model and returns outputs: ``lambda model: model.decode(z)``. They

@@ -5,6 +5,7 @@ They are declared as `InitVar`, so that they are no part of a run's identity, of
 
 import sys
 from collections.abc import Mapping, Sequence
+from inspect import isfunction
 from typing import Annotated, Any
 
 from pydantic import PlainValidator
@@ -18,7 +19,7 @@ def _is_copy(entry: Any) -> bool:
         return False
     if isinstance(entry, list | tuple) and entry:
         return any(all(isinstance(part, kind) for part in entry) for kind in (torch.Tensor, torch.nn.Module))
-    return isinstance(entry, torch.nn.Module)
+    return isinstance(entry, torch.nn.Module) or isfunction(entry)
 
 
 def _check_copies(value: Any) -> Any:

@@ -28,6 +28,7 @@ from structlearn.torch_utils.model_hooks import EagerHook, Handle
 from structlearn.torch_utils.shards import full_tensor, is_sharded
 from structlearn.training.user_loop.averaged_statistics import ReadCounter, fit_statistics
 from structlearn.training.user_loop.model_uses import ModelUses, replaying
+from structlearn.training.user_loop.overwritten_weights import OverwrittenWeights
 from structlearn.training.user_loop.recent_inputs import BatchNormInputs
 from structlearn.training.user_loop.weight_swap import WeightSwap
 
@@ -71,6 +72,7 @@ class AveragedEvaluation(ModelUses, StepHook):
         self._subject: nn.Module | None = None
         """The model, or the part of it, that is being evaluated, saved or copied."""
         self.inputs, self._reads = BatchNormInputs(self._model, BATCH_NORM_SAMPLES), ReadCounter()
+        self.overwritten = OverwrittenWeights(self._model)
         self.has_loaded_weights = False
         """Whether the user has loaded other weights since the last step, such as those of the best epoch."""
         self.attach()
@@ -128,6 +130,8 @@ class AveragedEvaluation(ModelUses, StepHook):
             return
         if self._state is not _State.EVALUATING:
             self.restore()  # a read may have gone without fitted statistics
+            self.overwritten.check()
+            self.overwritten.forget()
             self._swap.load_average()
         self._enter(_State.EVALUATING, evaluated)
 
@@ -146,6 +150,7 @@ class AveragedEvaluation(ModelUses, StepHook):
     def _begin_read(self, state: _State, module: nn.Module) -> bool:
         if not (self._is_users_call() and self._average.steps and self._state is _State.TRAINING):
             return False
+        self.overwritten.check()
         is_routine = self._has_statistics and self._reads.count(self._average.steps)
         self._swap.load_average(refits=not is_routine)
         self._enter(state, module)
@@ -212,10 +217,12 @@ class AveragedEvaluation(ModelUses, StepHook):
 
     def after_cut(self, cut: Cut) -> None:
         """Discard the statistics in the old shapes."""
+        self.overwritten.forget()
         self._swap.forget()
 
     def after_restart(self) -> None:
         """Discard the statistics of the old weights."""
+        self.overwritten.forget()
         self.has_loaded_weights = False
         self._swap.forget()
 

@@ -7,6 +7,7 @@ a copy that has other shapes than the model had. Shapes are checked in the first
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from inspect import isfunction
 from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
@@ -17,7 +18,7 @@ from structlearn.training.user_loop.copy_states import attach_state_hooks
 from structlearn.training.user_loop.given_model import ModuleGroup
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from structlearn.structure import Cut
 
@@ -84,8 +85,10 @@ class ModuleCopy(DeclaredCopy):
 class TensorsCopy(DeclaredCopy):
     """A tensor for each parameter, trainable parameter or entry of the state dict. The script may replace entries."""
 
-    def __init__(self, model: nn.Module, label: str, tensors: Sequence[Tensor]) -> None:
+    def __init__(self, model: nn.Module, label: str, source: Sequence[Tensor] | Callable[[], Any]) -> None:
         super().__init__(model, label)
+        self._source = source
+        tensors = self._read_list()
         parameters, own = dict(model.named_parameters()), all_tensors(model)
         trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]
         tied = tied_names(own)
@@ -99,10 +102,21 @@ class TensorsCopy(DeclaredCopy):
         addresses = {parameter.data_ptr() for parameter in parameters.values() if parameter.numel()}
         if any(tensor.data_ptr() in addresses for tensor in tensors):
             raise ValueError(f"{label} holds the model's own weights; copy them with parameter.detach().clone()")
-        self._names, self._list = fitting[0], tensors
+        self._names = fitting[0]
+
+    def _read_list(self) -> Sequence[Tensor]:
+        if not callable(self._source):
+            return self._source
+        tensors = self._source()
+        if not isinstance(tensors, list | tuple) or not all(isinstance(tensor, Tensor) for tensor in tensors):
+            raise ValueError(
+                f"{self._label} has returned a {type(tensors).__name__}; a function must return a list of tensors. "
+                f"Give a module itself: copies=[ema]"
+            )
+        return tensors
 
     def _tensors(self) -> list[tuple[str, Tensor]]:
-        return list(zip(self._names, self._list, strict=True))
+        return list(zip(self._names, self._read_list(), strict=True))
 
     def _cut(self, cut: Cut, shifts: Mapping[str, Tensor]) -> None:
         distinct = {tensor: name for name, tensor in self._tensors()}  # tied weights may be listed twice
@@ -119,7 +133,7 @@ def declare_copies(model: nn.Module, entries: Sequence[Any]) -> list[DeclaredCop
         is_list = not isinstance(entry, nn.Module) or (isinstance(model, ModuleGroup) and type(entry) is nn.ModuleList)
         if not is_list:
             copies.append(ModuleCopy(model, label, [entry]))
-        elif isinstance(entry[0], nn.Module):
+        elif not isfunction(entry) and isinstance(entry[0], nn.Module):
             copies.append(ModuleCopy(model, label, list(entry)))
         else:
             copies.append(TensorsCopy(model, label, entry))

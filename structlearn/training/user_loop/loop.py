@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import nn
 
+from structlearn.methods.exchange import ExchangeMethod
 from structlearn.rebuild.stock_saving import override_save_pretrained
 from structlearn.regularizers import Regularizers
 from structlearn.structure.uncut_sizes import was_cut
@@ -172,6 +173,8 @@ class UserLoop:
             optimizer.register_step_pre_hook(self.evaluation.restore)  # before a closure computes the gradients
             if not self.core.setting.has_run:  # copies of run.model keep the training weights, as released
                 self._plain_copies.before_copying = self.evaluation.before_copying
+                if not any(isinstance(method, ExchangeMethod) for method in self.core.methods):  # these write too
+                    optimizer.register_step_post_hook(torch.compiler.disable(self.evaluation.overwritten.after_step))
 
     @property
     def _can_be_cut(self) -> bool:

@@ -15,6 +15,7 @@ watch = runpy.run_path({exit_status.__file__!r})["ExitWatch"]()
 watch.start()
 atexit.register(lambda: print(watch.status))
 """
+NEEDS_MONITORING = pytest.mark.skipif(sys.version_info < (3, 12), reason="Python 3.11 does not reveal this exit")
 
 
 @pytest.mark.parametrize(
@@ -25,6 +26,9 @@ atexit.register(lambda: print(watch.status))
         ("sys.exit('bad loss')", 1),
         ("sys.exit()", 0),
         ("try: sys.exit(3)\nexcept SystemExit as caught: assert caught.code == 3", None),
+        ("import threading; threading.Thread(target=sys.exit, args=[3]).start()", None),
+        pytest.param("raise SystemExit(2)", 2, marks=NEEDS_MONITORING),
+        pytest.param("watch.stop(); sys.exit(watch.start() or 4)", 4, marks=NEEDS_MONITORING),
     ],
 )
 def test_only_an_exit_that_ends_the_script_counts(end, status):
@@ -38,7 +42,8 @@ def test_only_an_exit_that_ends_the_script_counts(end, status):
     assert (done.returncode, done.stdout) == (status or 0, f"{status}\n"), done.stderr
 
 
-def test_the_last_watch_puts_the_functions_back():
+def test_the_last_watch_puts_the_functions_back(monkeypatch):
+    monkeypatch.delattr(sys, "monitoring", raising=False)
     original, first, second = sys.exit, exit_status.ExitWatch(), exit_status.ExitWatch()
     first.start()
     second.start()

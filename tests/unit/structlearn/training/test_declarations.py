@@ -95,6 +95,19 @@ def test_a_state_without_metadata_loads_after_the_optimizer(declares):
     assert second.average(X).equal(first.average(X))
 
 
+def test_a_function_names_a_list_that_the_script_replaces():
+    model, target = create(), create()
+    shadow = [weight.detach().clone() for weight in target.parameters()]
+    optimizer = structlearn.optimizer(model, budget(flops=0.5, copies=[target, lambda: shadow]), steps=STEPS)
+    for _ in range(STEPS):
+        shadow = deepcopy(shadow)
+        train(optimizer, model, 1)
+    assert repr(target) != repr(create())
+    torch.testing.assert_close(shadow, list(target.parameters()), rtol=0, atol=0)
+    with pytest.raises(ValueError, match="must return a list of tensors"):
+        structlearn.optimizer(create(), budget(flops=0.5, copies=[create]), steps=STEPS)
+
+
 def test_the_targets_of_several_modules_follow():
     models = [create(), create()]
     targets = deepcopy(models)
