@@ -1,13 +1,13 @@
-"""Decide from its source whether a script of one rank gets the variables of a launcher, such as RANK.
+"""Decide whether a script of one rank gets the variables of a launcher, such as RANK.
 
 By hand it has none, and many scripts take their presence as the sign to start NCCL. But a script that is written only
 for torchrun cannot start without them. So they are set if the script always uses them, or if it uses them and
-never checks whether they are set.
+never checks whether they are set. A use inside an installed library shows only when the script fails without them.
 """
 
 import ast
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from structlearn.jobs.scripts.script_source import ScriptSource, last_name
@@ -21,10 +21,20 @@ _GROUP_STARTERS: Final = frozenset({"init_process_group", "init_device_mesh", "i
 _CONDITIONS: Final = (ast.If, ast.IfExp, ast.BoolOp, ast.Try, ast.With, ast.Match, ast.While, ast.Lambda)
 _SHELL_USE: Final = re.compile(rf"\$\{{?({'|'.join(_VARIABLES)})\b")
 _SHELL_CHECK: Final = re.compile(rf"""\$\{{({"|".join(_ONE_RANK)}):?[-+=]|-[nzv] +"?\$?\{{?({"|".join(_ONE_RANK)})\b""")
+_COMPLAINT: Final = re.compile(
+    rf"\b({'|'.join(_VARIABLES)})\b(?![:=]? ?-?\d)"  # with a value, as in Lightning's "LOCAL_RANK: 0", it is none
+    r"|\b(init_process_group|torchrun|torch\.distributed\.(launch|run))\b"
+)
+
+
+def failed_for_rank_variables(last_lines: Sequence[str]) -> bool:
+    """Return whether the last output of a failed script names one of the variables, or what needs or sets them."""
+    error = "\n".join(last_lines).rpartition("Traceback (most recent call last)")[2]
+    return _COMPLAINT.search(error) is not None
 
 
 def needs_rank_variables(source: ScriptSource) -> bool:
-    """Return whether a script of one rank must get the variables."""
+    """Return whether its source shows that a script of one rank must get the variables."""
     nodes = [node for module in source.modules for node in ast.walk(module)]
     functions = {node.name: node for node in reversed(nodes) if isinstance(node, ast.FunctionDef)}
     if source.modules and not source.shell_text and _always_uses(source.modules[0].body, functions, set()):

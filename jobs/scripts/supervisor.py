@@ -14,7 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -27,7 +27,7 @@ from structlearn.hpc.run_folder import STOP_FILE, read_status, try_lock_folder
 from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
-from structlearn.hpc.script.protocol import ScriptLog, begin_attempt, request_stop
+from structlearn.hpc.script.protocol import ENDED_BY_SIGNAL, ScriptLog, begin_attempt, request_stop
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.outcome import (
     PAUSED,
@@ -40,6 +40,7 @@ from structlearn.jobs.scripts.outcome import (
     read_exits,
 )
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants
+from structlearn.jobs.scripts.rank_needs import failed_for_rank_variables
 from structlearn.jobs.scripts.rank_variables import reserve_master_address
 
 if TYPE_CHECKING:
@@ -101,13 +102,35 @@ class Supervisor:
         with self._loggers:
             self._loggers.start(self._log.position)
             try:
-                with reserve_master_address(self._layout.nodes) as address:
-                    variables = self._variables | (address if self._launch.rank_variables else {})
-                    code = self._run_launcher(launcher, os.environ | variables)
-                outcome = self._decide(launcher, code)
+                outcome = self._run_script(launcher, as_rank=self._launch.rank_variables)
+                if not self._launch.rank_variables and failed_for_rank_variables(outcome.failure.get("last_lines", ())):
+                    outcome = self._rerun_as_rank(launcher)
             except (OSError, RunError) as error:
                 outcome = failure(1, "the script was not started", str(error))
             return self._finish(outcome)
+
+    def _run_script(self, launcher: Sequence[str], *, as_rank: bool) -> Outcome:
+        with reserve_master_address(self._layout.nodes) as address:
+            variables = self._variables | (address if as_rank else {})
+            code = self._run_launcher(launcher, os.environ | variables)
+        return self._decide(launcher, code)
+
+    def _rerun_as_rank(self, launcher: Sequence[str]) -> Outcome:
+        """Start the script again with a launcher's variables. Later attempts keep them, unless it fails again."""
+        if self._is_stopping():
+            return Outcome("stopped", EXIT_STOPPED, ENDED_BY_SIGNAL)
+        print_notice(
+            "the script seems to have failed for lack of RANK and a launcher's other variables, so it starts again "
+            "with them; `launcher: torchrun` sets them from the start"
+        )
+        replace(self._launch, rank_variables=True).write(self._run_dir)  # the guard reads it
+        clear_exits(self._run_dir)
+        self._variables = begin_attempt(self._run_dir, self._rung)
+        self._kill_at = math.inf
+        outcome = self._run_script(launcher, as_rank=True)
+        if outcome.state == "failed":
+            self._launch.write(self._run_dir)
+        return outcome
 
     def _run_launcher(self, words: Sequence[str], env: Mapping[str, str]) -> int:
         """Start the launcher, follow the run until it exits, and return its exit code."""

@@ -90,7 +90,8 @@ class ScriptOptions:
     `MASTER_PORT`. Each run reserves its own port, from 20000 to 28999. With `launcher: auto`, a single rank starts as
     by hand, without these and without SLURM's and MPI's variables for a task. It does get them if its source needs
     them: it calls `init_process_group` or reads one, either outside any condition or without ever checking whether
-    they are set. To be sure of them, name a launcher.
+    they are set. If it fails without them, and its error names one of them, `init_process_group` or torchrun, it
+    starts once more with them, with a warning in its log. To be sure of them, name a launcher.
 
     | `launcher` | on SLURM | with `--cluster local` or `debug` |
     |---|---|---|

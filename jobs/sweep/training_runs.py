@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.data_files.copies import are_copies
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.identity import hash_identity, run_identity
@@ -77,6 +78,10 @@ class SweepRun:
 class TrainingKind:
     """Makes trainings of a sweep file. It implements :class:`~structlearn.jobs.sweep.run_kind.RunKind`."""
 
+    def __init__(self) -> None:
+        self._are_copies: dict[tuple[str | None, str | None], bool] = {}
+        """For each two values of `data.root` whose runs coincide, whether their files are equal."""
+
     def load_values(self, path: Path, overrides: Sequence[str]) -> tuple[Path | None, dict[str, Any]]:
         """Return the values as typed, so that `optimizer.name: [adam]` undoes all that the file's `adamw` implies."""
         typed = normalize_section_names(load_raw_values(path, overrides))
@@ -109,12 +114,21 @@ class TrainingKind:
         return SweepRun(identifier, label, config, resources, run_values)
 
     def check_duplicate(self, run: SweepRun, earlier: SweepRun) -> None:
-        """Raise ConfigError if the runs read different folders, which their identities leave out."""
+        """Raise ConfigError if the runs read different data although their identities, which lack the folder, agree."""
         root, other = (getattr(each.config.data, "root", None) for each in (run, earlier))
-        if root != other:
+        if root == other:
+            return
+        if (other, root) not in self._are_copies:
+            try:
+                self._are_copies[other, root] = are_copies(earlier.config.data, run.config.data)
+            except OSError as error:
+                raise ConfigError(
+                    f"data.root: cannot compare {other} with {root} ({error}); make both readable"
+                ) from None
+        if not self._are_copies[other, root]:
             raise ConfigError(
-                f"data.root: {other} and {root} count as copies of the same data, so their runs would coincide; make a "
-                f"sweep with a run_dir of its own for each"
+                f"data.root: {other} and {root} hold different files, but their runs would coincide, because a run's "
+                f"id leaves out the data's folder; make a sweep with a run_dir of its own for each"
             )
 
     def defaults_version(self, runs: Sequence[SweepRun], requested: int) -> int:
@@ -139,8 +153,12 @@ class TrainingKind:
         return {run.id: "valid_task_loss" if run.config.loss else "valid_loss" for run in runs}
 
     def warnings(self, runs: Sequence[SweepRun]) -> list[str]:
-        """Return nothing: each run warns about its own configuration."""
-        return []
+        """Return a warning for each copy of the data. Each run warns about its own configuration."""
+        return [
+            f"data.root: {copy} is taken for a copy of {root}, so the runs that differ only in this are made once; to "
+            f"train on both, make a sweep with a run_dir of its own for each"
+            for root, copy in self._are_copies
+        ]
 
     def source_checksums(self, runs: Sequence[SweepRun]) -> dict[str, str]:
         """Return the checksums of the custom modules."""

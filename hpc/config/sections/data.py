@@ -170,7 +170,8 @@ class Tabular(DataSection):
     missing: tuple[Cell, ...] | None = None
     """Values that count as missing besides empty cells, such as `[-999]`; null: NA, N/A, NaN, null and ?. Use `[]` if
     NA is a category. In columns of numbers and dates these always count as missing, and so do None, a dash and
-    spreadsheet errors."""
+    spreadsheet errors. With null, NA, N/A and null are classes of a target whose other classes are words, with a
+    warning, unless `unlabelled` is `drop`."""
     decimal: Literal[".", ","] | None = None
     """Decimal mark of the numbers; null: detected."""
     day_first: Flag | None = None
@@ -224,8 +225,9 @@ class CustomData(CustomSection, DataSection):
 
     **Other samples** reach the model as they are collated. Their targets are a dict's `labels` or `label`, or a tuple's
     last entry. Classes are numbered alike in all splits. See also `encode_targets`. For a built-in model,
-    or one that takes `outputs`, whole numbers are read as in pairs: mostly distinct ones need `task`, and ids, years or
-    -1 and 1 are renumbered. Declared classes, tokens, and the targets of any other model must be numbered from 0.
+    or one that takes `outputs`, ids, years or -1 and 1 are renumbered as in pairs. Mostly distinct whole numbers are
+    classes, with a warning, if they begin near 0, have few gaps, or a tenth of them repeat. Others, such as prices,
+    need `task`. Declared classes, tokens, and the targets of any other model must be numbered from 0.
 
     **The number of classes** comes from a `ClassLabel`, the attribute `classes`, a column of labels or the attribute
     `targets`. Without these, samples are read at the start: all pairs of a map-style data set; up to 20,000 other

@@ -40,6 +40,13 @@ class TableOptions(NamedTuple):
     every_row: bool = False
     """Keep empty rows and totals rows, so that each input row gets a prediction."""
     legacy_reader: bool = False
+    na_classes: frozenset[str] = frozenset()
+    """Marks of a missing cell that are classes in a target of words."""
+
+    @property
+    def missing_in_targets(self) -> Sequence[str] | None:
+        """The strings that mean "missing" in a target; None: the defaults."""
+        return sorted(cells.missing_cells(self.missing) - self.na_classes) if self.na_classes else self.missing
 
     @classmethod
     def from_config(cls, config: DataConfig) -> "TableOptions":
@@ -122,10 +129,11 @@ class FrameConverter:
         return cells.as_text_column(self._cells[number])
 
     def _read_cells(self) -> dict[int, ColumnCells]:
-        used = {*self._roles.inputs, *self._roles.targets}
+        missing = dict.fromkeys(self._roles.inputs, self._options.missing)
+        missing |= dict.fromkeys(self._roles.targets, self._options.missing_in_targets)
         every: Iterable[tuple[Any, Any]] = self._frame.cells.items()
         return {
-            number: cells.cells_from_series(series, self._options.missing) for number, series in every if number in used
+            number: cells.cells_from_series(series, missing[number]) for number, series in every if number in missing
         }
 
     def _infer_input_columns(self) -> dict[int, Column]:

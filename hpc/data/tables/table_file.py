@@ -103,7 +103,7 @@ def read_table(
     def select_cells(column_names: tuple[str, ...]) -> csv_parquet_reader.CellSelection:
         roles = _column_roles(str(path), column_names, targets, known, options)
         texts = {*roles.categories, *(() if numeric else roles.targets)}
-        return csv_parquet_reader.CellSelection([*roles.inputs, *roles.targets], texts, options.missing)
+        return csv_parquet_reader.CellSelection([*roles.inputs, *roles.targets], texts, options.missing_in_targets)
 
     def read(options: TableOptions) -> tuple[Table, csv_parquet_reader.Frame]:
         frame = _read_frame(path, select_cells, known, options, targets or ())

@@ -19,12 +19,18 @@ from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining, legacy_reading_note
-from structlearn.hpc.data.tables.cells import fold_spelling, quote_short
+from structlearn.hpc.data.tables.cells import NA_WORDS, fold_spelling, quote_short
 from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
 from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
 from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError
 from structlearn.hpc.data.tables.table_file import Table, read_table
-from structlearn.hpc.data.tables.target_classes import check_classes, class_indices, distinct_classes, spell_as_trained
+from structlearn.hpc.data.tables.target_classes import (
+    check_classes,
+    class_indices,
+    distinct_classes,
+    na_class_notes,
+    spell_as_trained,
+)
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
@@ -54,6 +60,9 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     options = TableOptions.from_config(config)._replace(plain=prior.evaluated is not None and known is None)
     if prior.evaluated is not None:  # only the run's own files keep an earlier reading
         options = options._replace(legacy_reader=False)
+    if config.task == "classification" and config.missing is None and config.unlabelled == "refuse":
+        allowed = NA_WORDS.intersection(prior.evaluated["labels"]) if prior.evaluated else NA_WORDS
+        options = options._replace(na_classes=allowed)
     pretrained = TableSchema.from_metadata(prior.pretrained_metadata)
     inherited = _read_tables_like(config, files, pretrained, options) if pretrained else None
     try:
@@ -88,7 +97,8 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
         for table in tables.values()
         if table.is_misread
     )
-    return RawDataset(parts[first], parts.get("valid"), parts.get("test"), labels, config.task, misread, finish=finish)
+    doubts = (*misread, *na_class_notes(main)) if options.na_classes else misread
+    return RawDataset(parts[first], parts.get("valid"), parts.get("test"), labels, config.task, doubts, finish=finish)
 
 
 def _table_targets(
@@ -148,16 +158,28 @@ def _read_tables(
     config: Tabular, files: Mapping[str, Path], known: TableSchema | None, options: TableOptions
 ) -> dict[str, Table]:
     """Read the table of each part, the training table first."""
-    targets = (config.target,) if isinstance(config.target, str) else config.target or None
-    one = partial(read_table, targets=targets, numeric=config.task != "classification", options=options)
     first = "train" if "train" in files else "all"
-    main = one(files[first], known=known)
+    main = _read_part(config, files[first], known, options)
+    if options.na_classes and known is None:
+        options = options._replace(na_classes=options.na_classes.intersection(distinct_classes(main)))
     tables = {first: main}
     for part, path in files.items():
         if part != first:
-            tables[part] = one(path, known=known or (main.layout if main.columns else None))
+            tables[part] = _read_part(config, path, known or (main.layout if main.columns else None), options)
             _check_same_form(main, tables[part])
     return tables
+
+
+def _read_part(config: Tabular, path: Path, known: TableSchema | None, options: TableOptions) -> Table:
+    """Read one table. NA stays text only if a target has it, because the parser then keeps it in all columns."""
+    targets = (config.target,) if isinstance(config.target, str) else config.target or None
+    read = partial(read_table, path, targets, numeric=config.task != "classification", known=known)
+    try:
+        return read(options=options._replace(na_classes=frozenset()))
+    except UnlabelledError:
+        if not options.na_classes:
+            raise
+    return read(options=options)
 
 
 def _read_tables_like(

@@ -211,7 +211,7 @@ def number_classes(
         sizes_model: whether the model gets its number of outputs from the data.
 
     Raises:
-        ConfigError: the targets may be quantities, or are all of one class.
+        ConfigError: the targets look like quantities, or are all of one class.
     """
     train, what = without_ignored(scans["train"].rows), f"the targets of {config.name}"
     values = np.unique(np.concatenate([scan.values for scan in scans.values()]))
@@ -229,11 +229,16 @@ def number_classes(
         return None, notes
     if config.task == "auto" and _may_be_quantities(train, scans["train"].samples):
         fault = f"{what} are whole numbers from {train.min()} to {train.max()}, which may be classes or quantities"
-        if not config.legacy_reader:
-            raise ConfigError(f"data.task: {fault}; set data.task: classification, or regression")
-        return None, (legacy_reading_note(f"{fault}, and are taken for {values[-1] + 1:,} classes"),)
-    gaps = values[-1] + 1 - len(values)
-    is_numbered = values[0] == 0 and (gaps == 0 if config.encode_targets else gaps < len(values))
+        advice = "set data.task: classification, or regression"
+        if not _may_be_classes(scans):
+            if not config.legacy_reader:
+                raise ConfigError(f"data.task: {fault}; {advice}")
+            return None, (legacy_reading_note(f"{fault}, and are taken for {values[-1] + 1:,} classes"),)
+        notes = (f"data.task: {fault}. They are taken for classes, although most are distinct; {advice}",)
+        is_numbered = train.min() <= _MAX_FIRST_CLASS  # other data will have the numbers in between
+    else:
+        gaps = values[-1] + 1 - len(values)
+        is_numbered = values[0] == 0 and (gaps == 0 if config.encode_targets else gaps < len(values))
     # A negative target that training lacks marks a part without labels. A class that was not read needs its output.
     can_renumber = train.min() < 0 or (values[0] >= 0 and is_complete)
     return values if can_renumber and not is_numbered and not config.legacy_reader else None, notes
@@ -246,6 +251,17 @@ def _may_be_quantities(train: Indices, samples: int | None) -> bool:
     if train.min() < 0:
         return True
     return bool(train.min() > _MAX_FIRST_CLASS if samples is None else train.max() >= samples)
+
+
+def _may_be_classes(scans: Mapping[PartName, TargetScan]) -> bool:
+    """Return whether mostly distinct targets show a sign of classes: they repeat, have few gaps, or begin near 0."""
+    if without_ignored(scans["train"].rows).min() < 0:
+        return False
+    targets = np.concatenate([without_ignored(scan.rows) for scan in scans.values()])
+    values = np.unique(targets)
+    mean_gap = np.ptp(values) / len(values)
+    begins_near_zero = values[0] <= max(_MAX_FIRST_CLASS, 5 * mean_gap)
+    return bool(len(values) <= 0.9 * len(targets) or mean_gap <= 2 or begins_near_zero)
 
 
 def _trained_classes(labels: list[str], evaluated: Mapping[str, object] | None) -> Indices | None:

@@ -4,8 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
+import torch.distributed as dist
 
 from structlearn.jobs.scripts.launch_file import ScriptLaunch
+from structlearn.jobs.scripts.rank_needs import failed_for_rank_variables
 from structlearn.jobs.scripts.rank_variables import lone_environment
 from structlearn.jobs.sweep.expansion import load_sweep
 
@@ -79,3 +81,26 @@ def test_a_step_of_slurm_looks_like_its_batch_script():
     job = {"SLURM_JOB_ID": "7", "SLURM_CPUS_PER_TASK": "2", "CUDA_VISIBLE_DEVICES": "0"}
     step = dict.fromkeys(["SLURM_PROCID", "SLURM_NTASKS", "SLURM_STEP_ID", "PMI_RANK", "PMIX_RANK", "RANK"], "0")
     assert lone_environment(job | step) == job
+
+
+@pytest.mark.parametrize(
+    ("output", "is_for_them"),
+    [
+        ("KeyError: 'LOCAL_RANK'", True),
+        ("run.sh: line 3: WORLD_SIZE: unbound variable", True),
+        ("RuntimeError: start this with torchrun", True),
+        ("LOCAL_RANK: 0 - CUDA_VISIBLE_DEVICES: [0]\nKilled", False),
+        ("no RANK, so I run alone\nTraceback (most recent call last):\nZeroDivisionError", False),
+        ("KeyError: 'LORA_RANK'", False),
+    ],
+)
+def test_only_an_error_about_the_variables_asks_for_them(output, is_for_them):
+    assert failed_for_rank_variables(output.splitlines()) is is_for_them
+
+
+@pytest.mark.parametrize("call", [lambda: dist.init_process_group("gloo"), dist.get_rank], ids=["start", "use"])
+def test_the_errors_of_torch_ask_for_the_variables(call, monkeypatch):
+    monkeypatch.delenv("RANK", raising=False)
+    with pytest.raises(ValueError, match=r"(?i)initializ") as error:
+        call()
+    assert failed_for_rank_variables([str(error.value)])

@@ -21,6 +21,7 @@ from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.submit import submit_sweep
+from structlearn.jobs.scripts.launch_file import ScriptLaunch
 from structlearn.jobs.scripts.rank_variables import reserve_master_address
 from structlearn.jobs.sweep.expansion import load_sweep
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
@@ -208,3 +209,22 @@ def test_one_rank_has_the_variables_of_a_launcher_only_if_one_is_named(write, la
     added = {line.partition("=")[0] for line in Path("seen").read_text().splitlines()} - os.environ.keys()
     ranks = {"RANK", "LOCAL_RANK", "NODE_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"}
     assert added & ranks == (set() if launcher == "auto" else ranks)
+
+
+@pytest.mark.parametrize(
+    ("library", "starts", "state"),
+    [
+        (": ${RANK?} ${MASTER_PORT?}", ["none", "0"], "done"),
+        ("echo RANK is wrong; exit 2", ["none", "0"], "failed"),
+        ("echo no data; exit 2", ["none"], "failed"),
+    ],
+)
+def test_a_script_whose_library_needs_rank_starts_once_more_with_it(write, library, starts, state):
+    folder = write(". ./library")
+    Path("library").write_text("echo ${RANK-none} >> starts\n" + library)
+    submit()
+    (run,) = query_run_states(folder)
+    run_dir = folder.run_dir(run.id)
+    assert (Path("starts").read_text().split(), run.kind) == (starts, state)
+    assert (run_dir / "logs" / "output.log").read_text().count("starts again with them") == len(starts) - 1
+    assert ScriptLaunch.read(run_dir).rank_variables is (state == "done")

@@ -102,13 +102,29 @@ def test_combinations_that_are_one_run_are_one_run(tmp_path) -> None:
     assert found.repeated == 5
 
 
-def test_data_that_would_be_taken_for_copies_are_told(tmp_path) -> None:
-    roots = [str(tmp_path / name / "photos") for name in ("one", "other")]
-    for root in roots:
-        Path(root).mkdir(parents=True)
-    sections = {"data": {"name": "images", "root": roots[0]}, "model": {"name": "resnet18"}}
-    message = told(tmp_path, **sections, sweep={"grid": {"data.root": roots}})
-    assert f"data.root: {roots[0]} and {roots[1]} count as copies of the same data" in message
+@pytest.mark.parametrize(
+    ("data", "model", "root", "file"),
+    [
+        ("images", "resnet18", "photos", "photos/cats/1.png"),
+        ("tabular", "mlp", "rows.csv", "rows.csv"),
+        ("text", "lstm", "book.txt", "book.txt"),
+    ],
+)
+def test_copies_of_a_dataset_run_once_and_other_data_of_that_name_are_refused(tmp_path, data, model, root, file):
+    roots = [str(tmp_path / name / root) for name in ("one", "other")]
+    content = "1,a\n2,b\n" * 5000
+    for name in ("one", "other"):
+        (tmp_path / name / file).parent.mkdir(parents=True)
+        (tmp_path / name / file).write_text(content)
+    sections = {"data": {"name": data, "root": roots[0]}, "model": {"name": model}}
+    sections["sweep"] = {"grid": {"data.root": roots}, "seeds": 2}
+    found = sweep(tmp_path, **sections)
+    assert (len(found.runs), found.repeated) == (2, 2)
+    (warning,) = found.kind.warnings(found.runs)
+    assert f"{roots[1]} is taken for a copy of {roots[0]}" in warning
+    for changed in (content[:-2] + "a\n", content + "3,b\n"):
+        (tmp_path / "other" / file).write_text(changed)
+        assert f"data.root: {roots[0]} and {roots[1]} hold different files" in told(tmp_path, **sections)
 
 
 def test_a_file_without_a_sweep_is_one_run(tmp_path) -> None:

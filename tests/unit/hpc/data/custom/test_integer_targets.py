@@ -101,3 +101,21 @@ def test_a_begun_run_keeps_its_classes_and_says_if_they_are_prices(load_custom):
     assert (ids.outputs, ids.notes) == (1001, ())
     assert prices.outputs == PRICES.max() + 1
     assert "start again in a new run_dir" in prices.notes[0]
+
+
+@pytest.mark.parametrize("form", ["dicts", "columns", "tuples", "stream of dicts"])
+@pytest.mark.parametrize(
+    ("targets", "outputs"),
+    [(2 + 5 * ROWS, 998), (5000 + ROWS, N), (5000 + 37 * (ROWS % 150), 150)],
+    ids=["near zero", "without gaps", "repeated"],
+)
+def test_mostly_distinct_labels_that_may_be_classes_are_read_with_a_warning(load_custom, form, targets, outputs):
+    dataset = load_custom(FORMS[form](targets))
+    assert (dataset.task, dataset.outputs) == ("classification", outputs)
+    assert "although most are distinct; set data.task" in "".join(dataset.notes)
+    assert "data.task" not in "".join(load_custom(FORMS[form](targets), task="classification").notes)
+
+
+def test_labels_that_the_test_part_repeats_are_classes(load_custom):
+    dataset = load_custom({"train": dicts(PRICES), "test": dicts(PRICES.flip(0))})
+    assert dataset.labels == tuple(map(str, PRICES.tolist()))

@@ -1,0 +1,60 @@
+"""NA in a target is a class among words, and is missing everywhere else."""
+
+import pandas as pd
+import pytest
+import torch
+
+from structlearn.hpc.config.sections.data import Tabular
+from structlearn.hpc.data import PriorTraining, load_dataset, read_dataset
+from structlearn.hpc.runtime.errors import RunError
+
+WRITERS = {
+    "plain.csv": lambda frame, path: frame.to_csv(path, index=False),
+    "windows.csv": lambda frame, path: frame.to_csv(path, index=False, sep=";", decimal=",", encoding="utf-16"),
+    "book.xlsx": lambda frame, path: frame.to_excel(path, index=False),
+    "rows.jsonl": lambda frame, path: frame.to_json(path, orient="records", lines=True),
+    "rows.parquet": lambda frame, path: frame.astype(str).to_parquet(path),
+}
+
+
+def write(path, regions, **keys):
+    """Write a table with three classes, whose inputs have NA too, and return its section."""
+    columns = {"size": [1.5, 2.25, "NA", 4.5, 7.0] * 12, "shop": ["a", "NA", "b", "a"] * 15, "region": regions * 20}
+    WRITERS.get(path.name, WRITERS["plain.csv"])(pd.DataFrame(columns), path)
+    return Tabular(name="tabular", root=str(path), **keys)
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_na_among_words_is_a_class_with_a_warning_and_stays_missing_in_inputs(tmp_path, name):
+    plain = load_dataset(write(tmp_path / name, ["EU", "NB", "SA"]), 0)
+    dataset = load_dataset(write(tmp_path / name, ["EU", "NA", "SA"]), 0)
+    assert dataset.labels == ("EU", "NA", "SA")
+    assert "'NA' is taken for a class of 'region', in 20 rows" in "".join(dataset.notes)
+    assert dataset.metadata()["columns"] == plain.metadata()["columns"]
+    assert torch.equal(dataset.train.inputs[:], plain.train.inputs[:])
+
+
+@pytest.mark.parametrize(
+    ("keys", "labels"), [({"missing": ()}, ("EU", "NA", "SA")), ({"unlabelled": "drop"}, ("EU", "SA"))]
+)
+def test_the_keys_that_the_warning_names_settle_it(tmp_path, keys, labels):
+    dataset = load_dataset(write(tmp_path / "t.csv", ["EU", "NA", "SA"], **keys), 0)
+    assert dataset.labels == labels
+    assert "taken for a class" not in "".join(dataset.notes)
+
+
+@pytest.mark.parametrize("regions", [["EU", "NA", ""], ["EU", "SA", "NaN"], ["EU", "SA", "?"], ["0", "1", "NA"]])
+def test_a_target_that_is_certainly_missing_is_refused(tmp_path, regions):
+    with pytest.raises(RunError, match=r"'region' is missing.* in line 4"):
+        load_dataset(write(tmp_path / "t.csv", regions), 0)
+
+
+def test_held_out_rows_have_the_class_only_if_training_had_it(tmp_path):
+    without = load_dataset(write(tmp_path / "train.csv", ["EU", "AF", "SA"]), 0)
+    section = write(tmp_path / "test.csv", ["EU", "NA", "SA"])
+    with_na = load_dataset(section, 0)
+    assert read_dataset(section, 0, PriorTraining.for_evaluation(with_na.metadata())).labels == with_na.labels
+    with pytest.raises(RunError, match="'region' is missing"):
+        read_dataset(section, 0, PriorTraining.for_evaluation(without.metadata()))
+    with pytest.raises(RunError, match=r"test\.csv: the target 'region' is missing"):
+        load_dataset(Tabular(name="tabular", root=str(tmp_path)), 0)
