@@ -82,6 +82,7 @@ class Cluster:
             same number.
         scheduler: further SchedulerParameters.
         cpus: of each node; more than this machine has are fine.
+        gpus: of each node, of the type `sim`. SLURM allocates them, and then memory too; their device files are empty.
         max_array_size: task ids of arrays are below it.
         grace_s: what a job in ``low`` has between the signal and its end.
         kill_wait_s: from SIGTERM to SIGKILL.
@@ -100,6 +101,7 @@ class Cluster:
         beside: "Cluster | None" = None,
         scheduler: str = "",
         cpus: int = 2,
+        gpus: int = 0,
         max_array_size: int = 1001,
         grace_s: int = 10,
         kill_wait_s: int = 5,
@@ -122,6 +124,8 @@ class Cluster:
             "host": socket.gethostname(),
             "folder": self.folder,
             "cpus": cpus,
+            "gres": f" Gres=gpu:sim:{gpus}" if gpus else "",
+            "consumable": "CR_Core_Memory" if gpus else "CR_Core",
             "max_array_size": max_array_size,
             "grace_s": grace_s,
             "kill_wait_s": kill_wait_s,
@@ -135,6 +139,10 @@ class Cluster:
         enforced = "AccountingStorageEnforce=limits\n" if limits else ""
         self.values["accounting"] = ACCOUNTING.format_map(self.values) + enforced if self.accounting else ""
         self.conf = self._configure("slurm.conf")
+        devices = [self.folder / f"gpu{index}" for index in range(gpus)]
+        for device in devices:
+            device.touch()
+        (self.folder / "gres.conf").write_text("".join(f"Name=gpu Type=sim File={device}\n" for device in devices))
 
     def __enter__(self) -> Self:
         try:
