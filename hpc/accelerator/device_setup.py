@@ -12,8 +12,9 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores, usable_cores
 from structlearn.hpc.machine.gpus import count_cuda_devices
+from structlearn.hpc.machine.job_gpus import GPU_JOB_VARIABLE, describe_unusable_gpus, job_holds_gpus
 from structlearn.hpc.runtime.console import format_count, print_notice
-from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.torch_utils.backend_precision import set_tf32
 
 
@@ -26,14 +27,8 @@ def select_device(config: Compute, comm: Communicator) -> torch.device:
     cuda = torch.cuda.is_available() and config.device != "cpu"
     if config.device == "cuda" and not cuda:
         raise RunError("compute.device: got cuda, but torch finds no CUDA device here; use cpu or auto")
-    kind, version = ("ROCm", torch.version.hip) if torch.version.hip else ("CUDA", torch.version.cuda)
-    if config.device == "auto" and not cuda and version and not comm.local_rank and (found := count_cuda_devices()):
-        print_notice(
-            f"warning: this runs on the CPU. compute.device: auto finds {format_count(found, kind + ' device')} here, "
-            f"which torch cannot use: it is built for {kind} {version}; give it a newer driver, take a torch for an "
-            f"older {kind}, or set compute.device: cpu"
-        )
     if not cuda:
+        _report_unused_gpus(config, comm)
         device, identity = torch.device("cpu"), f"cpu of rank {comm.rank}"
     else:
         device = torch.device("cuda", comm.local_rank % torch.cuda.device_count())
@@ -56,6 +51,24 @@ def select_device(config: Compute, comm: Communicator) -> torch.device:
     if cuda and (failure := check_gpu(device.index)):
         raise RunError(f"compute.device: {failure.problem}; {failure.remedy}, or set compute.device: cpu")
     return device
+
+
+def _report_unused_gpus(config: Compute, comm: Communicator) -> None:
+    """Warn if a run on the CPU leaves GPUs idle. In a sweep's job, whose output nobody watches, raise ConfigError."""
+    if config.device == "auto" and os.environ.get(GPU_JOB_VARIABLE):
+        raise ConfigError(f"compute.device: {describe_unusable_gpus()}, or set compute.device: cpu")
+    if comm.local_rank:
+        return
+    kind, version = ("ROCm", torch.version.hip) if torch.version.hip else ("CUDA", torch.version.cuda)
+    if config.device == "auto" and version and (found := count_cuda_devices()):
+        print_notice(
+            f"warning: this runs on the CPU. compute.device: auto finds {format_count(found, kind + ' device')} here, "
+            f"which torch cannot use: it is built for {kind} {version}; give it a newer driver, take a torch for an "
+            f"older {kind}, or set compute.device: cpu"
+        )
+    elif job_holds_gpus():
+        reason = describe_unusable_gpus() if config.device == "auto" else "got cpu, so the GPUs of this job stay idle"
+        print_notice(f"warning: this runs on the CPU. compute.device: {reason}")
 
 
 def check_deterministic(config: Compute, model: nn.Module, device: torch.device) -> None:

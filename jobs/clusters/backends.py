@@ -1,9 +1,6 @@
 """The interface behind ``--cluster``, and its three backends: SLURM, this machine, and the current process."""
 
-import re
-import sys
 from collections.abc import Iterator, Sequence
-from itertools import chain
 from pathlib import Path
 from typing import Final, Literal, Protocol, cast
 
@@ -11,9 +8,8 @@ from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.jobs.clusters import local, slurm
 from structlearn.jobs.clusters.debug import run_once
+from structlearn.jobs.clusters.rank_environment import choose_mpi_plugin
 from structlearn.jobs.clusters.slurmjob import SlurmJob
-from structlearn.jobs.ranks.probes import run_with_timeout
-from structlearn.jobs.scripts.launch_file import is_script_run
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.job_names import split_job_name
 from structlearn.jobs.sweep.resources import Resources
@@ -55,12 +51,7 @@ class SlurmBackend:
 
     def submit(self, jobs: JobRunDirs, resources: Resources, logs: Path, name: str) -> Iterator[list[str]]:
         """Submit one array, or several if SLURM's limit on the size of arrays requires it."""
-        try:
-            mpi = resources.mpi or detect_mpi_plugin()
-        except RunError:
-            if not all(map(is_script_run, chain(*jobs))):
-                raise
-            mpi = ""  # a script may not use MPI at all
+        mpi = choose_mpi_plugin(resources)
         return slurm.submit_jobs([SlurmJob(run_dirs, resources, mpi) for run_dirs in jobs], resources, logs, name)
 
     def preview(self, resources: Resources, logs: Path, name: str, count: int) -> str:
@@ -147,26 +138,9 @@ BACKENDS: Final[dict[ClusterName, ClusterBackend]] = {
 }
 
 
-def detect_mpi_plugin() -> str:
-    """Return srun's --mpi value for the MPI library that mpi4py loads here. The library is loaded in a subprocess."""
-    program = "from mpi4py import rc; rc.initialize = False; from mpi4py import MPI; print(MPI.Get_library_version())"
-    result = run_with_timeout([sys.executable, "-c", program], 60)
-    if not result.ok:
-        raise RunError(
-            "resources.mpi: mpi4py does not load here, so the srun plugin for its MPI library is unknown; "
-            "set resources.mpi, for example to pmi2 (MPICH) or pmix (Open MPI)"
-        )
-    return mpi_plugin_for(result.out)
-
-
-def mpi_plugin_for(library: str) -> str:
-    """Return srun's --mpi value for an MPI library, given the version string that the library reports.
-
-    Cray's MPICH has its own plugin from version 8 on (SLURM's MPI guide; the plugin is in 20.11 to 26.05).
-    """
-    if (cray := re.search(r"CRAY MPICH version (\d+)", library)) and int(cray[1]) >= 8:
-        return "cray_shasta"
-    return "pmix" if "Open MPI" in library else "pmi2"
+def runs_per_job(resources: Resources, cluster: ClusterName) -> int:
+    """Return the number of runs that a job is submitted with."""
+    return resources.pack * (resources.side_by_side if cluster == "slurm" else 1)
 
 
 def query_run_states(folder: SweepFolder) -> list[RunStatus]:

@@ -1,6 +1,8 @@
 """The command with which a job starts a run: our own ranks, or a script under its supervisor and launcher."""
 
 import functools
+import os
+import shlex
 import shutil
 import sys
 from collections.abc import Sequence
@@ -8,14 +10,18 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Protocol
+from typing import Final, Protocol
 
 from structlearn.hpc.run_folder import CONFIG_FILE
 from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.clusters.rank_environment import CHOSEN_IN_JOB, choose_mpi_plugin
+from structlearn.jobs.clusters.srun_step import Variables, rank_python, srun_on_each_node, srun_prefix
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command
-from structlearn.jobs.scripts.guard import NODE, guard_command
+from structlearn.jobs.scripts.guard import NODE, SAME_PYTHON, guard_command
 from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
 from structlearn.jobs.sweep.resources import Resources
+
+_TORCHRUN: Final = ("-P", "-m", "torch.distributed.run", "--no-python")
 
 
 class Launcher(Protocol):
@@ -26,6 +32,9 @@ class Launcher(Protocol):
 
     def slurm_command(self, run_dir: Path, resources: Resources, mpi: str) -> list[str]:
         """Return the command for a run inside a SLURM job. `mpi` is srun's --mpi."""
+
+    def step(self, run_dir: Path, resources: Resources, mpi: str, variables: Variables) -> list[str]:
+        """Return the srun line of that command."""
 
     def describe(self, resources: Resources, *, slurm: bool) -> str:
         """Return how runs start, for ``--dry-run``. Raises ConfigError if they cannot."""
@@ -39,9 +48,13 @@ class TrainingLauncher:
         return train_command(run_dir, resources.ranks)
 
     def slurm_command(self, run_dir: Path, resources: Resources, mpi: str) -> list[str]:
+        """Return the step itself."""
+        return self.step(run_dir, resources, mpi, os.environ)
+
+    def step(self, run_dir: Path, resources: Resources, mpi: str, variables: Variables) -> list[str]:
         """Return a step whose tasks are the ranks."""
-        rank = [sys.executable, "-m", "structlearn.hpc.rank", str(run_dir), "--progress", "plain"]
-        return [*srun_prefix(resources, mpi), *rank]
+        rank = [*rank_python(resources, variables), "-m", "structlearn.hpc.rank", str(run_dir), "--progress", "plain"]
+        return [*srun_prefix(resources, mpi, variables, run_dir.name), *rank]
 
     def describe(self, resources: Resources, *, slurm: bool) -> str:
         """Return the local command; nothing for SLURM."""
@@ -56,16 +69,28 @@ class ScriptLauncher:
 
     def local_command(self, run_dir: Path, resources: Resources) -> list[str]:
         """Return the supervisor's command, with all ranks on this machine."""
-        return self._command(run_dir, replace(resources, nodes=1), None)
+        resources = replace(resources, nodes=1, python=None)
+        name = self._resolve(resources, slurm=False)
+        return _supervised(run_dir, resources, name, _guarded(run_dir, resources, name, os.environ))
 
     def slurm_command(self, run_dir: Path, resources: Resources, mpi: str) -> list[str]:
-        """Return the supervisor's command, with a step that has a task for each rank or for each node."""
-        return self._command(run_dir, resources, mpi)
+        """Return the supervisor's command, which starts the step."""
+        step = self.step(run_dir, resources, mpi, os.environ)
+        return _supervised(run_dir, resources, self._resolve(resources, slurm=True), step)
+
+    def step(self, run_dir: Path, resources: Resources, mpi: str, variables: Variables) -> list[str]:
+        """Return a step that has a task for each rank or for each node."""
+        name = self._resolve(resources, slurm=True)
+        if name == "srun":
+            srun = srun_prefix(resources, mpi, variables, run_dir.name)
+        else:
+            srun = srun_on_each_node(resources, variables, run_dir.name)
+        return [*srun, *_guarded(run_dir, resources, name, variables)]
 
     def describe(self, resources: Resources, *, slurm: bool) -> str:
         """Return the launcher that is used."""
         name = self._resolve(resources, slurm=slurm)
-        if not (slurm and resources.setup):  # the job's modules may bring it
+        if not (slurm and resources.has_own_environment):  # its modules or its container may bring it
             _launcher_words(name, resources.ranks)
         how = {"none": "once on each node" if slurm else "once", "": "directly"}.get(name, f"by {name}")
         return f"each command is started {how}, in {Path.cwd()}\n"
@@ -88,17 +113,34 @@ class ScriptLauncher:
             return "mpiexec"
         return "torchrun"
 
-    def _command(self, run_dir: Path, resources: Resources, mpi: str | None) -> list[str]:
-        name = self._resolve(resources, slurm=mpi is not None)
-        ranks, nodes, signal_s = resources.ranks, resources.nodes, resources.signal_s
-        guard = functools.partial(guard_command, run_dir, ranks=ranks, nodes=nodes, signal_s=signal_s)
-        words = guard(NODE if name == "none" else name)
-        if launcher := _launcher_words(name, ranks):
-            words = [*guard(NODE), *launcher, *words]
-        if mpi is not None:
-            words = [*(srun_prefix(resources, mpi) if name == "srun" else _srun_on_each_node(resources)), *words]
-        layout = map(str, (ranks, nodes, nodes if name == "none" else ranks, signal_s))
-        return [sys.executable, "-P", "-m", "structlearn.jobs.scripts.supervisor", str(run_dir), *layout, *words]
+
+def _guarded(run_dir: Path, resources: Resources, name: str, variables: Variables) -> list[str]:
+    """Return the command of a script's guard. mpiexec and torchrun get a guard too, and start those of the ranks."""
+    guard = functools.partial(
+        guard_command, run_dir, ranks=resources.ranks, nodes=resources.nodes, signal_s=resources.signal_s
+    )
+    python = rank_python(resources, variables)
+    if name not in {"mpiexec", "torchrun"}:
+        return guard(NODE if name == "none" else name, python=python)
+    if resources.python or (resources.setup and variables is None):  # only the ranks' environment has the launcher
+        launcher = [SAME_PYTHON, *_TORCHRUN] if name == "torchrun" else ["mpiexec", "-n", str(resources.ranks)]
+        return [*guard(NODE, python=python), *launcher, *guard(name, python=[SAME_PYTHON])]
+    return [*guard(NODE), *_launcher_words(name, resources.ranks), *guard(name)]
+
+
+def _supervised(run_dir: Path, resources: Resources, name: str, words: Sequence[str]) -> list[str]:
+    processes = resources.nodes if name == "none" else resources.ranks
+    layout = map(str, (resources.ranks, resources.nodes, processes, resources.signal_s))
+    return [sys.executable, "-P", "-m", "structlearn.jobs.scripts.supervisor", str(run_dir), *layout, *words]
+
+
+def describe_step(launcher: str, resources: Resources) -> str:
+    """Return the srun line of the runs with a `Run.launcher`, for ``--dry-run``."""
+    words = launcher_named(launcher).step(Path("RUN"), resources, choose_mpi_plugin(resources), None)
+    text = f"each run is\n{shlex.join(words)}\n"
+    if f"--mpi={CHOSEN_IN_JOB}" in words:
+        text += f"the job chooses {CHOSEN_IN_JOB} by the ranks' MPI library; resources.mpi sets it\n"
+    return text
 
 
 def launcher_named(name: str) -> Launcher:
@@ -118,28 +160,6 @@ def train_command(run_dir: Path, ranks: int) -> list[str]:
     return [sys.executable, "-m", "structlearn.jobs", "train", *where, "--progress", "plain", *several]
 
 
-def srun_prefix(needs: Resources, mpi: str) -> list[str]:
-    """Return srun and its options for a task for each rank. An empty `mpi` leaves the site's default."""
-    step = [
-        "srun", f"--ntasks={needs.ranks}", f"--nodes={needs.nodes}", f"--cpus-per-task={needs.cpus_per_rank}",
-        *([f"--mpi={mpi}"] if mpi else []), "--kill-on-bad-exit=1", "--unbuffered",
-    ]  # fmt: skip
-    if needs.gpus_per_rank:
-        step.append(f"--gpus-per-task={needs.gpus_per_rank}")
-    if needs.ranks_see_node_gpus:  # --gpus-per-task alone hides the other tasks' GPUs, also from NCCL and MPI
-        step.append("--gpu-bind=none")
-    return step
-
-
-def _srun_on_each_node(needs: Resources) -> list[str]:
-    """Return srun and its options for one task on each node, with the cores and GPUs of all ranks there."""
-    local = needs.ranks // needs.nodes
-    whole = replace(
-        needs, ranks=needs.nodes, cpus_per_rank=local * needs.cpus_per_rank, gpus_per_rank=local * needs.gpus_per_rank
-    )
-    return [*srun_prefix(whole, "none"), "--ntasks-per-node=1"]
-
-
 def _launcher_words(name: str, ranks: int) -> Sequence[str]:
     """Return mpiexec or torchrun with its options; nothing for other names. Raises ConfigError if it is missing."""
     if name == "mpiexec":
@@ -147,7 +167,7 @@ def _launcher_words(name: str, ranks: int) -> Sequence[str]:
     if name != "torchrun":
         return ()
     if find_spec("torch"):
-        return [sys.executable, "-P", "-m", "torch.distributed.run", "--no-python"]
+        return [sys.executable, *_TORCHRUN]
     if found := shutil.which("torchrun"):
         return [found, "--no-python"]
     raise ConfigError(

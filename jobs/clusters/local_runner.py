@@ -26,6 +26,7 @@ from typing import Final
 
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.machine.gpus import visible_devices_variable
+from structlearn.hpc.machine.job_gpus import GPU_JOB_VARIABLE
 from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
@@ -182,6 +183,7 @@ class LocalRunner:
         job_env = {
             "OMP_NUM_THREADS": str(self._submission.resources.cpus_per_rank),
             **dict.fromkeys(("CUDA_VISIBLE_DEVICES", visible_devices_variable()), ",".join(taken.gpus)),
+            GPU_JOB_VARIABLE: "1" if taken.gpus else "",
         }
         env = (
             without_launcher_variables(os.environ)

@@ -11,8 +11,10 @@ from typing import Any, Final
 
 from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.runtime.console import format_count
-from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters import slurm_cli
+from structlearn.jobs.clusters.gpu_request import job_gpu_options
+from structlearn.jobs.clusters.setup_lines import checked_setup_lines
 from structlearn.jobs.clusters.slurm_cli import require_command, run_slurm_command
 from structlearn.jobs.sweep.job_names import (
     CLUSTER_VARIABLE,
@@ -27,6 +29,16 @@ from structlearn.jobs.sweep.run_states import SchedulerState
 _PENDING_STATES: Final = frozenset(
     {"PENDING", "CONFIGURING", "REQUEUED", "REQUEUE_HOLD", "REQUEUE_FED", "SPECIAL_EXIT", "RESV_DEL_HOLD"}
 )
+
+
+def check_request(resources: Resources) -> None:
+    """Raise ConfigError if no valid batch script has these resources."""
+    if len(resources.memory_keys) > 1:
+        raise ConfigError(
+            f"resources: got {' and '.join(resources.memory_keys)}, but SLURM takes one request for memory; keep one"
+        )
+    job_gpu_options(resources)
+    checked_setup_lines(resources.setup)
 
 
 def submit_jobs(
@@ -179,23 +191,21 @@ def make_executor(resources: Resources, logs: Path, name: str) -> Any:
     options: dict[str, Any] = {
         "job_name": name,
         "nodes": needs.nodes,
-        "ntasks_per_node": needs.ranks // needs.nodes,
+        "ntasks_per_node": needs.tasks_per_node,
         "cpus_per_task": needs.cpus_per_rank,
         "time": needs.timeout_min,
         "array_parallelism": needs.parallel,
         "signal_delay_s": needs.signal_s,
         "use_srun": False,
-        "setup": list(needs.setup),
+        "setup": list(checked_setup_lines(needs.setup)),
         "stderr_to_stdout": True,
     }
     named = {"partition": needs.partition, "account": needs.account, "qos": needs.qos, "constraint": needs.constraint}
     named["wckey"] = os.environ.get("SBATCH_WCKEY")  # the user's wckey overrides submitit's
     options |= {key: value for key, value in named.items() if value is not None}
     if needs.mem_gb is not None:
-        options["mem"] = f"{round(needs.mem_gb * 1024)}M"
-    if needs.gpus_per_rank:
-        options["gpus_per_task"] = needs.gpus_per_rank
-    asked = {key.replace("_", "-"): value for key, value in needs.sbatch.items()}
+        options["mem"] = f"{needs.side_by_side * needs.mem_mb}M"
+    asked = {**needs.sbatch_options, **job_gpu_options(needs)}
     more = ({} if "no-requeue" in asked else {"requeue": True}) | asked
     options["additional_parameters"] = {key: value for key, value in more.items() if value is not False}
     executor = Executor(folder=logs)

@@ -22,15 +22,20 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.sections.durations import parse_seconds
+from structlearn.hpc.machine.job_gpus import GPU_JOB_VARIABLE
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
+from structlearn.jobs.clusters.gpu_request import count_job_gpus
 from structlearn.jobs.clusters.launchers import launcher_of
 from structlearn.jobs.clusters.lost_nodes import describe_lost_nodes
+from structlearn.jobs.clusters.rank_environment import PythonStartError, check_rank_environment
+from structlearn.jobs.clusters.side_by_side import Claim, run_side_by_side
 from structlearn.jobs.clusters.slurm import submit_job
 from structlearn.jobs.clusters.slurm_cli import SlurmCommandError, run_slurm_command
 from structlearn.jobs.ranks import probes
-from structlearn.jobs.ranks.job_controller import JobController
+from structlearn.jobs.ranks.job_controller import STOP_SIGNAL_CODES, JobController
+from structlearn.jobs.scripts.program_check import CHOSEN_PYTHON_VARIABLE
 from structlearn.jobs.sweep.attempts import MAX_REPEATED_FAILURES, has_given_up, is_cancelled, read_attempts
 from structlearn.jobs.sweep.job_names import current_job_name, split_job_name
 from structlearn.jobs.sweep.provenance import collect_provenance
@@ -39,7 +44,7 @@ from structlearn.jobs.sweep.run_queue import RunQueue
 from structlearn.jobs.sweep.run_states import newest_jobs
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
 
-_HIDDEN_PREFIXES: Final = ("SUBMITIT_",)
+_HIDDEN_PREFIXES: Final = ("SUBMITIT_", "SLURM_OVERLAP")
 _ALREADY_PENDING: Final = "Job is pending"
 """SLURM's error when a job to be requeued is already in the queue."""
 MAX_OUTAGE_S: Final = 3600.0
@@ -51,7 +56,7 @@ _CONTROLLER_UNREACHABLE: Final = "Unable to contact slurm controller"
 _OVERLAP: Final = {"SLURM_OVERLAP": "1"}
 """Lets steps share the job's cores. A node that fails and returns before SLURM notices never reports that its ranks
 have exited. Their step would hold the cores forever, and the next srun would wait for them. Before 20.11, sharing is
-SLURM's default.
+SLURM's default. Runs side by side must not share.
 """
 _EMPTY_STEP_S: Final = 300.0
 """Timeout for an empty step. It takes 125 s if the controller restarts while srun requests it."""
@@ -79,7 +84,7 @@ class SlurmJob:
     Args:
         run_dirs: the folders of the job's runs.
         resources: the resources of each run.
-        mpi: srun's --mpi; empty for the site's default.
+        mpi: srun's --mpi; empty for the site's default; `CHOSEN_IN_JOB` if the job is to choose it.
     """
 
     def __init__(self, run_dirs: Sequence[Path], resources: Resources, mpi: str) -> None:
@@ -89,19 +94,51 @@ class SlurmJob:
         """Train the runs, and exit with the job's exit code."""
         name = current_job_name(os.environ)
         self.ensure_registered(name)
-        run_dirs, owned = self.assigned_runs(name), partial(self.owns, name)
-        skip_used_step_ids(run_dirs, name, int(os.environ.get("SLURM_RESTART_COUNT", "0")))
-        environment = self.environment(os.environ)
-        code = JobController(
-            run_dirs, self.command, name, environment, outage=OutageDetector(),
-            run_queue=RunQueue(run_dirs, "slurm", name, self.resources, owned),
-            owns_run=owned, is_healthy=lambda: wait_for_steps(name),
-            seconds=seconds_to_train(self.resources), extension=lambda: extra_seconds(self.resources),
-            reached_time_limit=lambda: has_reached_time_limit(self.resources), lost_nodes=describe_lost_nodes,
-        )()  # fmt: skip
+        run_dirs, count = self.assigned_runs(name), self.resources.side_by_side
+        skip_used_step_ids(run_dirs, name, count * int(os.environ.get("SLURM_RESTART_COUNT", "0")))
+        code = self.check_environment()
+        if not code:
+            train = partial(self.train, name, run_dirs, seconds_to_train(self.resources))
+            code = run_side_by_side(train, count, self.folder.metadata) if count > 1 else train(None)
         if code == EXIT_STOPPED and self.remaining_runs(name) and not is_job_cancelled():
             self.requeue_or_resubmit(name)
         sys.exit(code)
+
+    def check_environment(self) -> int:
+        """Check the ranks' environment and choose srun's --mpi; return 0, or the exit code that ends the job."""
+        is_outage = OutageDetector()
+        while True:
+            try:
+                self.mpi = check_rank_environment(self.resources, self.mpi, self.folder.path)
+            except RunError as error:
+                if isinstance(error, PythonStartError):
+                    if error.code in STOP_SIGNAL_CODES:
+                        return EXIT_STOPPED
+                    if is_outage(str(error)):
+                        continue
+                print_notice(str(error))
+                return error.exit_code
+            return 0
+
+    def train(self, name: str, run_dirs: Sequence[Path], seconds: float, claim: Claim | None) -> int:
+        """Train runs one after another, for at most `seconds`; side by side, only those that this worker claims."""
+
+        def owned(run_dir: Path) -> bool:
+            if not self.owns(name, run_dir):
+                return False
+            if claim is None:
+                return True
+            # Each promotion is logged as a submission, and may go to another worker.
+            turn = sum(run_dir.name in submission.jobs.get(name, ()) for submission in self.folder.submissions())
+            return claim(f"{run_dir.name}-{turn}")
+
+        return JobController(
+            run_dirs, self.command, name, self.environment(os.environ), outage=OutageDetector(),
+            run_queue=RunQueue(run_dirs, "slurm", name, self.resources, owned),
+            owns_run=owned, is_healthy=lambda run_dir: wait_for_steps(name, run_dir.name if claim else ""),
+            seconds=seconds, extension=lambda: extra_seconds(self.resources),
+            reached_time_limit=lambda: has_reached_time_limit(self.resources), lost_nodes=describe_lost_nodes,
+        )()  # fmt: skip
 
     @property
     def folder(self) -> SweepFolder:
@@ -170,7 +207,13 @@ class SlurmJob:
     def environment(self, outer: Mapping[str, str]) -> dict[str, str]:
         """Return the ranks' environment."""
         kept = {key: value for key, value in outer.items() if not key.startswith(_HIDDEN_PREFIXES)}
-        return kept | _OVERLAP | {"OMP_NUM_THREADS": str(self.resources.cpus_per_rank)}
+        if self.resources.side_by_side == 1:
+            kept |= _OVERLAP
+        if count_job_gpus(self.resources):
+            kept[GPU_JOB_VARIABLE] = "1"
+        if self.resources.python:
+            kept[CHOSEN_PYTHON_VARIABLE] = "1"
+        return kept | {"OMP_NUM_THREADS": str(self.resources.cpus_per_rank)}
 
 
 class OutageDetector:
@@ -189,14 +232,15 @@ class OutageDetector:
         return self._unconfirmed <= MAX_REPEATED_FAILURES
 
 
-def skip_used_step_ids(run_dirs: Sequence[Path], job: str, restarts: int) -> None:
+def skip_used_step_ids(run_dirs: Sequence[Path], job: str, unlogged: int) -> None:
     """Run empty steps to skip the step ids that the job used before it was requeued.
 
     MPICH names its shared memory by job and step id, and SLURM counts steps from 0 again after a requeue. If the ranks
     of a step were killed, a new step with the same id would find the stale memory, and abort or hang.
+    `unlogged` is the number of steps that may have died with the job; 0 at its first start.
     """
     known = sum(attempt.job == job for run_dir in run_dirs for attempt in read_attempts(run_dir))
-    for _ in range(known + restarts if restarts else 0):
+    for _ in range(known + unlogged if unlogged else 0):
         with contextlib.suppress(subprocess.TimeoutExpired):
             subprocess.run(
                 ("srun", "--nodes=1", "--ntasks=1", "true"),  # noqa: S607
@@ -245,11 +289,12 @@ def is_controller_up() -> bool:
     return True
 
 
-def wait_for_steps(job: str) -> bool:
+def wait_for_steps(job: str, step_name: str = "") -> bool:
     """Wait until SLURM lists no step of a job; return False if one remains, which means that a node was lost.
 
     The next step would wait for the remaining one, and SLURM does not notice the loss if the node came back quickly.
     ``squeue --steps`` is avoided because it loads the steps of all jobs, whichever are named (20.11 to 26.05).
+    With a `step_name`, only steps of that name count.
     """
     until, pause = time.monotonic() + _STEP_END_S, 1.0
     while True:
@@ -257,7 +302,7 @@ def wait_for_steps(job: str) -> bool:
             steps = run_slurm_command("scontrol", "--oneliner", "show", "step", split_job_name(job)[0])
         except RunError:  # slurmctld is being restarted, perhaps; srun waits for it, too
             return True
-        if not re.search(r"^StepId=\S+\.\d+ ", steps, re.MULTILINE):
+        if not re.search(rf"^StepId=\S+\.\d+ .*{re.escape(step_name)}", steps, re.MULTILINE):
             return True
         if (left := until - time.monotonic()) <= 0:
             return False

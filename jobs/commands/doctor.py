@@ -42,7 +42,7 @@ def run_doctor(*, as_json: bool, job: Resources | None = None, wait_s: float = 0
         preset = [Finding("site preset", "ok", job.site)] if job.site else []
         tried = preset + run_test_job(job, wait_s)
         bad = any(found.status == "fail" for found in tried)
-        works = works and not bad
+        works = (works or job.python is not None) and not bad  # ranks with their own Python need no torch here
         findings += tried
         if not as_json:
             _print_findings(tried)

@@ -6,19 +6,22 @@ import json
 import shlex
 import sys
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
 from structlearn.hpc.runtime.console import format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
-from structlearn.jobs.clusters.launchers import launcher_named
+from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states, runs_per_job
+from structlearn.jobs.clusters.gpu_request import count_job_gpus
+from structlearn.jobs.clusters.launchers import describe_step, launcher_named
 from structlearn.jobs.clusters.local import jobs_that_fit
+from structlearn.jobs.clusters.slurm import check_request
 from structlearn.jobs.clusters.slurm_cli import QueueFullError, check_log_folder, pin_clusters
 from structlearn.jobs.sweep.attempts import allow_restart
 from structlearn.jobs.sweep.defaults import save_defaults_version
@@ -61,6 +64,8 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
     if expanded.halving and expanded.kind.loss_columns(expanded.runs):
         print_notice(LOSSES_DIFFER)
     _print_warnings(expanded)
+    if cluster == "slurm":
+        _check_torch(expanded.runs, dry_run=dry_run)
     launches = _describe_launches(expanded.runs, cluster)
     if dry_run:
         expanded = _draw_first_settings(search) if search else expanded
@@ -107,11 +112,39 @@ def prepare_for_cluster(expanded: ExpandedSweep, cluster: ClusterName) -> Expand
             "on SLURM resumes from the last checkpoint by itself"
         )
     check_log_folder(expanded.folder)
+    for run in expanded.runs:
+        check_request(run.resources)
+    for warning in dict.fromkeys(warning for run in expanded.runs for warning in _slurm_warnings(run)):
+        print_notice(warning)
     return replace(expanded, runs=tuple(run.with_resources(pin_clusters(run.resources)) for run in expanded.runs))
 
 
+def _slurm_warnings(run: Run) -> Iterator[str]:
+    """Yield the reasons why a run's job would not get or not use what the file means."""
+    has_gpus = count_job_gpus(run.resources) > 0
+    if run.resources.gpu_type and not has_gpus:
+        yield f"resources.gpu_type: got {run.resources.gpu_type}, but jobs ask for no GPU; set resources.gpus_per_rank"
+    if has_gpus and not run.launcher and run.config.compute.device == "cpu":
+        yield "compute.device: got cpu, so the GPUs that the jobs ask for stay idle"
+
+
+def _check_torch(runs: Sequence[Run], *, dry_run: bool) -> None:
+    """Raise ConfigError if SLURM's jobs would train in this environment, and it has no torch. A dry run only warns."""
+    if all(run.launcher or run.resources.has_own_environment for run in runs) or find_spec("torch"):
+        return
+    problem = (
+        f"resources.python: the ranks would use {sys.executable}, which has no torch; give the Python of a container "
+        f"or a module, or pip install 'structlearn[train]'"
+    )
+    if not dry_run:
+        raise ConfigError(problem)
+    print_notice(problem)
+
+
 def _print_warnings(expanded: ExpandedSweep) -> None:
-    missing = missing_library_warnings(name for run in expanded.runs for name in run.logger_names)
+    missing = missing_library_warnings(
+        name for run in expanded.runs if not run.resources.python for name in run.logger_names
+    )
     for text in (*expanded.kind.warnings(expanded.runs), *missing.values()):
         print_notice(text)
 
@@ -162,7 +195,8 @@ def submit_runs(folder: SweepFolder, runs: Sequence[tuple[str, Resources]], clus
     """Submit runs, one array per set of resources; return the job names. The caller must hold the sweep's lock."""
     submitted, left = [], dict(runs)
     for resources, group in group_by_resources(runs):
-        packs = [group[start : start + resources.pack] for start in range(0, len(group), resources.pack)]
+        size = runs_per_job(resources, cluster)
+        packs = [group[start : start + size] for start in range(0, len(group), size)]
         run_dirs = [[folder.run_dir(run).absolute() for run in pack] for pack in packs]
         waiting, name = iter(packs), folder.path.absolute().name or "structlearn"
         try:
@@ -190,7 +224,8 @@ def _queue_full_advice(folder: SweepFolder, left: Collection[str]) -> str:
     again = f"structlearn retry {name} --cluster slurm{' --failed' if failed else ''}"
     later = f"{format_count(len(left), 'run')} left. When jobs have ended, {again} submits more"
     jobs = {state.id: state.job for state in states if state.kind in {"pending", "running"}}
-    sizes = [len(group) for _, group in group_by_resources([(run, planned[run].resources) for run in {*jobs, *left}])]
+    groups = group_by_resources([(run, planned[run].resources) for run in {*jobs, *left}])
+    sizes = [-(-len(group) // resources.side_by_side) for resources, group in groups]
     room = len(set(jobs.values()))
     if failed or room < len(sizes):
         return f"{later}. With a larger resources.pack they need fewer jobs"
@@ -255,15 +290,21 @@ def _submission_summary(
         "before": count_states(states),
         "ranks": sum(run.resources.ranks for run in missing),
         # Only SLURM ends a run when its time is over.
-        "gpu_hours": _device_hours(billed, "gpus_per_rank") if cluster == "slurm" else None,
-        "core_hours": _device_hours(billed, "cpus_per_rank") if cluster == "slurm" else None,
+        "gpu_hours": _device_hours(billed, count_job_gpus) if cluster == "slurm" else None,
+        "core_hours": _device_hours(billed, _count_job_cores) if cluster == "slurm" else None,
     }
 
 
-def _device_hours(runs: Sequence[PlannedRun], each: str) -> float:
-    """Return the device hours if every job uses its full time limit once. `each` names the per-rank device count."""
-    needs = [run.resources for run in runs]
-    minutes = sum(every.ranks * getattr(every, each) * every.timeout_min / every.pack for every in needs)
+def _count_job_cores(resources: Resources) -> int:
+    return resources.side_by_side * resources.ranks * resources.cpus_per_rank
+
+
+def _device_hours(runs: Sequence[PlannedRun], count_devices: Callable[[Resources], int]) -> float:
+    """Return the device hours if every job uses its full time limit once. A job that is not full counts in full."""
+    minutes = 0
+    for resources, group in group_by_resources([(run.id, run.resources) for run in runs]):
+        jobs = -(-len(group) // runs_per_job(resources, "slurm"))
+        minutes += jobs * count_devices(resources) * resources.timeout_min
     return float(round(minutes / 60, 2))
 
 
@@ -311,15 +352,22 @@ def _preview_lines(
     folder: SweepFolder, expanded: ExpandedSweep, missing: Sequence[PlannedRun], cluster: ClusterName
 ) -> Iterator[str]:
     details = {run.id: run.describe() for run in expanded.runs}
+    launchers = {run.id: run.launcher for run in expanded.runs}
     for run in missing:
         yield f"  {run.id}  {run.label}  ({folder.run_dir(run.id)})"
         if detail := details.get(run.id):
             yield f"      {detail}"
     for resources, group in group_by_resources([(run.id, run.resources) for run in missing]):
-        count = -(-len(group) // resources.pack)
-        packed = format_count(min(resources.pack, len(group)), "run")
+        size = runs_per_job(resources, cluster)
+        count = -(-len(group) // size)
+        packed = format_count(min(size, len(group)), "run")
+        if size > resources.pack:
+            packed += f", {resources.side_by_side} side by side"
         yield f"\n--- {format_count(count, 'job')} of {packed}, {format_count(resources.ranks, 'rank')} each"
         yield BACKENDS[cluster].preview(resources, folder.logs.absolute(), folder.path.name, count)
+        if cluster == "slurm":
+            for launcher in dict.fromkeys(launchers[run] for run in group if run in launchers):
+                yield describe_step(launcher, resources)
 
 
 def _check_search(source: SweepSource, cluster: ClusterName) -> tuple[SearchState, ExpandedSweep] | None:
@@ -377,5 +425,8 @@ def continue_search(
 def _count_workers(search: SearchState, cluster: ClusterName) -> int:
     """Return the size of the pool of jobs: as many as the search wants, and the cluster has room for."""
     resources = Resources(**search.file["resources"])
-    room = {"debug": 1, "local": jobs_that_fit(resources)} if cluster != "slurm" else {}
-    return max(1, min(search.concurrent_runs, resources.parallel, room.get(cluster, resources.parallel)))
+    if cluster == "slurm":
+        room = resources.parallel * resources.side_by_side
+    else:
+        room = min(resources.parallel, jobs_that_fit(resources) if cluster == "local" else 1)
+    return max(1, min(search.concurrent_runs, room))

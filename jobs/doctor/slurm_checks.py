@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.runtime.console import format_count
-from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.jobs.clusters.backends import detect_mpi_plugin
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.clusters.rank_environment import local_mpi_plugin
 from structlearn.jobs.clusters.slurm_cli import (
     array_size_limit,
     cluster_environment,
@@ -82,7 +82,7 @@ def check_slurm() -> Iterator[Finding]:
     shown = ("sacctmgr", "--noheader", "--parsable2", "show", "assoc", f"user={user}")
     queries = {**_QUERIES, "associations": (*shown, "format=cluster,account,qos,maxsubmit")}
     with ThreadPoolExecutor(len(queries) + 2) as pool:
-        mpi_plugin, clusters = pool.submit(_local_mpi_plugin), pool.submit(registered_clusters)
+        mpi_plugin, clusters = pool.submit(local_mpi_plugin), pool.submit(registered_clusters)
         futures = {what: pool.submit(run_with_timeout, line, QUERY_TIMEOUT_S, env) for what, line in queries.items()}
         results = {what: future.result() for what, future in futures.items()}
     config = parse_slurm_config(results["config"].out)
@@ -118,14 +118,6 @@ def parse_mpi_plugins(text: str) -> list[str]:
     """
     lines = re.findall(r"^\s*(?:specific .*: |srun: )?((?:pmi2|pmix|cray)[\w,]*)\s*$", text, re.MULTILINE)
     return sorted({name for line in lines for name in line.split(",")})
-
-
-def _local_mpi_plugin() -> str:
-    """Return srun's plugin for the MPI library here; empty if there is none."""
-    try:
-        return detect_mpi_plugin()
-    except RunError:
-        return ""
 
 
 # --- findings ------------------------------------------------------------------------------------------

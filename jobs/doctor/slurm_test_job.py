@@ -21,10 +21,10 @@ from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters import slurm
-from structlearn.jobs.clusters.backends import detect_mpi_plugin
-from structlearn.jobs.clusters.launchers import srun_prefix
+from structlearn.jobs.clusters.rank_environment import CHOSEN_IN_JOB, check_rank_environment, choose_mpi_plugin
 from structlearn.jobs.clusters.slurm_cli import cluster_environment, requested_clusters, require_command
 from structlearn.jobs.clusters.slurmjob import SlurmJob, skip_used_step_ids
+from structlearn.jobs.clusters.srun_step import rank_python, srun_prefix
 from structlearn.jobs.doctor import slurm_partitions
 from structlearn.jobs.doctor.machine_checks import Finding
 from structlearn.jobs.doctor.slurm_test_report import no_outcome_finding, rank_findings, rejection_finding
@@ -72,8 +72,12 @@ class Trial:
         job = SlurmJob([], self.resources, self.mpi)
         began = time.time()
         skip_used_step_ids([], "", int(os.environ.get("SLURM_RESTART_COUNT", "0")))
-        probe = probes.python_command(probes.TEST_JOB_PROBE, RANKS_TIMEOUT_S)
-        line = [*srun_prefix(self.resources, self.mpi), *probe, str(self.folder)]
+        try:
+            mpi = check_rank_environment(self.resources, self.mpi, self.folder)
+        except RunError as error:
+            sys.exit(str(error))
+        probe = probes.python_command(probes.TEST_JOB_PROBE, RANKS_TIMEOUT_S, rank_python(self.resources))
+        line = [*srun_prefix(self.resources, mpi), *probe, str(self.folder)]
         env, nothing = job.environment(os.environ), subprocess.DEVNULL
         with (self.folder / OUTPUT_FILE).open("wb") as file:
             try:
@@ -82,7 +86,7 @@ class Trial:
                 ).returncode
             except subprocess.TimeoutExpired:
                 code = 124
-        outcome = {"began": began, "ended": time.time(), "code": code}
+        outcome = {"began": began, "ended": time.time(), "code": code, "mpi": mpi}
         write_atomically(self.folder / OUTCOME_FILE, json.dumps(outcome))
         sys.exit(0)
 
@@ -114,9 +118,10 @@ def resources_for_test_job(path: Path | None, overrides: Sequence[str]) -> Resou
     nodes = (
         min(2, asked.nodes) if "nodes" in given else min(2, _usable_nodes(asked.partition, requested_clusters(asked)))
     )
-    resources = replace(asked, ranks=2, nodes=nodes, timeout_min=TIME_LIMIT_MIN, signal_s=60)
+    resources = replace(asked, ranks=2, nodes=nodes, side_by_side=1, timeout_min=TIME_LIMIT_MIN, signal_s=60)
     if problems := resources.problems():
         raise ConfigError(problems)
+    slurm.check_request(resources)
     return resources
 
 
@@ -138,7 +143,7 @@ def run_test_job(resources: Resources, limit_s: float) -> list[Finding]:
     """
     try:
         require_command("srun")
-        mpi = resources.mpi or detect_mpi_plugin()
+        mpi = choose_mpi_plugin(resources)
     except RunError as error:
         return [Finding("test job", "fail", str(error))]
     try:
@@ -152,7 +157,9 @@ def run_test_job(resources: Resources, limit_s: float) -> list[Finding]:
                 job = slurm.submit_job(Trial(folder, resources, mpi), resources, folder, JOB_NAME)
             except RunError as error:
                 return [rejection_finding(str(error))]
-            what = f"{resources.ranks} ranks on {format_count(resources.nodes, 'node')}, --mpi={mpi}"
+            what = f"{resources.ranks} ranks on {format_count(resources.nodes, 'node')}"
+            if mpi not in {"", CHOSEN_IN_JOB}:
+                what += f", --mpi={mpi}"
             print_notice(f"job {job}: {what}; waiting for it, at most {limit_s / 60:g} min (Ctrl-C cancels it)")
             submitted = time.time()
             status = _wait_for_job(job, folder, time.monotonic() + limit_s)
@@ -220,7 +227,7 @@ def _collect_findings(
         return [no_outcome_finding(job, state, reason, script_output, folder)]
     queued, ran = max(0.0, outcome["began"] - submitted), max(0.0, outcome["ended"] - outcome["began"])
     head = Finding("test job", "ok", f"job {job}: {queued:.0f} s in the queue, {ran:.0f} s of work")
-    return [head, *rank_findings(output, int(outcome["code"]), mpi, resources)]
+    return [head, *rank_findings(output, int(outcome["code"]), outcome.get("mpi", mpi), resources)]
 
 
 def _clean_up(job: str, folder: Path, *, keep: bool) -> None:

@@ -8,7 +8,8 @@ from typing import Any, Final
 
 from structlearn.hpc.machine.cores_and_mpi import SLINGSHOT_ADVICE
 from structlearn.hpc.runtime.console import format_count
-from structlearn.jobs.clusters.backends import mpi_plugin_for
+from structlearn.jobs.clusters.gpu_request import count_job_gpus
+from structlearn.jobs.clusters.rank_environment import mpi_plugin_for
 from structlearn.jobs.doctor import lock_check, network_benchmark
 from structlearn.jobs.doctor.machine_checks import Finding, gpu_findings, transport_finding
 from structlearn.jobs.sweep.log_tail import last_line
@@ -29,8 +30,8 @@ _SLURM_ADVICE: Final[Mapping[str, str]] = {
     r"configuration is not available|feature|BadConstraints|PartitionNodeLimit|PartitionConfig": "no node has what "
     "is asked for: less of it, or other resources.partition, constraint, gpus_per_rank, mem_gb, nodes",
     r"wckey": "set yours, resources.sbatch: {wckey: NAME}: submitit writes submitit",
-    r"\bgres\b": "the site asks for GPUs in another way: resources.gpus_per_rank: 0 and, for example, "
-    "resources.sbatch: {gpus-per-node: 2} or {gres: 'gpu:2'}",
+    r"\bgres\b": "check resources.gpu_type, or ask for GPUs in the site's form: "
+    "resources.sbatch: {gpus-per-node: true} or {gres: true}",
     r"memory specification|MaxMemPer": "set resources.mem_gb to what a node has, or to null",
     r"Assoc|QOS": "a limit of your account or QOS is reached: wait, or use another resources.account or qos",
     r"^(Resources|Priority|BeginTime)": "the cluster is busy: --wait MINUTES, or a partition for short jobs",
@@ -41,6 +42,8 @@ _SLURM_ADVICE: Final[Mapping[str, str]] = {
 _RANK_ADVICE: Final[Mapping[str, str]] = {
     r"mpi plugin|Invalid MPI type|plugin name for mpi": "set resources.mpi to one that srun --mpi=list shows: "
     "pmi2 (MPICH), pmix (Open MPI); if a listed one fails, the site's installation is incomplete",
+    r"No module named 'mpi4py'": "this test needs MPI: install mpi4py, or load it in resources.setup. Synchronous "
+    "exchanges train without it; structlearn submit --rehearse tests them",
     r"No module named|No such file|command not found": "Python and its packages must be on a disk that all nodes "
     "share; load anything else they need in resources.setup: [module load ...]",
     r"cannot load MPI|shared object|undefined symbol": "load the MPI library on the nodes, too: "
@@ -149,12 +152,12 @@ def _isolated_ranks_finding(reports: Sequence[Mapping[str, Any]], mpi: str) -> F
 def _device_findings(reports: Sequence[Mapping[str, Any]], resources: Resources) -> list[Finding]:
     """Check the CUDA devices that the ranks see. There is no finding if none were requested and none are present."""
     wanted = resources.gpus_per_rank
-    if not wanted and not any(task["devices"] for task in reports):
+    if not count_job_gpus(resources) and not any(task["devices"] for task in reports):
         return []
     message = "; ".join(_describe_devices(task) for task in reports)
     if any(not task["devices"] for task in reports):
         remedy = "is torch built for these GPUs (see structlearn doctor on a node)? are they asked for in another way, "
-        remedy += "through resources.sbatch: {gres: 'gpu:2'} or {gpus-per-node: 2}?"
+        remedy += "through resources.sbatch: {gres: true} or {gpus-per-node: true}?"
         return [Finding("gpus", "fail", message, remedy)]
     failed = [
         finding

@@ -65,7 +65,7 @@ UNLOCK_TIMEOUT_S: Final = 60.0
 """Seconds that a run's folder may stay locked after its ranks exit. After that, another process is using it."""
 POLL_S: Final = 2.0
 """Seconds between two polls of the folder of a training run."""
-_STOP_SIGNAL_CODES: Final = frozenset({128 + signal.SIGUSR1, 128 + signal.SIGUSR2})
+STOP_SIGNAL_CODES: Final = frozenset({128 + signal.SIGUSR1, 128 + signal.SIGUSR2})
 """Exit codes of ranks that a scheduler's stop signal killed before they had installed their signal handlers."""
 
 CommandFactory = Callable[[Path], Sequence[str]]
@@ -90,7 +90,7 @@ class JobController:
         job: the job's name in the scheduler, for the attempt log.
         env: the ranks' environment.
         owns_run: returns whether a run folder still belongs to this job, and has not been given to a newer one.
-        is_healthy: returns whether this job can launch another run. If a node is lost, the job is requeued.
+        is_healthy: returns whether this job can launch a run again. If a node is lost, the job is requeued.
         seconds: the time after which ranks are signalled to stop, and no more runs are launched.
         extension: called when that time is up; returns the extra seconds that the job has been granted since.
         outage: called with the last output line of a command that failed before its ranks wrote a heartbeat. If the
@@ -108,7 +108,7 @@ class JobController:
         job: str,
         env: dict[str, str] | None = None,
         owns_run: Callable[[Path], bool] = lambda _: True,
-        is_healthy: Callable[[], bool] = lambda: True,
+        is_healthy: Callable[[Path], bool] = lambda _: True,
         seconds: float = math.inf,
         *,
         extension: Callable[[], float] = lambda: 0.0,
@@ -154,7 +154,7 @@ class JobController:
             append_attempt(run_dir, attempt)
             end = self._final_code(run_dir, rung)
             restarts_here = attempt.cause == ENDED_BY_REQUEST and self._reached_time_limit is None
-            if (attempt.how == "stopped" and not restarts_here) or (end is None and not self._is_healthy()):
+            if (attempt.how == "stopped" and not restarts_here) or (end is None and not self._is_healthy(run_dir)):
                 break
             if end is None:
                 _interruptible_sleep(RESTART_DELAY_S, stop)
@@ -190,7 +190,7 @@ class JobController:
         code = step.wait(stop, self._is_out_of_time)
         stop_requested, last_output = step.stop_sent or stop.requested, read_last_line(output, before)
         silent = read_status(run_dir).get("heartbeat", 0) < began
-        if silent and not stop_requested and code not in _STOP_SIGNAL_CODES and self._outage(last_output):
+        if silent and not stop_requested and code not in STOP_SIGNAL_CODES and self._outage(last_output):
             return None
         if not silent and _broke_off(run_dir) and (lost := self._lost_nodes(run_dir)) and not is_locked(run_dir):
             write_final_status(run_dir, "stopped" if is_resumable(run_dir) else "failed", lost, code or FAILED)
@@ -295,7 +295,7 @@ def classify_attempt(
     if fresh and status.get("state") == "stopped":
         return "paused" if paused_epoch(status) else "stopped", ""
     taken = is_locked(run_dir)  # by another process, which owns the status
-    if stop_requested or code in _STOP_SIGNAL_CODES:
+    if stop_requested or code in STOP_SIGNAL_CODES:
         if not taken:
             write_final_status(run_dir, "stopped", "stopped while the ranks were starting", EXIT_STOPPED)
         return "stopped", ""

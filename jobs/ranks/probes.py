@@ -133,9 +133,9 @@ class CommandResult:
     """Standard error, even on success."""
 
 
-def python_command(program: str, limit_s: int) -> list[str]:
+def python_command(program: str, limit_s: int, python: Sequence[str] = (sys.executable,)) -> list[str]:
     """Return the command that runs a small Python program, which kills itself after `limit_s` seconds."""
-    return [sys.executable, "-c", _PRELUDE.format(limit=limit_s) + program]
+    return [*python, "-c", _PRELUDE.format(limit=limit_s) + program]
 
 
 def run_with_timeout(

@@ -9,6 +9,7 @@ from typing import Any
 from structlearn.hpc.config.rehearsal_log import LaunchCosts, read_launch_costs
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, complete_checkpoints
+from structlearn.jobs.clusters.gpu_request import count_job_gpus
 from structlearn.jobs.rehearsal.short_runs import STEPS, Kind
 from structlearn.jobs.sweep.attempts import read_attempts
 
@@ -38,7 +39,7 @@ def estimate_kind(kind: Kind, *, has_time_limit: bool) -> dict[str, Any]:
         hours += (seconds + jobs * start_s) / 3600
     return found | {
         "hours": hours,
-        "gpu_hours": hours * resources.ranks * resources.gpus_per_rank,
+        "gpu_hours": hours * count_job_gpus(resources) / resources.side_by_side,
         "core_hours": hours * resources.ranks * resources.cpus_per_rank,
     }
 

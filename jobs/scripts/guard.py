@@ -24,11 +24,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from importlib.util import find_spec
 from pathlib import Path
 from typing import IO, Final
 
+from structlearn.hpc.machine.gpus import count_cuda_devices, torch_gpu_platform
+from structlearn.hpc.machine.job_gpus import describe_unusable_gpus, job_holds_gpus
 from structlearn.hpc.run_folder import STOP_FILE
-from structlearn.hpc.runtime.console import print_line
+from structlearn.hpc.runtime.console import print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED
 from structlearn.hpc.runtime.stop_signals import StopRequest, end_with_parent
 from structlearn.hpc.script.protocol import ScriptLog, request_stop
@@ -40,6 +43,8 @@ from structlearn.jobs.scripts.rank_variables import lone_environment, node_envir
 
 NODE: Final = "node"
 """The role of a guard whose child starts the ranks of a node. Other roles name the launcher that started the guard."""
+SAME_PYTHON: Final = "PYTHON"
+"""In a launcher's words, the guard's own Python. Its path is not known outside a container."""
 POLL_S: Final = 0.2
 LEFTOVER_S: Final = 3.0
 """Seconds between SIGTERM and SIGKILL for the processes that a script leaves behind."""
@@ -180,10 +185,12 @@ def _reap_orphans(child: int) -> None:
             os.waitpid(ended.si_pid, 0)
 
 
-def guard_command(run_dir: Path, role: str, ranks: int, nodes: int, signal_s: int) -> list[str]:
+def guard_command(
+    run_dir: Path, role: str, ranks: int, nodes: int, signal_s: int, python: Sequence[str] = (sys.executable,)
+) -> list[str]:
     """Return the command of a guard. It runs the script, or else the launcher whose words are appended."""
     numbers = map(str, (ranks, nodes, signal_s))
-    return [sys.executable, "-P", "-m", "structlearn.jobs.scripts.guard", str(run_dir), role, *numbers]
+    return [*python, "-P", "-m", "structlearn.jobs.scripts.guard", str(run_dir), role, *numbers]
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -198,7 +205,15 @@ def main(arguments: Sequence[str]) -> int:
             else rank_environment(os.environ, role, ranks, nodes)
         )
         if launcher:
-            return guard.run_launcher(launcher, env)
+            words = [sys.executable if word == SAME_PYTHON else word for word in launcher]
+            return guard.run_launcher(words, env | {"PATH": search_path(env)})
+        if (
+            rank == 0
+            and job_holds_gpus()
+            and find_spec("torch")
+            and not (torch_gpu_platform() and count_cuda_devices())
+        ):
+            print_notice(f"warning: if the script uses the torch of {sys.prefix}: {describe_unusable_gpus()}")
         launch = ScriptLaunch.read(run_dir)
         if not launch.rank_variables:
             env = lone_environment(os.environ)

@@ -13,6 +13,8 @@ from typing import Final
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.process_tree import SHELLS
 
+CHOSEN_PYTHON_VARIABLE: Final = "STRUCTLEARN_CHOSEN_PYTHON"
+"""Environment variable that is set for the ranks that `resources.python` starts."""
 OWN_LAUNCHERS: Final = frozenset({"torchrun", "accelerate", "deepspeed", "mpiexec", "mpirun", "horovodrun"})
 """Programs that start ranks."""
 _RUNNERS: Final = OWN_LAUNCHERS | {"uv", "poetry", "pixi", "conda", "env", "nice", "time", "Rscript", "julia", "node"}
@@ -46,8 +48,12 @@ def find_module(words: Sequence[str]) -> str:
 
 
 def search_path(environ: Mapping[str, str]) -> str:
-    """Return a script's PATH. It ends with this Python's folder: `python` is found without activating it."""
-    folders = [*os.get_exec_path(environ), str(Path(sys.executable).parent)]
+    """Return a script's PATH, with this Python's folder: `python` is found without activating it.
+
+    The folder comes last, unless `resources.python` has chosen this Python.
+    """
+    folders = os.get_exec_path(environ)
+    folders.insert(0 if environ.get(CHOSEN_PYTHON_VARIABLE) else len(folders), str(Path(sys.executable).parent))
     return os.pathsep.join(dict.fromkeys(folders))
 
 

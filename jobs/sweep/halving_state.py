@@ -44,7 +44,7 @@ class HalvingState:
     rule: Halving
     trials: dict[str, Trial] = field(default_factory=dict)
     parallel: dict[str, int] = field(default_factory=dict)
-    """`resources.parallel` for each :func:`resources_key`."""
+    """The most runs that train at a time, for each :func:`resources_key`."""
     growing: bool = False
     """Whether a search has settings left to draw."""
 
@@ -93,7 +93,7 @@ class HalvingState:
                 self.trials[run.id] = Trial(run.id, setting, run.epochs, until=int(run.id in live))
             needs = self.trials[run.id].needs = resources_key(run.resources)
             self.trials[run.id].loss_column = columns[run.id]
-            self.parallel[needs] = run.resources.parallel
+            self.parallel[needs] = run.resources.parallel * run.resources.side_by_side
         for trial in self.trials.values():
             trial.aside = trial.id not in named
 
@@ -224,7 +224,11 @@ def plan_halving(
 
 def resources_key(resources: Resources) -> str:
     """Return a hash of resources. A job can train any run whose resources have the same key as its own."""
-    return _short_hash(asdict(resources))
+    values = asdict(resources)
+    for name in ("gpu_type", "side_by_side", "python", "srun"):  # keys are stored, so these count only where set
+        if values[name] == getattr(Resources, name):
+            del values[name]
+    return _short_hash(values)
 
 
 def _short_hash(values: dict[str, Any]) -> str:

@@ -5,6 +5,8 @@ sweep on a cluster. The pickles of queued jobs refer to this module, the class a
 """
 
 import os
+import re
+import shlex
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +20,7 @@ from structlearn.hpc.config.sections.durations import IN_MINUTES, IN_SECONDS
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.methods.options import Count, Natural, PathText, Positive, Text, section
+from structlearn.methods.options import Count, Natural, NonNegative, PathText, Text, section
 
 _SET_BY_STRUCTLEARN: Final = "structlearn sets it; leave it out"
 RESERVED_SBATCH_OPTIONS: Final = {
@@ -26,12 +28,19 @@ RESERVED_SBATCH_OPTIONS: Final = {
     "ntasks-per-node": "set resources.ranks and resources.nodes", "cpus-per-task": "set resources.cpus_per_rank",
     "mem": "set resources.mem_gb", "partition": "set resources.partition", "account": "set resources.account",
     "qos": "set resources.qos", "constraint": "set resources.constraint",
-    "gpus-per-task": "set resources.gpus_per_rank",
+    "gpus-per-task": "set resources.gpus_per_rank and resources.gpu_type",
     **dict.fromkeys(("array", "signal", "output", "error", "job-name", "open-mode"), _SET_BY_STRUCTLEARN),
     **dict.fromkeys(("parsable", "wait"), _SET_BY_STRUCTLEARN), "test-only": "use structlearn submit --dry-run",
     "export": "ranks need the environment of submit; leave it out",
 }  # fmt: skip
 """Options of sbatch that a sweep file must not set, and what to do instead."""
+_RESERVED_SRUN_OPTIONS: Final = {
+    **dict.fromkeys(
+        ("--ntasks", "-n", "--nodes", "-N", "--ntasks-per-node"), "set resources.ranks and resources.nodes"
+    ),
+    **dict.fromkeys(("--output", "-o", "--error", "-e", "--job-name", "-J"), _SET_BY_STRUCTLEARN),
+}
+_MEMORY_OPTIONS: Final = ("mem-per-cpu", "mem-per-gpu")
 _LONGEST_SIGNAL_S: Final = 65535
 """Largest number of seconds in sbatch's --signal (its manual, 20.11 to 26.05)."""
 PRESET_VARIABLE: Final = "STRUCTLEARN_SITE"
@@ -69,9 +78,14 @@ class Resources:
     hyperthreading; `sbatch: {threads-per-core: 1}` asks for whole cores."""
     gpus_per_rank: Natural = 0
     """GPUs of each rank. With one, the ranks of a node see each other's, which NCCL needs for direct copies, and each
-    takes its own; `sbatch: {gpu-bind: 'per_task:1'}` hides them."""
-    mem_gb: Positive | None = None
-    """SLURM only: memory on each node; null: the site's default."""
+    takes its own; `sbatch: {gpu-bind: 'per_task:1'}` hides them. The job asks for them with --gpus-per-task, or in the
+    form that `sbatch: {gres: true}` or `{gpus-per-node: true}` chooses. A number there, as in `gres: 'gpu:4'`, is that
+    of the whole job. If torch finds none of a job's GPUs, its runs fail unless they have `compute.device: cpu`."""
+    gpu_type: Text | None = None
+    """SLURM only: the GPU model by the site's name for it, such as a100; null: any."""
+    mem_gb: NonNegative | None = None
+    """SLURM only: a run's memory on each node; 0: all of it; null: the site's default. SLURM takes only one of this,
+    `sbatch: {mem-per-cpu: ...}` and `{mem-per-gpu: ...}`, so the sweep's replaces the preset's."""
     timeout_min: Annotated[Count, IN_MINUTES] = 60
     """SLURM only: time limit of a job in minutes, or as SLURM takes it: mm:ss, h:mm:ss, d-hh, d-hh:mm or d-hh:mm:ss. A
     run that is not done by then saves a checkpoint and resumes in another job, as often as needed. With --cluster local
@@ -89,6 +103,10 @@ class Resources:
     pack: Count = 1
     """Number of runs that one job trains, one after the other: for runs of a minute, which would queue for longer, and
     for sites that allow a user few jobs."""
+    side_by_side: Count = 1
+    """SLURM only: number of runs that one job trains at the same time, for sites that allocate whole nodes. Each has
+    its own GPUs, cores and `mem_gb` on the job's `nodes`. A job gets `side_by_side` times `pack` runs, and starts the
+    next when one ends. With --cluster local, runs always share the machine in this way."""
     partition: Text | None = None
     """SLURM's partition; null: the site's default."""
     account: Text | None = None
@@ -98,14 +116,23 @@ class Resources:
     constraint: Text | None = None
     """SLURM only: features that nodes must have."""
     mpi: Text | None = None
-    """srun's --mpi; null: by the library that mpi4py loads here, which is pmi2 for MPICH, pmix for Open MPI, and
+    """srun's --mpi; null: by the library that the ranks' mpi4py loads, which is pmi2 for MPICH, pmix for Open MPI, and
     cray_shasta for Cray MPICH. An MPICH built for PMIx needs pmix. Intel MPI needs pmi2, and
-    `export I_MPI_PMI_LIBRARY=/PATH/libpmi2.so` (SLURM's own) in `setup`.
+    `export I_MPI_PMI_LIBRARY=/PATH/libpmi2.so` (SLURM's own) in `setup`. With `none`, or without mpi4py, the ranks
+    connect through torch.distributed, which cannot carry asynchronous exchanges.
     """
     setup: tuple[Text, ...] = ()
     """SLURM only: shell commands that run before the ranks start, such as `module load`. Their time counts toward the
-    job's limit.
+    job's limit. A line that fails ends the job, unless it ends with `|| true` or has the form `[ CONDITION ] && ...`.
     """
+    python: Text | None = None
+    """SLURM only: the command that starts a rank's Python, such as `apptainer exec --nv image.sif python`, or `python`
+    as `setup` leaves it; null: the Python of `submit`. It needs the same version of structlearn. The job expands `~/`
+    and, outside single quotes, exported variables. A script's `command` starts in that environment too.
+    """
+    srun: tuple[Text, ...] = ()
+    """SLURM only: further options of the srun that starts a run, one in each entry, such as
+    `--container-image=$SCRATCH/torch.sqsh`. The job expands `~/` and exported variables."""
     sbatch: Annotated[dict[str, str | int | bool], Field()] = Field(default_factory=dict)
     """SLURM only: further options of sbatch, by their long names without dashes; true: an option without a value."""
     site: PathText | None = None
@@ -116,9 +143,49 @@ class Resources:
     """
 
     @property
+    def has_own_environment(self) -> bool:
+        """Whether the ranks may have packages and programs that `submit` does not see."""
+        return bool(self.python or self.setup or self.srun)
+
+    @property
+    def tasks_per_node(self) -> int:
+        """The number of ranks on each node of a job, of all the runs that it trains at a time."""
+        return self.side_by_side * self.ranks // self.nodes
+
+    @property
+    def mem_mb(self) -> int:
+        """`mem_gb` in SLURM's unit; 0 if it sets no limit."""
+        return round((self.mem_gb or 0) * 1024)
+
+    @property
+    def memory_keys(self) -> list[str]:
+        """The keys that ask for memory."""
+        options = [f"sbatch.{name}" for name in _MEMORY_OPTIONS if self.sbatch_options.get(name, False) is not False]
+        return options if self.mem_gb is None else ["mem_gb", *options]
+
+    @property
+    def sbatch_options(self) -> dict[str, str | int | bool]:
+        """`sbatch`, with the names spelled as sbatch does."""
+        return _normalize_sbatch_options(self.sbatch)
+
+    @property
+    def srun_words(self) -> list[str]:
+        """`srun` as arguments: an entry `--name value` is two."""
+        words = []
+        for entry in map(str.strip, self.srun):
+            words += entry.split(maxsplit=1) if re.match(r"-[\w-]+\s", entry) else [entry]
+        return words
+
+    @property
+    def srun_names(self) -> list[str]:
+        """The names of the options in `srun`, with their dashes."""
+        options = [word for word in self.srun_words if word.startswith("-")]
+        return [word.partition("=")[0] if word.startswith("--") else word[:2] for word in options]
+
+    @property
     def ranks_see_node_gpus(self) -> bool:
         """Whether srun is told not to bind each rank to its GPU. Each then takes the one of its local rank."""
-        bound = any(key.replace("_", "-") in {"gpu-bind", "tres-bind"} for key in self.sbatch)
+        bound = any(name in self.sbatch_options or f"--{name}" in self.srun_names for name in ("gpu-bind", "tres-bind"))
         return self.gpus_per_rank == 1 and self.ranks > self.nodes and not bound
 
     def problems(self) -> list[str]:
@@ -150,13 +217,45 @@ class Resources:
                 found.append(f"resources.sbatch: got {key!r}; options are named without dashes, as in exclusive: true")
             elif key.replace("_", "-") in RESERVED_SBATCH_OPTIONS:
                 found.append(f"resources.sbatch.{key}: {RESERVED_SBATCH_OPTIONS[key.replace('_', '-')]}")
+        if self.gpu_type is not None and not re.fullmatch(r"[^\s:,=]+", self.gpu_type):
+            found.append(
+                f"resources.gpu_type: got {self.gpu_type!r}, but it is one model, such as a100; the number goes into "
+                f"resources.gpus_per_rank"
+            )
+        return found + self._python_problems() + self._srun_problems()
+
+    def _python_problems(self) -> list[str]:
+        if self.python is None:
+            return []
+        given = f"resources.python: got {self.python!r}"
+        try:
+            words = shlex.split(self.python)
+        except ValueError as error:
+            return [f"{given}: {str(error).lower()}; write it as in a shell"]
+        if not words or words[0] == "srun" or any(word in {"&&", "||", "|"} or word.endswith(";") for word in words):
+            advice = "put earlier commands into resources.setup, and srun's options into resources.srun"
+            return [f"{given}, but it is one command, such as apptainer exec image.sif python; {advice}"]
+        return []
+
+    def _srun_problems(self) -> list[str]:
+        reserved = dict(_RESERVED_SRUN_OPTIONS)
+        if self.side_by_side > 1:
+            reserved |= dict.fromkeys(("--overlap", "--whole"), "runs side by side need their own devices; remove it")
+        found = [f"resources.srun: {name}: {reserved[name]}" for name in self.srun_names if name in reserved]
+        for before, word in zip(["", *self.srun_words], self.srun_words, strict=False):
+            is_value = before.startswith("-") and "=" not in before
+            if " --" in word or not (word.startswith("-") or is_value):
+                found.append(
+                    f"resources.srun: got {word!r}, but each entry is one option, such as --cpu-bind=cores; a program "
+                    f"goes into resources.python"
+                )
         return found
 
 
 def apply_site_preset(resources: Resources, given: Mapping[str, Any]) -> Resources:
     """Return resources with the preset's values for the keys missing from `given`, and with its path as `site`.
 
-    The options under `sbatch` are merged one by one.
+    The options under `sbatch` are merged one by one. The sweep's request for memory replaces the preset's in any form.
 
     Raises:
         ConfigError: the preset is unreadable or invalid.
@@ -166,7 +265,11 @@ def apply_site_preset(resources: Resources, given: Mapping[str, Any]) -> Resourc
         return resources
     path = Path(named).absolute()
     values = _read_preset(path)
-    options = _normalize_sbatch_options(values.get("sbatch", {})) | _normalize_sbatch_options(resources.sbatch)
+    options = _normalize_sbatch_options(values.get("sbatch", {}))
+    if resources.memory_keys:
+        values.pop("mem_gb", None)
+        options = {name: value for name, value in options.items() if name not in _MEMORY_OPTIONS}
+    options |= resources.sbatch_options
     rest = {key: value for key, value in values.items() if key not in given}
     return replace(resources, **rest | {"sbatch": options, "site": str(path)})
 
@@ -198,6 +301,7 @@ def _read_preset(path: Path) -> dict[str, Any]:
     except ConfigError as error:
         raise ConfigError([f"{path}: {problem}" for problem in error.problems]) from None
     problems = [f"{key}: not allowed in a preset; set it in the sweep file" for key in _FORBIDDEN_KEYS if key in values]
-    if problems := problems + Resources(sbatch=checked.sbatch).problems():
+    texts = Resources(sbatch=checked.sbatch, srun=checked.srun, python=checked.python, gpu_type=checked.gpu_type)
+    if problems := problems + texts.problems():
         raise ConfigError([f"{path}: {problem}" for problem in problems])
     return {key: getattr(checked, key) for key in values}

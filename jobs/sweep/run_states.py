@@ -129,6 +129,10 @@ def read_run_states(
         state = derive_run_state(run, job, status, read_attempts(run_dir), job_state, known=known, now=at, doing=doing)
         if state.kind == "new" and (log := find_job_log(folder, job)) is not None:  # its job ended before the run began
             return replace(state, error=read_last_line(log, 0))
+        if state.kind in {"stopped", "lost"} and (log := find_job_log(folder, job)) is not None:
+            line = read_last_line(log, 0)
+            if line.startswith("structlearn: resources."):  # its job could not set up the environment to resume it
+                return replace(state, error=line)
         return state
 
     def if_done(run: PlannedRun) -> RunStatus | None:

@@ -261,7 +261,7 @@ class ScriptKind:
         variables, words = template.fill(filling)
         if not words or any("\0" in word for word in (*words, *variables.values())):
             raise ConfigError(f"command: got {words!r}, but it needs a program, and no word can have a null character")
-        check_program(words, variables, installed_here=not resources.setup)
+        check_program(words, variables, installed_here=not resources.has_own_environment)
         writer, needs_variables = self._read_script(template, words)
         passed = _write_arguments(template.arguments(filling), entry_point(words), writer)
         launcher = _choose_launcher(options.launcher, words)

@@ -110,7 +110,8 @@ class TrainingKind:
         config = resolve_config(run_values, defaults)
         identifier = hash_identity(run_identity(config) | {"ranks": resources.ranks})
         config = replace(config, run_dir=str(Path(config.run_dir) / identifier))
-        check_config(config, None, resources.ranks)
+        installed_here = resources.python is None
+        check_config(config, None, resources.ranks, installed_here)
         return SweepRun(identifier, label, config, resources, run_values)
 
     def check_duplicate(self, run: SweepRun, earlier: SweepRun) -> None:

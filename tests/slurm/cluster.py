@@ -82,7 +82,7 @@ class Cluster:
             same number.
         scheduler: further SchedulerParameters.
         cpus: of each node; more than this machine has are fine.
-        gpus: of each node, of the type `sim`. SLURM allocates them, and then memory too; their device files are empty.
+        gpus: of each node, of the type `sim`. They are dummies. With them, SLURM allocates memory too.
         max_array_size: task ids of arrays are below it.
         grace_s: what a job in ``low`` has between the signal and its end.
         kill_wait_s: from SIGTERM to SIGKILL.
@@ -125,7 +125,7 @@ class Cluster:
             "folder": self.folder,
             "cpus": cpus,
             "gres": f" Gres=gpu:sim:{gpus}" if gpus else "",
-            "consumable": "CR_Core_Memory" if gpus else "CR_Core",
+            "memory": "_Memory" if gpus else "",
             "max_array_size": max_array_size,
             "grace_s": grace_s,
             "kill_wait_s": kill_wait_s,
@@ -141,8 +141,10 @@ class Cluster:
         self.conf = self._configure("slurm.conf")
         devices = [self.folder / f"gpu{index}" for index in range(gpus)]
         for device in devices:
-            device.touch()
-        (self.folder / "gres.conf").write_text("".join(f"Name=gpu Type=sim File={device}\n" for device in devices))
+            device.symlink_to(os.devnull)
+        (self.folder / "gres.conf").write_text(
+            "".join(f"Name=gpu Type=sim File={device} Flags=nvidia_gpu_env\n" for device in devices)
+        )
 
     def __enter__(self) -> Self:
         try:

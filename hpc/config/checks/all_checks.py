@@ -27,20 +27,21 @@ from structlearn.hpc.config.sections.loggers import logger_problems
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 
 
-def check_config(config: Config, local_ranks: int | None, world_size: int) -> None:
+def check_config(config: Config, local_ranks: int | None, world_size: int, installed_here: bool = True) -> None:
     """Raise one ConfigError that lists every problem of a configuration on this machine.
 
     Args:
         config: the configuration.
         local_ranks: number of ranks that will share this machine's devices; None if the run is for other machines.
         world_size: number of ranks on all machines.
+        installed_here: False if the ranks have another Python, whose modules cannot be looked for.
     """
     find = _auto_exchange_problems if isinstance(config.exchange, AutoExchange) else _option_problems
     problems = [
         *find(config, local_ranks, world_size),
         *device_problems(config, local_ranks),
         *shard_problems(config, world_size),
-        *custom_module_problems(config),
+        *(custom_module_problems(config) if installed_here else ()),
         *pretrained_problems(config),
         *teacher_problems(config),
         *dataset_problems(config, count_workers(config.exchange, world_size)),

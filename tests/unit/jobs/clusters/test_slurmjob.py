@@ -18,8 +18,8 @@ from waiting import SimulatedClock, is_sleep_command, start_timeouts_when
 from structlearn.hpc.files.heartbeat import heartbeat_path
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters import slurmjob
-from structlearn.jobs.clusters.launchers import srun_prefix
 from structlearn.jobs.clusters.slurmjob import SlurmJob, skip_used_step_ids, wait_for_steps
+from structlearn.jobs.clusters.srun_step import srun_prefix
 from structlearn.jobs.sweep.attempts import CANCELLED, Attempt, append_attempt, append_mark, read_attempts
 from structlearn.jobs.sweep.job_names import current_job_name
 from structlearn.jobs.sweep.resources import Resources
@@ -73,7 +73,7 @@ def test_a_run_that_stopped_goes_back_into_the_queue(fake, pair) -> None:
 @pytest.mark.usefixtures("inside")
 @pytest.mark.parametrize(("hosts", "down", "lost"), [("ab", "b c", ["b"]), ("ab", "c", []), ("aa", "a", [])])
 def test_the_attempt_and_the_next_start_name_a_node_that_slurm_has_lost(fake, pair, monkeypatch, hosts, down, lost):
-    monkeypatch.setattr(slurmjob, "wait_for_steps", lambda _: False)
+    monkeypatch.setattr(slurmjob, "wait_for_steps", lambda *_: False)
     run_dir = pair.run_dir("a")
     (run_dir / "logs").mkdir()
     for rank, host in enumerate(hosts):
@@ -212,6 +212,7 @@ def test_ranks_are_started_as_their_needs_say(pair) -> None:
         assert option in line
     assert line.endswith(f"{sys.executable} -m structlearn.hpc.rank {pair.run_dir('a')} --progress plain")
     env = job.environment({"SUBMITIT_EXECUTOR": "slurm", "HOME": "/h", "SLURM_JOB_ID": "1"})
+    assert env.pop("STRUCTLEARN_GPU_JOB")
     assert env == {"HOME": "/h", "SLURM_JOB_ID": "1", "SLURM_OVERLAP": "1", "OMP_NUM_THREADS": "3"}
 
 

@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 from waiting import is_sleep_command, start_timeouts_when
 
-from structlearn.hpc.runtime.errors import RunError
-from structlearn.jobs.clusters.backends import mpi_plugin_for
+from structlearn.jobs.clusters.rank_environment import mpi_plugin_for
 from structlearn.jobs.doctor import slurm_checks, slurm_partitions
 from structlearn.jobs.doctor.machine_checks import Finding
 
@@ -112,7 +111,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
         assert len({each.what for each in found}) == len(found)
         return {each.what: each for each in found}
 
-    monkeypatch.setattr(slurm_checks, "detect_mpi_plugin", lambda: "pmi2")
+    monkeypatch.setattr(slurm_checks, "local_mpi_plugin", lambda: "pmi2")
     return findings
 
 
@@ -211,10 +210,7 @@ def test_commands_that_hang_hold_up_the_answer_once(cluster: Fakes, monkeypatch:
 
 
 def test_without_an_mpi_library_nothing_is_compared(cluster: Fakes, monkeypatch: Any) -> None:
-    def none() -> str:
-        raise RunError("mpi4py does not load")
-
-    monkeypatch.setattr(slurm_checks, "detect_mpi_plugin", none)
+    monkeypatch.setattr(slurm_checks, "local_mpi_plugin", lambda: "")
     assert "MPICH: pmi2" in cluster(SMALL)["srun"].finding
 
 

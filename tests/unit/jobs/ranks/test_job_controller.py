@@ -270,7 +270,7 @@ def test_a_command_that_outlives_its_ranks_is_ended_and_the_job_goes_back(run_of
     monkeypatch.setattr(module, "POLL_S", 0.1)
     monkeypatch.setattr(module, "KILL_DELAY_S", 0.3)
     folder = run_of(f"hangs{how}", "done")
-    assert JobController([folder], command, "12_3", is_healthy=lambda: False)() == 75
+    assert JobController([folder], command, "12_3", is_healthy=lambda _: False)() == 75
     (only,) = read_attempts(folder)
     assert (only.how, only.reason, only.place) == ("failed", "rank 1 does not answer", "step-000000003-epoch-00001")
     assert made(folder) == 0
