@@ -96,11 +96,13 @@ class AveragedEvaluation(ModelUses, StepHook):
     @contextmanager
     def training_weights(self) -> Iterator[None]:
         """Give the model its training weights within the block, in any mode."""
-        evaluated = self.evaluated
+        evaluated, was_requested = self.evaluated, self.is_average_requested
         self.restore()
         with self.muted():
             yield
-        if evaluated is not None and not evaluated.training and self.is_active:
+        if was_requested and self.is_active:
+            self.request_average()
+        elif evaluated is not None and not evaluated.training and self.is_active:
             self.evaluate(evaluated)
         self.load_if_evaluating()  # the block may have called eval()
 
@@ -123,6 +125,8 @@ class AveragedEvaluation(ModelUses, StepHook):
         if state in _READERS:
             _READERS[state].append(self)
         self._state, self._subject = state, subject
+        if state is _State.TRAINING:
+            self.is_average_requested = False
 
     def evaluate(self, evaluated: nn.Module) -> None:
         """Give the model the average, for an evaluation of itself or of a part."""
@@ -134,6 +138,11 @@ class AveragedEvaluation(ModelUses, StepHook):
             self.overwritten.forget()
             self._swap.load_average()
         self._enter(_State.EVALUATING, evaluated)
+
+    def request_average(self) -> None:
+        """Give the model the average whatever its mode, as `optimizer.eval()` does."""
+        self.evaluate(self._model)
+        self.is_average_requested = self.holds_average
 
     def restore(self, *_: Any) -> None:
         """Give the model its training weights, until it is evaluated again."""

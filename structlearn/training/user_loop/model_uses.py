@@ -57,6 +57,8 @@ class ModelUses(ModelHooks):
         """Whether a backward pass has gone through a call in evaluation mode since the last one in training mode."""
         self._trains_in_evaluation = False
         """Whether the gradients of the last step were computed in evaluation mode."""
+        self.is_average_requested = False
+        """Whether `optimizer.eval()` is in force: calls without gradients then use the average in any mode."""
         self._has_begun = False
         """Whether there may be an average. torch.compile would compile again for each new count of steps."""
 
@@ -156,7 +158,7 @@ class ModelUses(ModelHooks):
         if not torch.compiler.is_compiling():
             return True
         if self._model.training:
-            return self.holds_average
+            return self.holds_average and (torch.is_grad_enabled() or not self.is_average_requested)
         if torch.is_grad_enabled():
             return self.holds_average and self._trains_in_evaluation
         return not self.holds_average and self._has_begun
@@ -172,7 +174,7 @@ class ModelUses(ModelHooks):
             return
         self._outermost, self._is_calling = module, True
         if not torch.is_grad_enabled():
-            if module is self._model and module.training:
+            if module is self._model and module.training and not self.is_average_requested:
                 self.restore()
             elif not self._model.training:
                 self.evaluate(self._model)

@@ -49,7 +49,7 @@ class OptimizerControls:
             self.train()
             self._model.eval()
         else:
-            self._loop.evaluation.evaluate(self._model)
+            self._loop.evaluation.request_average()
 
     def train(self) -> None:
         """Give the parameters their training weights back."""

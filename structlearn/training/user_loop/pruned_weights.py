@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
 
-from structlearn.rebuild.pruned_shape import resized_buffers
+from structlearn.rebuild.pruned_shape import all_tensors, resized_buffers, tied_names
 from structlearn.rebuild.pruned_state import METADATA_KEY, describe_state
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.model_hooks import EagerHook, Handle, ModelHooks, hookable_modules
@@ -61,6 +62,8 @@ class PrunedWeights(ModelHooks):
         self._waiting: dict[str, Any] = {}
         self._cuts: dict[str, Any] = {}
         """The cuts of the waiting weights, if their metadata has survived."""
+        self._left_out: set[str] = set()
+        """The names that the waiting weights lack, and that should be empty after the cuts."""
         self._guards: list[Handle] = []
 
     def _register(self) -> list[Handle]:
@@ -105,7 +108,7 @@ class PrunedWeights(ModelHooks):
 
     def discard(self) -> None:
         """Drop the waiting weights."""
-        self._waiting, self._cuts = {}, {}
+        self._waiting, self._cuts, self._left_out = {}, {}, set()
         self._remove_guards()
 
     def _after_saving(self, _model: nn.Module, state: dict[str, Any], prefix: str, metadata: dict[str, Any]) -> None:
@@ -131,6 +134,10 @@ class PrunedWeights(ModelHooks):
         own_prefix, errors = self._loaded_modules()[module], others[-1]
         given = {own_prefix + key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
         different = self._different_shapes(given)
+        for name, own in _left_out_tensors(module, state, prefix).items():
+            if different or not own.numel():
+                state[prefix + name] = own
+                self._left_out.add(own_prefix + name)
         if not different or not all(_is_smaller(given[name], own) for name, own in different.items()):
             if different and was_cut(module):
                 errors.append(_LARGER_WEIGHTS)
@@ -164,6 +171,9 @@ class PrunedWeights(ModelHooks):
         if self._different_shapes(self._waiting):
             return {}
         weights = self._waiting
+        missing = [name for name, own in all_tensors(self._model).items() if name in self._left_out and own.numel()]
+        if missing:
+            warnings.warn(f"the pruned weights lack {', '.join(missing)}, which keep their values", stacklevel=2)
         for name, buffer in resized_buffers(self._model).items():  # a load skips those that are not persistent
             if name in weights:
                 buffer.copy_(weights[name])
@@ -200,6 +210,19 @@ def weak_hook(method: Callable[..., None]) -> EagerHook:
             alive(*arguments)
 
     return EagerHook(call)
+
+
+def _left_out_tensors(module: nn.Module, state: dict[str, Any], prefix: str) -> dict[str, Tensor]:
+    """Return the untied tensors that a state with removed blocks lacks.
+
+    accelerate takes the empty tensors of these blocks for one shared tensor, and saves only the first.
+    """
+    if not any(type(value) is Tensor and not value.numel() for value in state.values()):
+        return {}
+    tensors = all_tensors(module)
+    tied = tied_names(tensors)
+    saved = module.state_dict(keep_vars=True).keys() - tied.keys() - set(tied.values())
+    return {name: own for name, own in tensors.items() if name in saved and prefix + name not in state}
 
 
 def _is_smaller(given: Tensor, own: Tensor) -> bool:

@@ -1,8 +1,9 @@
 """A script copies its EMA into the model to save it."""
 
 import pytest
+import torch
 
-from tests.unit.structlearn.training.test_one_line import BUDGET, Net, assert_same, trained
+from tests.unit.structlearn.training.test_one_line import BUDGET, Net, assert_same, batch, trained
 
 
 def overwrite(model):
@@ -25,6 +26,9 @@ def test_weights_that_are_written_in_training_mode_get_one_warning(read, caplog)
 def test_after_optimizer_eval_they_are_saved_as_they_are(caplog):
     model, optimizer = trained()
     optimizer.eval()
+    with torch.no_grad():
+        model(batch())  # diffusers draws samples in training mode
+    optimizer.state_dict()
     other = overwrite(model)
     assert_same(model.head.state_dict(), other.head.state_dict())
     model.train().state_dict()
