@@ -20,6 +20,7 @@ from structlearn.hpc.callbacks.build_callbacks import build_callbacks
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.comm.shard_groups import ShardGroups, open_shard_groups, reporting_lost_ranks
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
+from structlearn.hpc.config.default_optimizer import describe_optimizer
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import check_can_resume, check_same_experiment, freeze_config
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
@@ -410,7 +411,7 @@ def _opening_line(
     config: Config, comm: Communicator, components: Components, engine: Engine, loaded: LoadedCheckpoint | None
 ) -> str:
     parameters = sum(parameter.numel() for parameter in components.model.parameters())
-    choices = [f"optimizer: {config.optimizer.name}"]
+    choices = [f"optimizer: {describe_optimizer(config)}"]
     for key, section in (("pruning", config.pruning), ("sparsity", config.sparsity)):
         if section and section.name != "none":
             choices.append(f"{key}: {section.name}")

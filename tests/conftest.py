@@ -29,6 +29,7 @@ from structlearn.hpc.runtime.stop_signals import STOP_SIGNALS
 from tests.support import hanging
 from tests.support.transports import TRANSPORTS
 from tests.support.warm.start import start as start_warm_parents
+from tests.support.with_sgd import sgd_arguments
 
 ROOT = Path(__file__).parent.parent
 Started = subprocess.CompletedProcess[str]
@@ -234,15 +235,18 @@ def _handle_as_at_the_start() -> None:
 
 @pytest.fixture
 def train(tmp_path: Path, environment: dict[str, str]) -> Callable[..., Started]:
-    """Run ``structlearn train`` with overrides."""
+    """Run ``structlearn train`` with overrides. Without an optimizer it takes SGD; with ``sgd=False``, the default."""
 
     def run(
         *arguments: str,
         env: dict[str, str] | None = None,
         program: tuple[str, ...] = ("-m", "structlearn.jobs"),
+        sgd: bool = True,
         **options: Any,
     ) -> Started:
         command = [sys.executable, *program, "train", *arguments]
+        if sgd:
+            command += sgd_arguments(arguments, tmp_path)
         return subprocess.run(
             command,
             env=environment | (env or {}),

@@ -29,7 +29,9 @@ def main(root: str) -> None:
         for size, pruning in PRUNING.items():
             with TemporaryDirectory() as folder:
                 run = {"run_dir": f"{folder}/run", "epochs": 3, "data": data, "model": model, **pruning}
-                structlearn.train(run | {"evaluation": {"samples": 1000}}, progress="none")
+                structlearn.train(
+                    run | {"optimizer": {"name": "sgd"}, "evaluation": {"samples": 1000}}, progress="none"
+                )
                 found = export_int8(Path(folder, "run"), Path(folder, "int8.onnx"))
             cells = [
                 " / ".join(format(each[key], form) for each in found.files.values()) for key, form in COLUMNS.items()

@@ -42,7 +42,7 @@ def trained(folder: Path, samples: int, width: float, size: int) -> str:
     data = {"name": "tabular", "root": str(folder), "batch_size": 20, "validation": 0}
     model = {"name": "resnet18", "width": width}
     values = {"epochs": 1, "data": data, "model": model, "evaluation": {"samples": 10}, "compute": {"device": "cpu"}}
-    structlearn.train(values | {"run_dir": str(folder / "run")}, progress="none")
+    structlearn.train(values | {"optimizer": {"name": "sgd"}, "run_dir": str(folder / "run")}, progress="none")
     return str(folder / "run")
 
 

@@ -78,7 +78,7 @@ def measure(clone: Path, runs: int, at_once: int) -> dict[str, int]:
 
         def submit(run_dir: str, **more: Any) -> None:
             values = {"run_dir": run_dir, "sweep": {"seeds": runs}, "resources": {"parallel": runs, **more}}
-            (folder / "sweep.yaml").write_text(yaml_io.dump_yaml(values))
+            (folder / "sweep.yaml").write_text(yaml_io.dump_yaml(values | {"optimizer": {"name": "sgd"}}))
             structlearn("submit", "sweep.yaml", "--cluster", "slurm")
 
         before = requests(slurm)

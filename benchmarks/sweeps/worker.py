@@ -36,7 +36,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder, file = SweepFolder(Path(name, "runs")), Path(name, "sweep.yaml")
         values = {"run_dir": str(folder.path), "epochs": given.epochs, "sweep": {"seeds": list(range(given.runs))}}
-        file.write_text(yaml_io.dump_yaml(values))
+        file.write_text(yaml_io.dump_yaml(values | {"optimizer": {"name": "sgd"}}))
         began = time.time()
         subprocess.run([sys.executable, "-m", "structlearn.jobs", "submit", file, "--cluster", "local"], check=True)
         run_dirs = [folder.run_dir(run) for run in folder.runs()]

@@ -90,6 +90,7 @@ def peak_megabytes(case: str, megabytes: int) -> float:
         command = [str(Path(sys.executable).with_name("structlearn")), "train", "--run_dir", f"{folder}/run"]
         command += ["--steps", "5", "--data", json.dumps({"name": name, "root": str(path), "batch_size": 8})]
         command += ["--model.name", f"{MODULE}:model", "--evaluation.samples", "16", "--compute.device", "cpu"]
+        command += ["--optimizer.name", "sgd"]
         peak, deadline = 0, time.monotonic() + TIME_LIMIT_S
         with subprocess.Popen(command, stdout=subprocess.DEVNULL) as run:
             while run.poll() is None and time.monotonic() < deadline:

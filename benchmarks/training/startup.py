@@ -53,7 +53,17 @@ class Module(pl.LightningModule):
 quiet = dict(logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False)
 pl.Trainer(max_epochs=10, **quiet).fit(Module(), torch.utils.data.DataLoader(batches, batch_size=None))
 """
-TRAIN = ["-m", "structlearn.jobs", "train", "--epochs", "10", "--progress", "plain", "--run_dir"]
+TRAIN = [
+    "-m",
+    "structlearn.jobs",
+    "train",
+    "--optimizer.name=sgd",
+    "--epochs",
+    "10",
+    "--progress",
+    "plain",
+    "--run_dir",
+]
 
 
 def timed(words: list[str], folder: Path, wholes: list[float]) -> float:

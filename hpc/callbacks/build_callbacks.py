@@ -50,4 +50,5 @@ def build_callbacks(
     if (every := config.record.smoothness_every) is not None:
         builtin.append(SmoothnessCallback(every, model, task, exchange, lr))
     custom = [CustomCallback(f"callbacks.{number}", each) for number, each in enumerate(config.callbacks)]
-    return CallbackList(CallbackContext(model, optimizer, Path(config.run_dir)), builtin, custom)
+    context = CallbackContext(model, optimizer, Path(config.run_dir))
+    return CallbackList(context, builtin, custom, lr_is_factor=config.optimizer.chooses_lr)

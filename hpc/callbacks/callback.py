@@ -57,7 +57,7 @@ class Callback:
     A hook may set the ``lr`` of ``context.optimizer.param_groups``. The schedule continues from the new rate, also
     after a resume, until a ticket's next level. Adding a group or unfreezing a parameter is an error. To train some
     layers only later, give them a group with ``lr: 0`` and raise it in a hook. Configured groups come after those of
-    the other parameters.
+    the other parameters. With ``auto``, the default optimizer, ``lr`` is a factor on the rate that it chooses.
 
     For ``callbacks: [{name: "module:StopAt", accuracy: 0.95}]``::
 

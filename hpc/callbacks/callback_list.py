@@ -41,13 +41,19 @@ class CallbackList:
         context: the argument of all hooks.
         builtin: the run's own callbacks. At most one of them may decide on cuts.
         custom: the user's.
+        lr_is_factor: whether the optimizer chooses its rate, which a group's `lr` only multiplies.
     """
 
     def __init__(
-        self, context: CallbackContext, builtin: Sequence[RecordingCallback] = (), custom: Sequence[CustomCallback] = ()
+        self,
+        context: CallbackContext,
+        builtin: Sequence[RecordingCallback] = (),
+        custom: Sequence[CustomCallback] = (),
+        *,
+        lr_is_factor: bool = False,
     ) -> None:
         self.context, self.builtin, self.custom = context, list(builtin), list(custom)
-        self.edits = OptimizerEdits(context)
+        self.edits = OptimizerEdits(context, lr_is_factor=lr_is_factor)
         self._hooks: dict[str, list[Callable[[CallbackContext], None]]] = {
             hook: [getattr(each, hook) for each in builtin if implements(each, hook)]
             + [partial(self.edits.call, each.name, each.hooks[hook]) for each in custom if hook in each.hooks]

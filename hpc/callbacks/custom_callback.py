@@ -13,6 +13,7 @@ from typing import Any, Final
 from structlearn.hpc.callbacks.callback import HOOKS, CallbackContext, implements
 from structlearn.hpc.config.sections.custom_code import CallbackSection
 from structlearn.hpc.config.user_code import call_user_function, describe_user_error
+from structlearn.hpc.runtime.console import print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 
@@ -124,10 +125,11 @@ class OptimizerEdits:
         context: the argument of the hooks.
     """
 
-    def __init__(self, context: CallbackContext) -> None:
+    def __init__(self, context: CallbackContext, *, lr_is_factor: bool = False) -> None:
         self._context = context
         self._frozen = {name: each for name, each in context.model.named_parameters() if not each.requires_grad}
         self._factor = 1.0
+        self._lr_is_factor = lr_is_factor
         self._rates: dict[int, float] = {}
 
     def call(self, name: str, hook: Callable[[CallbackContext], None], context: CallbackContext) -> None:
@@ -138,6 +140,11 @@ class OptimizerEdits:
             raise RunError(f"callbacks: {name} has changed the number of parameter groups; {_UNFREEZE_ADVICE}")
         for number, group in enumerate(groups):
             if group["lr"] != before[number]:
+                if self._lr_is_factor and not self._rates and context.rank == 0:
+                    print_notice(
+                        f"callbacks: {name} sets lr to {float(group['lr']):g}, which is a factor on the rate that the "
+                        f"optimizer chooses; if it is meant as the rate itself, give optimizer.name: sgd or adamw"
+                    )
                 group["lr"] = float(group["lr"])
                 self._rates[number] = group["lr"] / (self._factor or 1.0)
 

@@ -122,7 +122,10 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Changed("pruning.init_std", before=1.0, names=("scalp",)),  # it is still that without a target
         Derived("auto_for_scalp_with_target"),
     ),
-    11: (Changed("optimizer.rule", before=2, names=("auto",)),),
+    11: (
+        Changed("optimizer.rule", before=2, names=("auto",)),
+        Derived("auto_where_allowed"),
+    ),
 }
 """What each set changed from the one before."""
 

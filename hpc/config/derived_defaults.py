@@ -16,6 +16,7 @@ from typing import Any, Final
 from structlearn import methods
 from structlearn.arguments import method_defaults as defaults
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.default_optimizer import keys_against_auto, sets_section
 from structlearn.hpc.config.default_sets import active_rules, restore_earlier_defaults
 from structlearn.hpc.config.dotted_keys import replace_dotted_key
 from structlearn.hpc.config.run_config import Config
@@ -82,13 +83,14 @@ def apply_derived_defaults(config: Config, given: Mapping[str, Any]) -> Config:
 
     Args:
         config: the configuration, with the fields' defaults.
-        given: the user's values by dotted key. They are kept, except that ``auto`` leaves a key to the rules.
+        given: the user's values by dotted key. They are kept, except that ``auto`` or an empty section leaves a key
+            to the rules.
     """
     derived: dict[str, Any] = {}
     for name in active_rules(config.defaults_version):
         derived |= RULES[name](config, given)
     for key, value in derived.items():
-        if given.get(key, "auto") == "auto":
+        if given.get(key, "auto") in ("auto", {}):
             config = replace_dotted_key(config, key, value)
     return config
 
@@ -122,8 +124,18 @@ def auto_for_scalp_with_target(config: Config, given: Collection[str]) -> Mappin
     if any(key.partition(".")[0] in {"optimizer", "schedule"} for key in given):
         return {}
     others = [method for key, method in config.method_sections.items() if key != "optimizer"]
-    if not defaults_to_auto(others):
+    return _auto_optimizer(config) if defaults_to_auto(others) else {}
+
+
+@_rule
+def auto_where_allowed(config: Config, given: Collection[str]) -> Mapping[str, Any]:
+    """Train with `auto`, unless a key of `optimizer` or `schedule` is given, or another key needs SGD."""
+    if sets_section(given, "optimizer") or sets_section(given, "schedule") or any(keys_against_auto(config)):
         return {}
+    return _auto_optimizer(config)
+
+
+def _auto_optimizer(config: Config) -> Mapping[str, Any]:
     with_auto = replace_dotted_key(config, "optimizer", Auto())
     return {"optimizer": restore_earlier_defaults(with_auto, config.defaults_version, {}).optimizer}
 

@@ -29,6 +29,9 @@ SWEEP_SECTIONS: Final = ("sweep", "resources")
 
 _TIME_OR_COMMA_NUMBER: Final = re.compile(r"\d+(:\d+)+|[-+]?[\d.]+,\d+(e[-+]?\d+)?", re.IGNORECASE)
 """Times, and numbers with a comma."""
+_USUAL_FLAGS: Final = {"learning_rate": "lr", "wd": "weight_decay"}
+"""What training scripts often call these keys."""
+_MAX_SUGGESTIONS: Final = 3
 _NOT_AUTO: Final = {"expected": "'auto'"}
 
 
@@ -118,7 +121,19 @@ def _unknown_key_advice(owner: Any, leaf: str, known: list[str]) -> str:
         return "; to prune to a size, add pruning.name: budget"
     if isinstance(owner, type) and issubclass(owner, UnitPruning) and leaf in MEASURES:
         return f"; this method takes its size as target: {{{leaf}: ...}}"
+    if owner is Config and (keys := _keys_in_sections(leaf)):
+        return f"; did you mean {' or '.join(keys)}?"
     return _suggest_names(leaf, known)
+
+
+def _keys_in_sections(word: str) -> list[str]:
+    """Return the dotted keys that a word without its section may stand for, such as ``optimizer.lr`` for ``lr``."""
+    leaf = _USUAL_FLAGS.get(word, word)
+    keys = []
+    for section, hint in field_types(Config).items():
+        if any(leaf in getattr(kind, "__dataclass_fields__", ()) for kind in section_types(hint)):
+            keys.append(f"{section}.{leaf}")
+    return keys if len(keys) <= _MAX_SUGGESTIONS else []
 
 
 def _number_advice(given: str) -> str:

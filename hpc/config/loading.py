@@ -12,13 +12,20 @@ from pydantic import TypeAdapter, ValidationError
 
 from structlearn.arguments.spellings import ALIASES, KeyAlias, ValueAlias
 from structlearn.hpc.config import yaml_io
+from structlearn.hpc.config.default_optimizer import sets_section
 from structlearn.hpc.config.default_sets import (
     LAST_UNNUMBERED,
     VERSION_KEY,
+    active_rules,
     latest_defaults_version,
     restore_earlier_defaults,
 )
-from structlearn.hpc.config.derived_defaults import STEM_KEY, UNTIL_EPOCH_KEY, apply_derived_defaults
+from structlearn.hpc.config.derived_defaults import (
+    STEM_KEY,
+    UNTIL_EPOCH_KEY,
+    apply_derived_defaults,
+    auto_where_allowed,
+)
 from structlearn.hpc.config.dotted_keys import flatten_keys, replace_dotted_key
 from structlearn.hpc.config.error_messages import explain_validation_error
 from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
@@ -85,6 +92,13 @@ def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
     """Resolve user input for a run that has begun: omitted keys get the defaults that it began with."""
     config = resolve_config(values, begun.defaults_version)
     given, stored = flatten_keys(normalize_input(values), into_lists=True), _flat_values(begun)
+    is_chosen = auto_where_allowed.__name__ in active_rules(config.defaults_version) and not sets_section(
+        given, "optimizer"
+    )
+    if is_chosen and {config.optimizer.name, begun.optimizer.name} == {"auto", "sgd"}:
+        # The choice depends on keys that may change, such as `schedule`, but the optimizer may not change.
+        named = normalize_input(values) | {"optimizer": {"name": begun.optimizer.name}}
+        config = resolve_config(named, begun.defaults_version)
     # These defaults depend on what may change meanwhile: the run's length, and the file of weights, which may be gone.
     kept = {UNTIL_EPOCH_KEY} - given.keys()
     if config.steps and begun.steps and given.get(EVERY_STEPS_KEY) is None:

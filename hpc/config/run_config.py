@@ -59,14 +59,19 @@ class Config:
     mean squared error.
     """
     optimizer: OptimizerConfig = Sgd()
-    """The update rule."""
+    """The update rule. A new run that sets no key of `optimizer` or `schedule` gets `auto`. It gets `sgd` instead if it
+    has `ema`, `swa`, `record.smoothness_every`, `exchange.momentum: reset`, a regularizer of your own, or proximal
+    steps, which the pruning methods `norm` and `bn_lasso` take by default. With any key of these two sections, the
+    default `name` is `sgd`. A resumed run keeps its optimizer."""
     schedule: ScheduleConfig = ConstantSchedule()
     """Change of the learning rate over the run."""
     metrics: tuple[MetricConfig, ...] = ()
     """Metrics that every evaluation computes beside loss and accuracy, recorded as `valid_NAME` and `test_NAME`. A name
     alone stands for a section: `[f1, auroc, "module:Class"]`. Each is computed over all samples, on any number of
     ranks, without targets of -100. It is tried on a batch before the first step. Metrics may change on resume; one is
-    nan in the epochs in which it was not computed."""
+    nan in the epochs in which it was not computed. A regression with one row of targets for each sample also records
+    `rmse` and `r2` without being asked, unless its loss comes from the model or a `task`, or is a `loss` that does not
+    measure the distance to the targets."""
     monitor: MonitorConfig = None
     """The validation score that selects the best model, and that early stopping, plateaus, pruning and halving watch;
     null: the accuracy selects (in a regression, the loss), and early stopping and plateaus watch the loss.

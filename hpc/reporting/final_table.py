@@ -5,12 +5,20 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
+from structlearn.hpc.config.default_optimizer import keys_against_auto
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.reporting.learning_failure import learning_failure_advice
 from structlearn.hpc.reporting.progress_display import format_duration
 from structlearn.hpc.run_folder import RECORD_FILE
-from structlearn.hpc.runtime.console import SafeOutput, format_count, message_stream, print_line
+from structlearn.hpc.runtime.console import (
+    SafeOutput,
+    format_count,
+    format_loss,
+    format_metric,
+    message_stream,
+    print_line,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,15 +60,23 @@ def print_final_tables(summary: dict[str, Any], config: Config, out: TextIO | No
             markup=False,
             emoji=False,
         )
-        console.print(build_final_table(summary, by_steps=bool(config.steps)))
+        console.print(
+            build_final_table(summary, by_steps=bool(config.steps), custom_loss=bool(config.loss or config.task))
+        )
         if summary.get("sizes"):
             console.print(build_sizes_table(summary, by_steps=bool(config.steps)))
-        if text := learning_failure_advice(summary.get("failed", ""), summary["epochs"], config.optimizer):
+        against_auto = list(keys_against_auto(config))
+        if text := learning_failure_advice(
+            summary.get("failed", ""), summary["epochs"], config.optimizer, against_auto
+        ):
             console.print(text)
 
 
-def build_final_table(summary: dict[str, Any], *, by_steps: bool = False) -> "Table":
-    """Return the table that is printed at the end of a run. With `by_steps`, its epochs are only evaluations."""
+def build_final_table(summary: dict[str, Any], *, by_steps: bool = False, custom_loss: bool = False) -> "Table":
+    """Return the table that is printed at the end of a run. With `by_steps`, its epochs are only evaluations.
+
+    The RMSE of a regression replaces its loss, unless that is a `custom_loss`.
+    """
     from rich import box
     from rich.table import Table
 
@@ -76,6 +92,7 @@ def build_final_table(summary: dict[str, Any], *, by_steps: bool = False) -> "Ta
         length = f"{format_count(summary['epochs'], 'epoch')} ({length})"
         position = f"epoch {selected}"
     phases = _PHASES_WHEN_DONE if summary["state"] == "done" else _PHASES
+    shows_loss = summary["test_loss"] is not None and (custom_loss or summary.get("test_rmse") is None)
     rows = {
         "state": f"{summary['state']}{reason}{failed}",
         "trained": f"{length} in {format_duration(max(1, summary['seconds']))}",
@@ -91,8 +108,8 @@ def build_final_table(summary: dict[str, Any], *, by_steps: bool = False) -> "Ta
         "test accuracy": _format_percent(summary["test_accuracy"]),
         "test accuracy, top 5": _format_percent(summary.get("test_top5_accuracy")),
         "test accuracy by rank": _format_rank_accuracies(summary.get("rank_accuracies", [])),
-        "test loss": None if summary["test_loss"] is None else f"{summary['test_loss']:.4f}",
-        **{key.replace("_", " ", 1): None if value is None else f"{value:.4g}" for key, value in metrics.items()},
+        "test loss": format_loss(summary["test_loss"]) if shows_loss else None,
+        **{key.replace("_", " ", 1): None if value is None else format_metric(value) for key, value in metrics.items()},
         "record": str(run_dir / RECORD_FILE),
     }
     table = Table(box=box.SIMPLE, show_header=False, pad_edge=False)
@@ -114,16 +131,18 @@ def build_sizes_table(summary: dict[str, Any], *, by_steps: bool = False) -> "Ta
         "answer_epoch": ("evaluation" if by_steps else "epoch", str),
         "valid_accuracy": ("valid accuracy", _format_percent),
         "test_accuracy": ("test accuracy", _format_percent),
-        "test_loss": ("test loss", "{:.4f}".format),
+        "test_loss": ("test loss", format_loss),
+        "test_rmse": ("test rmse", format_metric),
+        "test_r2": ("test r2", format_metric),
     }
     if monitor := summary.get("monitor"):
-        forms.setdefault(monitor, (monitor.replace("_", " ", 1), "{:.4g}".format))
-    shown = {key: form for key, form in forms.items() if any(row[key] is not None for row in summary["sizes"])}
+        forms.setdefault(monitor, (monitor.replace("_", " ", 1), format_metric))
+    shown = {key: form for key, form in forms.items() if any(row.get(key) is not None for row in summary["sizes"])}
     table = Table(box=box.SIMPLE, pad_edge=False)
     for heading, _ in shown.values():
         table.add_column(heading, justify="right")
     for row in summary["sizes"]:
-        table.add_row(*(None if row[key] is None else write(row[key]) for key, (_, write) in shown.items()))
+        table.add_row(*(None if row.get(key) is None else write(row[key]) for key, (_, write) in shown.items()))
     return table
 
 

@@ -19,7 +19,7 @@ These are present only if they apply:
 |---|---|
 | `failed` | the run has failed to learn: `diverged` or `chance` |
 | `answer_epoch` | the selected model is not that of the last epoch |
-| `monitor`, `valid_NAME`, `test_NAME` | with a monitor or metrics |
+| `monitor`, `valid_NAME`, `test_NAME` | with a monitor or metrics, such as the `rmse` and `r2` of a regression |
 | `valid_top5_accuracy`, `test_top5_accuracy` | with more than 20 classes |
 | `rank_accuracies` | the last model of each rank was tested, too |
 | `phase` | with structured pruning: `pruning` or `fine_tuning`, in the last epoch |

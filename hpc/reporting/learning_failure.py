@@ -1,7 +1,7 @@
 """Detect a finished run that has not learned anything, and advise on what to do."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
 
 from structlearn.hpc.config.sections.optimizer import OptimizerConfig
@@ -63,18 +63,31 @@ def _beats_constant(loss: float, constant: Mapping[str, Any]) -> bool:
     return bool(loss < least - abs(least) * 2 / (constant["samples"] * constant["loss"]))
 
 
-def learning_failure_advice(failed: LearningFailure, epochs: int, optimizer: OptimizerConfig) -> str:
+def learning_failure_advice(
+    failed: LearningFailure, epochs: int, optimizer: OptimizerConfig, against_auto: Sequence[str] = ()
+) -> str:
     """Return what has happened and what to do about it; empty if the run has not failed to learn.
 
     Args:
         failed: why it has failed.
         epochs: number of epochs trained.
         optimizer: the section ``optimizer``.
+        against_auto: the run's keys that do not suit `auto`.
     """
     rate = "optimizer.lr_max" if optimizer.has_unit_rates else "optimizer.lr"
     calmer = f"another {rate} (mostly a lower one), a warm-up (schedule.warmup_epochs)"
+    if optimizer.name == "auto":
+        calmer = "a lower optimizer.lr_scale (a factor on the rates of auto)"
     if failed == "diverged":
-        return f"The run has diverged: a loss was not finite any more. Try {calmer} or optimizer.clip_norm."
+        if optimizer.name == "auto":
+            advice = f"Look for extreme values in the data and the loss, or try {calmer}."
+        else:
+            without = f" and without {', '.join(against_auto)}" if against_auto else ""
+            advice = (
+                f"Try optimizer: {{name: auto}} in a new run_dir{without}: it chooses the learning rate, and recovers "
+                f"from divergence. Or try {calmer} or optimizer.clip_norm."
+            )
+        return f"The run has diverged: a loss was not finite any more. {advice}"
     if failed == "chance" and epochs == 1:
         return (
             f"After one epoch the network is no better than a constant prediction. Perhaps the run is just "

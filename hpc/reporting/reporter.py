@@ -8,6 +8,7 @@ from typing import Final
 from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_length, summarize_metrics
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, format_duration
 from structlearn.hpc.reporting.pruning_report import build_pruning_report
+from structlearn.hpc.runtime.console import format_loss, format_metric
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
 from structlearn.hpc.task.score import Score
@@ -77,14 +78,14 @@ class Reporter:
     def show_epoch(self, train_loss: float, valid: Score, test: Score) -> None:
         """Show the scores of an epoch that has ended."""
         progress = self.state.progress
-        scores = [f"train {train_loss:.4f}"]
+        scores = [f"train {format_loss(train_loss)}"]
         for name, score in (("valid", valid), ("test", test)):
             if not math.isnan(score.loss):
                 accuracy = "" if math.isnan(score.accuracy) else f" {100 * score.accuracy:.2f} %"
                 if shows_top5(self.components.task):
                     accuracy += f" (top 5: {100 * score.top5_accuracy:.2f} %)"
-                metrics = "".join(f" {key} {score.metrics[key]:.4g}" for key in self._shown_metrics(score))
-                scores.append(f"{name} {score.loss:.4f}{accuracy}{metrics}")
+                metrics = "".join(f" {key} {format_metric(score.metrics[key])}" for key in self._shown_metrics(score))
+                scores.append(f"{name} {format_loss(score.loss)}{accuracy}{metrics}")
         row = self.state.record["epochs"].last()  # it has the strengths that the epoch was trained with
         scores += [f"{name} {row[name]:.2g}" for name in self.components.training.strengths]
         if line := self.pruning.epoch_summary():

@@ -29,6 +29,16 @@ def print_notice(text: str) -> None:
     print_line(f"structlearn: {text}", sys.stderr)
 
 
+def format_loss(loss: float) -> str:
+    """Format a loss with four decimals, or a large one with four digits and an exponent."""
+    return f"{loss:.4f}" if abs(loss) < 1e4 else f"{loss:.4g}"
+
+
+def format_metric(value: float) -> str:
+    """Format a metric with four digits. A large one, such as the error of a price, is written out: 49,688."""
+    return f"{value:,.0f}" if 1e3 <= abs(value) < 1e9 else f"{value:.4g}"
+
+
 def format_count(count: int, noun: str) -> str:
     """Format a number with its noun: 1 row, 2,000 rows."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"

@@ -36,7 +36,8 @@ def prepare_metrics(
         ConfigError: a metric cannot be computed, or the monitor is none of the run's scores.
     """
     metrics = build_metrics(config, task, dataset.scaler)
-    if not (config.metrics or config.monitor or metrics.entries or task.metric_names):
+    is_asked = any(not entry.is_default for entry in metrics.all_entries)
+    if not (is_asked or config.monitor or task.metric_names):
         return metrics
     sizes = {"valid": len(dataset.valid), "test": len(dataset.test)}
     part: _Part = "valid" if sizes["valid"] else "test"

@@ -219,9 +219,16 @@ class SupervisedTask(Task):
         if custom:
             numerator, denominator = custom
             loss = numerator if self.batch_reduction == "sum" else numerator / (denominator or math.nan)
-            if self.kind != "regression" or (self.reduction and self.reduction.is_distance):
+            if self.predicts_targets:
                 task_loss = task_sum / num_targets
         return Score(loss, correct / num_targets, top5_correct / num_targets, task_loss)
+
+    @property
+    def predicts_targets(self) -> bool:
+        """Whether outputs are predictions. A regression's custom loss may take others, such as logarithms of rates."""
+        if self.kind != "regression" or self.criterion is None:
+            return True
+        return self.reduction is not None and self.reduction.is_distance
 
     def _mask_ignored_class(self, targets: Tensor) -> Tensor:
         """Return the targets with the class that the custom loss ignores replaced by -100."""

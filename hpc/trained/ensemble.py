@@ -21,6 +21,7 @@ import numpy as np
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.sections.data import SequenceFiles
+from structlearn.hpc.config.sections.metrics import MetricConfig
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.dataset import PartName, TensorSamples
 from structlearn.hpc.data.sample_history import SampleRole, sample_keys
@@ -209,7 +210,10 @@ class Ensemble:
 
 
 def score_ensemble(
-    members: Sequence[Path], data: Mapping[str, Any] | None = None, size: float | str | None = None
+    members: Sequence[Path],
+    data: Mapping[str, Any] | None = None,
+    size: float | str | None = None,
+    metrics: Sequence[MetricConfig] = (),
 ) -> dict[str, Any]:
     """Return the scores of the members' mean prediction and, on the same samples, `members` and `members_mean`."""
     ensemble, scores = Ensemble(members, size), list[dict[str, Any]]()
@@ -217,6 +221,7 @@ def score_ensemble(
     with ExitStack() as stack:
         means = {name: stack.enter_context(OutputMean()) for name in shared.positions}
         for network in ensemble.load_each():
+            network.add_metrics(metrics)
             splits = shared.splits_of(network)
             task = task_of_outputs(splits[0].task())
             scores.append({})

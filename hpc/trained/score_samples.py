@@ -4,9 +4,13 @@ from collections.abc import Mapping
 from os import PathLike
 from typing import Any
 
-from structlearn.hpc.config.python_values import convert_argument
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.python_values import convert_argument, find_objects
+from structlearn.hpc.config.sections.metrics import MetricConfig
+from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.trained.ensemble import RunFolders, find_members, score_ensemble
 from structlearn.hpc.trained.scored_splits import ScoredSplit, splits_to_score
 from structlearn.hpc.trained.trained_model import TrainedModel
@@ -18,6 +22,7 @@ def evaluate(
     *,
     size: float | str | None = None,
     ensemble: bool = False,
+    metrics: Any = (),
 ) -> dict[str, Any]:
     """Evaluate a run's trained model on its validation and test samples, or on other data.
 
@@ -30,11 +35,12 @@ def evaluate(
             :func:`train` takes them. Of the run's own samples, only the held-out ones are scored.
         size: one of the run's `pruning.sizes`; None: the last.
         ensemble: average the finished seeds of a sweep of one setting, or of the setting of this run of a sweep.
+        metrics: further metrics, as the key `metrics` takes them, such as ["mae", "mine:score"].
 
     Returns:
         `test_loss`, `test_accuracy`, `test_top5_accuracy` and `test_samples`, and the same for `valid`. Metrics that do
         not apply, such as the accuracy of a regression, are None. With a custom loss, `test_task_loss` is the
-        cross-entropy or the mean squared error. The run's metrics are `test_NAME` and `valid_NAME`. An ensemble
+        cross-entropy or the mean squared error. Metrics are `test_NAME` and `valid_NAME`. An ensemble
         is scored on samples that no member was trained on. It adds `members`, the scores of each on these samples, and
         `members_mean`.
 
@@ -43,9 +49,26 @@ def evaluate(
         ConfigError: there is no run, or the data do not fit the model, or the members do not fit each other.
     """
     data = convert_argument("data", data)
+    further = parse_metrics(metrics)
     if ensemble or not isinstance(run_dir, str | PathLike):
-        return score_ensemble(find_members(run_dir), data, size)
-    return {"run_dir": str(run_dir), **score_model(TrainedModel(expand_user_path(run_dir), size=size), data)}
+        return score_ensemble(find_members(run_dir), data, size, further)
+    network = TrainedModel(expand_user_path(run_dir), size=size)
+    network.add_metrics(further)
+    return {"run_dir": str(run_dir), **score_model(network, data)}
+
+
+def parse_metrics(metrics: Any) -> tuple[MetricConfig, ...]:
+    """Return the sections for a list of metrics, a single one, or names between commas. Raises ConfigError."""
+    if isinstance(metrics, str):
+        metrics = metrics.replace(",", " ").split()
+    elif not isinstance(metrics, list | tuple):
+        metrics = [] if metrics is None else [metrics]
+    values = {"metrics": convert_argument("metrics", metrics)}
+    if any(find_objects(values)):
+        raise ConfigError(
+            "metrics: evaluate takes no objects; put it into a file such as mine.py, and give 'mine:NAME'"
+        )
+    return validate_config(normalize_input(values)).metrics
 
 
 def score_model(network: TrainedModel, data: Mapping[str, Any] | None = None) -> dict[str, Any]:

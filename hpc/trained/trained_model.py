@@ -1,6 +1,6 @@
 """A run's trained model, loaded for inference: on a GPU if there is one."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
@@ -13,8 +13,10 @@ import torch
 
 from structlearn.hpc import data
 from structlearn.hpc.accelerator.gpu_check import default_device
+from structlearn.hpc.config.checks.metric_checks import metric_problems
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data import BatchLoader
 from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
@@ -64,6 +66,16 @@ class TrainedModel:
         self.model = finished.model.to(self.device)
         self.fingerprint, self.keep_eval = finished.fingerprint, finished.keep_eval
         self.run_dir = run_dir
+
+    def add_metrics(self, metrics: Sequence[MetricConfig]) -> None:
+        """Score with these metrics, too; each replaces the run's of its name. Raises ConfigError if one is unsuited."""
+        if not metrics:
+            return
+        if problems := list(metric_problems(replace(self.config, metrics=tuple(metrics)))):
+            raise ConfigError(problems)
+        names = {recorded_name(metric) for metric in metrics}
+        kept = [metric for metric in self.config.metrics if recorded_name(metric) not in names]
+        self.config = replace(self.config, metrics=(*metrics, *kept))
 
     def task(self, batch: Batch | None = None) -> Task:
         """Return the task that calls and scores the model as the run did.

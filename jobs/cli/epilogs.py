@@ -14,6 +14,8 @@ def unwrap(text: str) -> str:
 INIT: Final = unwrap("""
 Images (class folders, tar shards, a table of paths or a packed file): it finds the classes, the splits and the sizes of
 up to 1,000 images. `size` is at most 224. The model is `cnn` up to 64 pixels, and `resnet18` above.
+For up to 5,000 training images above 64 pixels, it also proposes pretrained weights, with the commands that download
+and fine-tune them. It downloads nothing itself.
 
 A table, or a folder with one for each split: it finds the target, the task, a column that only counts rows, and rows
 without a target. The target is the column that the test file lacks; else one called target, label, class, outcome or y;
@@ -274,6 +276,9 @@ EVALUATE: Final = unwrap("""
 The scores are the run's loss and metrics, on all held-out samples, whatever `evaluation.samples` says; of a stream, on
 those that the run read. A task that draws random numbers gets a fixed seed, so its scores differ a little from the
 run's. For a sweep, all finished runs are evaluated in turn.
+
+Further metrics: --metrics takes names between commas, or a list as the key `metrics` does, with options and your own
+functions. One with the name of a metric of the run replaces it. They are printed, and the run's record stays as it is.
 
 Other data: --data PATH is short for --data.root PATH. They are normalized as in training. Classes and columns are
 matched by name, and an unknown class is an error. Their validation and test splits are scored; without such splits, all

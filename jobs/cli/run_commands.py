@@ -50,10 +50,12 @@ def train(
         bool, typer.Option("--print-schema", help="Print the JSON schema of configurations and exit.")
     ] = False,
 ) -> None:
-    """Train one run. Any key of the configuration can be given as --KEY.SUBKEY VALUE.
+    """Train one run, for example: structlearn train houses.yaml --epochs 20
+
+    structlearn init houses.csv writes such a file. Any of its keys can also be given as --KEY.SUBKEY VALUE.
 
     Runs as one process, with --ranks N, or under mpiexec or srun. Running it again on the same run_dir resumes.
-    """
+    """  # noqa: D415 - a full stop would be copied with the command
     from structlearn.hpc.config.loading import config_json_schema
     from structlearn.jobs.ranks.start_training import print_run_config, run_training
 
@@ -95,11 +97,11 @@ def evaluate(
 ) -> None:
     """Evaluate a run's final model on its own data or, with --data.KEY VALUE, on other data.
 
-    Also measures the inference time, which report plots against accuracy.
+    --metrics mae,pearson adds scores. Also measures the inference time, which report plots against accuracy.
     """
     from structlearn.jobs.commands.evaluate import evaluate_command
 
-    overrides = override_args(context, context.args, "data")
+    overrides = override_args(context, context.args, "data", "metrics")
     raise typer.Exit(
         evaluate_command(run_dir, overrides, as_json=as_json, size=size, ensemble=ensemble, others=others or ())
     )

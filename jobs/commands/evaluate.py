@@ -2,7 +2,7 @@
 
 import json
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,7 +13,14 @@ from rich.table import Table
 from structlearn.hpc.config.overrides import parse_overrides
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.run_folder import read_status
-from structlearn.hpc.runtime.console import SafeOutput, format_count, message_stream, print_line, print_notice
+from structlearn.hpc.runtime.console import (
+    SafeOutput,
+    format_count,
+    format_metric,
+    message_stream,
+    print_line,
+    print_notice,
+)
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.trained_run import (
     SPLIT_NAMES,
@@ -39,41 +46,45 @@ def evaluate_command(
 
     Args:
         run_dir: the folder of a run or of a sweep.
-        overrides: ``--data PATH`` or ``--data.KEY VALUE``, to evaluate on other data than the run's.
+        overrides: ``--data PATH`` or ``--data.KEY VALUE``, to evaluate on other data than the run's, and
+            ``--metrics LIST``.
         as_json: print one JSON object.
         size: one of the run's `pruning.sizes`; None: the last.
         ensemble: average the seeds of each setting of a sweep, or of this run's setting.
         others: runs to average with this one.
 
     Raises:
-        ConfigError: the folder does not exist, or an override is not a key of `data`.
+        ConfigError: the folder does not exist, or an override is neither `metrics` nor a key of `data`.
         RunError: torch is missing, or the evaluation fails.
     """
     check_run_and_packages(run_dir, "evaluate", "train")
     given = dict(parse_overrides(overrides))
+    metrics = given.pop("metrics", ())
     if "data" in given:
         data = given.pop("data")
         section = data if isinstance(data, dict) else {"root": data}
         given = {f"data.{key}": value for key, value in section.items()} | given
     if unknown := [key for key in given if not key.startswith("data.")]:
-        raise ConfigError(f"--{unknown[0]}: only the data can differ from the run's: --data.KEY VALUE")
+        raise ConfigError(
+            f"--{unknown[0]}: only the data can differ from the run's: --data.KEY VALUE; --metrics adds scores"
+        )
     keys = {key.removeprefix("data."): value for key, value in given.items()}
     check_ensemble_options(others, ensemble=ensemble)
     is_sweep = (run_dir / METADATA_DIR / RUNS_FILE).exists()
     if ensemble and is_sweep:
-        return _evaluate_settings(run_dir, keys, size, as_json=as_json)
+        return _evaluate_settings(run_dir, keys, size, metrics, as_json=as_json)
     if ensemble or others:
         from structlearn.hpc.trained.score_samples import evaluate
 
-        found = evaluate([run_dir, *others] if others else run_dir, keys, size=size, ensemble=True)
+        found = evaluate([run_dir, *others] if others else run_dir, keys, size=size, ensemble=True, metrics=metrics)
         if as_json:
             print_line(json.dumps(found), sys.stdout)
         else:
             _print_ensemble(found, "")
         return 0
     if is_sweep:
-        return _evaluate_sweep(SweepFolder(run_dir), keys, size, as_json=as_json)
-    found = _evaluate_run(run_dir, keys, size)
+        return _evaluate_sweep(SweepFolder(run_dir), keys, size, metrics, as_json=as_json)
+    found = _evaluate_run(run_dir, keys, size, metrics)
     if as_json:
         print_line(json.dumps(found), sys.stdout)
     else:
@@ -83,20 +94,21 @@ def evaluate_command(
     return 0
 
 
-def _evaluate_run(run_dir: Path, data: dict[str, Any], size: str | None) -> dict[str, Any]:
+def _evaluate_run(run_dir: Path, data: dict[str, Any], size: str | None, metrics: Any) -> dict[str, Any]:
     from structlearn.hpc.trained.export_model import make_exportable
     from structlearn.hpc.trained.latency import record_latency
-    from structlearn.hpc.trained.score_samples import score_model
+    from structlearn.hpc.trained.score_samples import parse_metrics, score_model
     from structlearn.hpc.trained.trained_model import TrainedModel
 
     model = TrainedModel(run_dir, size=size)
+    model.add_metrics(parse_metrics(metrics))
     scores = score_model(model, data)
     is_final = not model.finished.is_earlier_size
     latency = record_latency(run_dir, lambda: make_exportable(model.finished, run_dir), again=not data, store=is_final)
     return {"run_dir": str(run_dir), **scores, "inference": latency}
 
 
-def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], size: str | None, *, as_json: bool) -> int:
+def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], size: str | None, metrics: Any, *, as_json: bool) -> int:
     """Evaluate the finished runs sequentially, so that their inference times are comparable."""
     runs, scored, errors = folder.runs(), {}, {}
     done = [run for run in runs.values() if read_status(folder.run_dir(run.id)).get("state") == "done"]
@@ -104,9 +116,11 @@ def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], size: str | None,
         raise RunError(f"{folder.path}: none of its runs is done; see structlearn status")
     for run in done:
         try:
-            scored[run.id] = _evaluate_run(folder.run_dir(run.id), data, size)
+            scored[run.id] = _evaluate_run(folder.run_dir(run.id), data, size, metrics)
         except RunError as error:
-            if data and not scored and isinstance(error, ConfigError):  # all runs would fail in the same way
+            if (
+                (data or metrics) and not scored and isinstance(error, ConfigError)
+            ):  # all runs would fail in the same way
                 raise
             errors[run.id] = str(error)
             print_notice(f"{run.id}: {error}")
@@ -121,7 +135,7 @@ def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], size: str | None,
     return 1 if errors else 0
 
 
-def _evaluate_settings(sweep: Path, data: dict[str, Any], size: str | None, *, as_json: bool) -> int:
+def _evaluate_settings(sweep: Path, data: dict[str, Any], size: str | None, metrics: Any, *, as_json: bool) -> int:
     """Evaluate one ensemble for each setting of a sweep. Return 1 if one of several cannot be evaluated."""
     from structlearn.hpc.trained.ensemble import group_seeds
     from structlearn.hpc.trained.score_samples import evaluate
@@ -129,7 +143,7 @@ def _evaluate_settings(sweep: Path, data: dict[str, Any], size: str | None, *, a
     settings, scored, errors = group_seeds(sweep), [], []
     for setting in settings:
         try:
-            found = evaluate(setting.members(), data, size=size)
+            found = evaluate(setting.members(), data, size=size, metrics=metrics)
         except RunError as error:
             if len(settings) == 1:
                 raise
@@ -155,20 +169,28 @@ def _print_table(table: Table) -> None:
 
 
 def _format_scores(found: dict[str, Any]) -> str:
-    """Return one line with the accuracy (or else the loss) of each split, and the inference time for one sample."""
+    """Return one line with the accuracy (or else the loss) and the metrics of each split, and the inference time."""
     words = []
     for part, name in _SPLITS.items():
         if (accuracy := found.get(f"{part}_accuracy")) is not None:
             words.append(f"{name} {accuracy:.2%}")
         elif (loss := found.get(f"{part}_loss")) is not None:
             words.append(f"{name} loss {loss:.4g}")
+        for key, value in metric_scores(found).items():
+            if key.startswith(f"{part}_") and value is not None:
+                words.append(f"{key.partition('_')[2]} {format_metric(value)}")
     return "  ".join([*words, f"{found['inference']['ms']:7.3f} ms" if found["inference"] else "not timed"])
 
 
 def scores_table(found: dict[str, Any], models: Mapping[str, Mapping[str, Any]] | None = None) -> Table:
     """Return the scores as a table, omitting empty columns. A split has one row, or one for each of `models`."""
-    forms = {"samples": "{:,}", "loss": "{:.4g}", "accuracy": "{:.2%}", "top5_accuracy": "{:.2%}"}
-    forms |= {key.partition("_")[2]: "{:.4g}" for key in metric_scores(found) if not key.endswith("_samples")}
+    forms: dict[str, Callable[[Any], str]] = {
+        "samples": "{:,}".format,
+        "loss": "{:.4g}".format,
+        "accuracy": "{:.2%}".format,
+        "top5_accuracy": "{:.2%}".format,
+    }
+    forms |= {key.partition("_")[2]: format_metric for key in metric_scores(found) if not key.endswith("_samples")}
     shown = {
         key: form for key, form in forms.items() if any(found.get(f"{part}_{key}") is not None for part in _SPLITS)
     }
@@ -178,6 +200,6 @@ def scores_table(found: dict[str, Any], models: Mapping[str, Mapping[str, Any]] 
             cells = [(form, scores.get(f"{part}_{key}")) for key, form in shown.items()]
             table.add_row(
                 f"{name}, {model}" if model else name,
-                *("" if value is None else form.format(value) for form, value in cells),
+                *("" if value is None else form(value) for form, value in cells),
             )
     return table

@@ -17,6 +17,7 @@ from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.status_table import printable
+from structlearn.jobs.starter.for_data import propose_pretrained
 from structlearn.jobs.starter.recognize import starter_for
 from structlearn.jobs.starter.starter_file import comment, entry
 
@@ -43,7 +44,10 @@ def write_starter_file(path: Path | None, out: Path | None, overrides: Sequence[
     words += ["--cluster", "slurm" if shutil.which("sbatch") else "local"] if starter.command == "submit" else []
     found, command = f"{path}: {starter.found}" if path else starter.found, shlex.join(words)
     run_dir = entry("run_dir", _unused_run_dir(_plain_name(out)), "paths are relative to where you run the command")
-    text = "\n".join([comment(found), comment(f"    {command}"), run_dir, *starter.lines, ""])
+    proposal = []
+    if starter.has_few_photos:
+        proposal = propose_pretrained(command, _unused_run_dir(f"{_plain_name(out)}-pretrained"))
+    text = "\n".join([*map(comment, [found, f"    {command}", *proposal]), run_dir, *starter.lines, ""])
     if starter.command == "train":
         check_config(resolve_config(parse_yaml(text, str(out))), None, 1)
     out.parent.mkdir(parents=True, exist_ok=True)
@@ -53,6 +57,7 @@ def write_starter_file(path: Path | None, out: Path | None, overrides: Sequence[
         *([f"note: {starter.to_do}"] if starter.to_do else []),
         f"wrote {out}; next:",
         f"    {command}",
+        *proposal,
     ):
         print_line(printable(line), sys.stdout)
     return 0

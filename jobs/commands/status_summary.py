@@ -32,7 +32,7 @@ MAX_NAMED_RUNS: Final = 3
 MAX_CRASHES: Final = 3
 """Maximum number of distinct errors whose last lines of output are shown."""
 _FAILED_TO_LEARN_HINT: Final = (
-    "runs that diverged or are at chance are not restarted: try another learning rate (usually lower) or a warm-up"
+    "runs that diverged or are at chance are not restarted: try optimizer auto, a lower learning rate or a warm-up"
 )
 
 

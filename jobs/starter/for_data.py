@@ -18,6 +18,11 @@ from structlearn.jobs.starter.starter_file import StarterFile, comment, entry
 _LARGEST_SIDE: Final = 224
 _SMALL_SIDE: Final = 64
 """Up to this side, images get a small model, and crops that keep most of them."""
+_FEW_PHOTOS: Final = 5000
+"""Up to this many training images, a pretrained model is proposed."""
+_PRETRAINED_MODEL: Final = "timm/resnet18.a1_in1k"
+_PRETRAINED_WEIGHTS: Final = Path("weights/resnet18/model.safetensors")
+_FINE_TUNING_EPOCHS: Final = 10
 _MAX_NAMED: Final = 8
 _CONTEXT_LENGTHS: Final = (64, 32, 16, 8)
 
@@ -106,7 +111,19 @@ def images_file(root: Path, given: Mapping[str, Any]) -> StarterFile:
     samples = summary.parts["train"] * (1 if len(summary.parts) > 1 else TRAINING_FRACTION)
     found = describe_listing(source.listing)
     to_do = "some images cannot be read; structlearn data verify lists them" if summary.unreadable else ""
-    return replace(training_file(found, data, given, model, int(samples), 32), to_do=to_do)
+    starter = training_file(found, data, given, model, int(samples), 32)
+    return replace(starter, to_do=to_do, has_few_photos=not small and samples <= _FEW_PHOTOS)
+
+
+def propose_pretrained(command: str, run_dir: str) -> list[str]:
+    """Return the lines that say how to get a pretrained model, and to fine-tune it with a `train` command."""
+    weights = _PRETRAINED_WEIGHTS
+    return [
+        "With so few photos, a ResNet-18 pretrained on ImageNet (47 MB) is usually far more accurate. To use it:",
+        "    pip install huggingface_hub",
+        f"    hf download {_PRETRAINED_MODEL} {weights.name} --local-dir {weights.parent}",
+        f"    {command} --model.weights {weights} --epochs {_FINE_TUNING_EPOCHS} --run_dir {run_dir}",
+    ]
 
 
 def table_file(root: Path, given: Mapping[str, Any]) -> StarterFile:

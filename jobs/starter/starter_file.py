@@ -21,12 +21,14 @@ class StarterFile:
         lines: commented YAML.
         command: the subcommand that takes the file.
         to_do: what the user must fill in, because it cannot be known.
+        has_few_photos: whether to propose a pretrained model.
     """
 
     found: str
     lines: list[str]
     command: Literal["train", "submit"] = "train"
     to_do: str = ""
+    has_few_photos: bool = False
 
 
 def yaml_value(value: Any) -> str:

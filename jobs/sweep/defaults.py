@@ -4,18 +4,22 @@ The sets are defined in ``structlearn.hpc.config.default_sets``.
 """
 
 import json
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.config.default_optimizer import describe_optimizer
 from structlearn.hpc.config.default_sets import VERSION_KEY, check_defaults_version
+from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import resolve_for_resume
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import has_results
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
 DEFAULTS_FILE: Final = Path("sweep", "defaults.json")
@@ -57,3 +61,19 @@ def keep_begun_defaults(config: Config, values: Mapping[str, Any], run_dir: Path
         return config
     resumed = replace(resolve_for_resume(values, begun), run_dir=config.run_dir)
     return resumed if compute_run_id(resumed) == compute_run_id(config) else config
+
+
+def mixed_optimizer_warnings(runs: Iterable[tuple[Config, Mapping[str, Any]]]) -> list[str]:
+    """Return a warning if runs, each with the user's values, name no optimizer and get different ones."""
+    counts = Counter[str]()
+    for config, values in runs:
+        if "optimizer.name" not in map(str.lower, flatten_keys(values)):
+            counts[describe_optimizer(config)] += 1
+    if "auto" not in counts or len(counts) == 1:
+        return []
+    listed = ", ".join(f"{name} for {format_count(count, 'run')}" for name, count in counts.items())
+    warning = (
+        f"runs without optimizer.name get different optimizers: {listed}; to compare them under the same one, give "
+        f"optimizer: {{name: sgd}}"
+    )
+    return [warning]

@@ -18,7 +18,7 @@ from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.defaults import keep_begun_defaults
+from structlearn.jobs.sweep.defaults import keep_begun_defaults, mixed_optimizer_warnings
 from structlearn.jobs.sweep.halving_rule import Halving, losses_differ
 from structlearn.jobs.sweep.key_spelling import normalize_section_names, resolve_aliases
 from structlearn.jobs.sweep.resources import Resources
@@ -154,12 +154,13 @@ class TrainingKind:
         return {run.id: "valid_task_loss" if run.config.loss else "valid_loss" for run in runs}
 
     def warnings(self, runs: Sequence[SweepRun]) -> list[str]:
-        """Return a warning for each copy of the data. Each run warns about its own configuration."""
-        return [
+        """Return the warnings that concern several runs. Each run warns about its own configuration."""
+        copies = [
             f"data.root: {copy} is taken for a copy of {root}, so the runs that differ only in this are made once; to "
             f"train on both, make a sweep with a run_dir of its own for each"
             for root, copy in self._are_copies
         ]
+        return copies + mixed_optimizer_warnings((run.config, run.values) for run in runs)
 
     def source_checksums(self, runs: Sequence[SweepRun]) -> dict[str, str]:
         """Return the checksums of the custom modules."""

@@ -43,10 +43,13 @@ def find_problems(methods: Sequence[MethodFacts], context: Context) -> Iterator[
 
 def defaults_to_auto(methods: Sequence[MethodFacts]) -> bool:
     """Return whether one of the methods prefers `auto`, and all allow it."""
-    if not any(method.prefers_auto for method in methods):
-        return False
+    return any(method.prefers_auto for method in methods) and not any(problems_with_auto(methods))
+
+
+def problems_with_auto(methods: Sequence[MethodFacts]) -> Iterator[Problem]:
+    """Yield each reason why these methods cannot train with `auto`."""
     summary = OptimizerSummary(auto.name, is_sgd=False, lr=1.0, weight_decay=None)
-    return not any(find_problems([auto(), *methods], Context(optimizer=summary)))
+    return find_problems([auto(), *methods], Context(optimizer=summary))
 
 
 def _duplicate_problems(methods: Sequence[MethodFacts], context: Context) -> Iterator[Problem]:

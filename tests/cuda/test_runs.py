@@ -21,6 +21,7 @@ pytestmark = pytest.mark.gpu
 DIGITS = {
     "epochs": 2,
     "data": {"name": "digits", "train_size": 640, "batch_size": 16},
+    "optimizer": {"name": "sgd"},
     "model": {"name": "cnn", "channels": [8, 8], "hidden": [32], "norm": "batch"},
 }
 NAMED_WAITS = {
@@ -80,7 +81,7 @@ GOSSIP = {"exchange": {"name": "gossip", "rho": 0.5}}
 FULL_FLOPS = 520_320
 RECIPES = {
     "alrao": GOSSIP | {"optimizer": {"name": "alrao"}},
-    "scalp": GOSSIP | {"pruning": {"name": "scalp", "target": {"flops": 0.5}}},
+    "scalp": GOSSIP | {"pruning": {"name": "scalp", "target": {"flops": 0.5}}, "optimizer": {"name": "auto"}},
     "shade": GOSSIP | {"regularizers": [{"name": "shade"}]},
     "auto and budget": {
         "optimizer": {"name": "auto"},

@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.device_ci, pytest.mark.parallel]
 BODIES = str(Path(__file__).parent / "programs" / "backend_bodies.py")
 RUN = (
     *("--data.name", "digits", "--data.train_size", "512", "--model.name", "troubled:build", "--epochs", "3"),
+    *("--optimizer.name", "sgd"),
     *("--progress", "plain"),
 )
 """Epochs of 8 steps: the ranks read each vote on a stop at the end of one."""

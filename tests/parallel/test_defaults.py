@@ -34,8 +34,8 @@ TOGETHER = {
 }  # fmt: skip
 
 
-def accuracy(train, *options):
-    ended = train("--data.name", "digits", "--epochs", "10", "--run_dir", "run", "--json", *options)
+def accuracy(train, *options, sgd=True):
+    ended = train("--data.name", "digits", "--epochs", "10", "--run_dir", "run", "--json", *options, sgd=sgd)
     assert ended.returncode == 0, ended.stderr
     summary = json.loads(ended.stdout.splitlines()[-1])
     assert "failed" not in summary
@@ -55,3 +55,10 @@ def test_a_method_trains_with_its_defaults(name, train):
 def test_two_ranks_train_with_the_defaults_of_their_exchange(name, train):
     floor, *options = TOGETHER[name]
     assert accuracy(train, "--ranks", "2", *options) > floor
+
+
+@pytest.mark.extended
+@pytest.mark.parallel
+def test_a_parameter_server_trains_with_the_default_optimizer(train):
+    options = ("--ranks", "2", "--exchange", "{name: downpour, tau: 10}", "--model.widths", "[32]")
+    assert accuracy(train, *options, sgd=False) > 0.88

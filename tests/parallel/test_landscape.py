@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from structlearn.analysis.plots import landscapes
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from tests.support.with_sgd import resolve_with_sgd
 
 pytestmark = [pytest.mark.parallel, pytest.mark.slow]
 
@@ -50,7 +50,7 @@ def folder(tmp_path_factory):
         patch.chdir(made)
         for seed, name in enumerate("ab"):
             own = {"seed": seed, "run_dir": name, "loss": {"name": "troubled_own:loss"}}
-            assert run_rank(resolve_config(values | own), StopRequest(), progress="none") == 0
+            assert run_rank(resolve_with_sgd(values | own), StopRequest(), progress="none") == 0
     return made
 
 

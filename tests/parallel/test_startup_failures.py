@@ -11,6 +11,7 @@ import pytest
 ROOT = Path(__file__).parent.parent.parent
 EARLY = {"PYTHONPATH": f"{ROOT / 'tests' / 'support' / 'early'}{os.pathsep}{ROOT}"}
 SMALL = ("--epochs", "2", "--data.name", "digits", "--data.batch_size", "8", "--model.widths", "[8]")
+SMALL += ("--optimizer.name", "sgd")
 
 
 def state(run_dir):

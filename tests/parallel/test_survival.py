@@ -23,6 +23,7 @@ CONFIG = """
 epochs: 6
 data: {name: digits, batch_size: 32}
 model: {name: mlp, widths: [32]}
+optimizer: {name: sgd}
 exchange: {name: gossip, rho: 0.5, slices: 2, consensus_every: 5}
 checkpoint: {every_steps: 7}
 compute: {fault_tolerance: shrink, deadline_s: 60}

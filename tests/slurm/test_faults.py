@@ -21,6 +21,7 @@ pytestmark = [
 RUN = {
     "epochs": 15,
     "data": {"name": "digits", "batch_size": 64},
+    "optimizer": {"name": "sgd"},
     "model": {"name": "unhurried:build"},
     "checkpoint": {"every_steps": 7},
 }

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.slurm, pytest.mark.slow]
 SWEEP = {
     "run_dir": "sweep",
     "data": {"name": "digits"},
+    "optimizer": {"name": "sgd"},
     "model": {"name": "lengthy:build"},
     "sweep": {"seeds": 2},
     "resources": {"ranks": 2, "nodes": 2, "parallel": 1},

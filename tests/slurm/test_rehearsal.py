@@ -9,6 +9,7 @@ import pytest
 pytestmark = [pytest.mark.extended, pytest.mark.slurm, pytest.mark.slow]
 SWEEP = """
 run_dir: runs/sweep
+optimizer: {name: sgd}
 exchange: {name: gossip}
 pruning: {name: budget, flops: 0.5}
 resources: {ranks: 2, nodes: 2}

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.slurm, pytest.mark.slow, pytest.mark.timeout(1300)]  #
 SWEEP = {
     "epochs": 3,
     "data": {"name": "digits", "batch_size": 64},
+    "optimizer": {"name": "sgd"},
     "model": {"name": "unhurried:build"},
     "exchange": {"name": "persyn", "tau": 5},
     "checkpoint": {"every_steps": 5},

@@ -8,6 +8,7 @@ from typing import get_args
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.metrics import (
+    DEFAULT_REGRESSION_METRICS,
     RESERVED_NAMES,
     STANDARD_SCORES,
     ClassMetric,
@@ -65,6 +66,8 @@ def monitor_problems(config: Config) -> Iterator[str]:
             yield f"monitor.mode: got {monitor.mode}, but that of {monitor.name} is {mode}; leave it out"
     elif config.task is None and not any(isinstance(each, CustomMetric) for each in config.metrics):
         names = ["loss", "accuracy", *map(recorded_name, config.metrics)]
+        if getattr(config.data, "task", "") in {"regression", "auto"}:
+            names += [name for name in DEFAULT_REGRESSION_METRICS if name not in names]
         if monitor.score not in names:
             yield unknown_monitor_message(monitor, names)
 

@@ -20,6 +20,8 @@ RegressionMetricName = Literal["mae", "mse", "rmse", "mape", "r2", "pearson", "s
 
 STANDARD_SCORES: Final = ("loss", "accuracy", "top5_accuracy", "task_loss")
 """The scores that a run records without being asked, where they apply."""
+DEFAULT_REGRESSION_METRICS: Final = ("rmse", "r2")
+"""The metrics that a regression records even if ``metrics`` does not list them."""
 RESERVED_NAMES: Final = (*STANDARD_SCORES, "epoch", "samples")
 """Names that no metric can have, because `valid_NAME` or `test_NAME` means something else."""
 _BUILTIN_NAMES: Final = (*get_args(ClassMetricName), *get_args(RegressionMetricName))

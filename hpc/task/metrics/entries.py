@@ -32,6 +32,8 @@ from structlearn.hpc.task.metrics.accumulators import (
     is_torchmetric,
 )
 from structlearn.hpc.task.metrics.predictions import Predictions, UnsuitedMetricError
+from structlearn.hpc.task.metrics.regression import mean_r2, mean_rmse, regression_sums, sums_if_predicted
+from structlearn.hpc.task.supervised import SupervisedTask
 
 
 @dataclass(frozen=True)
@@ -47,6 +49,7 @@ class MetricEntry:
         is_mean: whether it is recorded as the mean of its results, one for each target.
         is_fallback: whether it is the plain accuracy, which counts only where the task has none.
         is_from_loss: whether it is a perplexity that is the exponential of the task's loss, and needs no batches.
+        is_default: whether nobody has asked for it. It is left out if it has no value, or if its name is taken.
     """
 
     title: str
@@ -57,6 +60,7 @@ class MetricEntry:
     is_mean: bool = False
     is_fallback: bool = False
     is_from_loss: bool = False
+    is_default: bool = False
 
 
 def configured_entry(key: str, section: MetricConfig, device: torch.device) -> MetricEntry:
@@ -84,6 +88,13 @@ def configured_entry(key: str, section: MetricConfig, device: torch.device) -> M
         return MetricEntry(title, name, partial(from_torchmetrics.build_class_metric, section, device=device), mode)
     build_regression = partial(from_torchmetrics.build_regression_metric, section.name, device=device)
     return MetricEntry(title, name, build_regression, mode, is_mean=True)
+
+
+def default_regression_entry(name: str, task: SupervisedTask) -> MetricEntry:
+    """Return the entry for one of the metrics that every regression records."""
+    _, finish = _SUMMED[name]
+    summed = SummedMetric(partial(sums_if_predicted, task), finish)
+    return MetricEntry(name, name, lambda _: summed, mode_by_name(name), is_default=True)
 
 
 def task_entries(metrics: Any, device: torch.device) -> Iterator[MetricEntry]:
@@ -155,21 +166,10 @@ def _cross_entropy_sums(batch: Predictions) -> Tensor:
     return torch.stack([losses.sum(), losses.new_full((), len(losses))])
 
 
-def _r2_sums(batch: Predictions) -> Tensor:
-    outputs, targets = batch.numbers
-    return torch.stack([(outputs - targets).square(), targets, targets.square(), torch.ones_like(targets)]).sum(1)
-
-
-def _r2(sums: Tensor) -> Tensor:
-    """Return the mean R² of the targets; 0 or 1 for a constant one. torchmetrics returns 1 for any small errors."""
-    residual, total, squares, count = sums
-    spread = squares - total.square() / count
-    return torch.where(spread > 1e-14 * squares, 1 - residual / spread, (residual == 0).double()).mean()
-
-
 _SUMMED: Mapping[str, tuple[Callable[[Predictions], Tensor], Callable[[Tensor], Tensor]]] = {
     "accuracy": (_accuracy_sums, lambda sums: sums[0] / sums[1]),
     "perplexity": (_cross_entropy_sums, lambda sums: (sums[0] / sums[1]).exp()),
-    "r2": (_r2_sums, _r2),
+    "rmse": (regression_sums, mean_rmse),
+    "r2": (regression_sums, mean_r2),
 }
 """The built-in metrics that need no torchmetrics."""

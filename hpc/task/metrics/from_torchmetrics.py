@@ -28,7 +28,7 @@ _CLASS_METRICS: Final = {
     "mcc": "MatthewsCorrCoef", "cohen_kappa": "CohenKappa",
 }  # fmt: skip
 _REGRESSION_METRICS: Final = {
-    "mae": "MeanAbsoluteError", "mse": "MeanSquaredError", "rmse": "MeanSquaredError",
+    "mae": "MeanAbsoluteError", "mse": "MeanSquaredError",
     "mape": "MeanAbsolutePercentageError", "pearson": "PearsonCorrCoef", "spearman": "SpearmanCorrCoef",
 }  # fmt: skip
 _KEEP_CONFUSION_MATRIX: Final = ("JaccardIndex", "MatthewsCorrCoef", "CohenKappa", "ConfusionMatrix")
@@ -61,9 +61,7 @@ def build_regression_metric(name: str, batch: Predictions, device: torch.device)
     """Build a built-in metric of a regression. It may return a value for each target."""
     options: dict[str, Any] = {} if name in {"mae", "mse", "mape"} else {"num_outputs": batch.numbers[0].shape[1]}
     with warnings.catch_warnings(action="ignore", category=UserWarning):  # that Spearman's keeps all predictions
-        metric = getattr(torchmetrics, _REGRESSION_METRICS[name])(
-            **options, **({"squared": False} if name == "rmse" else {})
-        )
+        metric = getattr(torchmetrics, _REGRESSION_METRICS[name])(**options)
     return TorchMetric(metric, family_feed(metric, batch), device)
 
 

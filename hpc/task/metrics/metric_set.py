@@ -13,13 +13,13 @@ import torch
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.metrics import RESERVED_NAMES, Mode, mode_by_name
+from structlearn.hpc.config.sections.metrics import DEFAULT_REGRESSION_METRICS, RESERVED_NAMES, Mode, mode_by_name
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.task.custom_task import CustomTask
 from structlearn.hpc.task.metrics.accumulators import Accumulator, gather_states, pack_state
-from structlearn.hpc.task.metrics.entries import MetricEntry, configured_entry, task_entries
+from structlearn.hpc.task.metrics.entries import MetricEntry, configured_entry, default_regression_entry, task_entries
 from structlearn.hpc.task.metrics.predictions import Predictions, UnsuitedMetricError
 from structlearn.hpc.task.score import Score
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -176,8 +176,11 @@ class MetricSet:
     def _with_results(self, score: Score, results: Sequence[_Result]) -> Score:
         """Return the score with the results under their names, whose directions are noted."""
         values: dict[str, float] = {}
+        defaults = {entry.title for entry in self.entries if entry.is_default}
         for title, given, value, mode, is_fallback in results:
             name = re.sub(r"\W+", "_", given).strip("_")
+            if title in defaults and (name in values or math.isnan(value)):
+                continue
             if name == "accuracy" and math.isnan(score.accuracy):
                 score = score._replace(accuracy=value)
             elif not name or name in values or (name in RESERVED_NAMES and not is_fallback):
@@ -213,6 +216,8 @@ def build_metrics(config: Config, task: Task, scaler: TargetScaler | None = None
         for entry, section in zip(entries, config.metrics, strict=True)
     ]
     entries += task_entries(getattr(user, "metrics", None), task.device)
+    if isinstance(task, SupervisedTask) and task.kind == "regression":
+        entries += [default_regression_entry(name, task) for name in DEFAULT_REGRESSION_METRICS]
     return MetricSet(entries, task.kind, scaler)
 
 

@@ -3,6 +3,7 @@
 run_dir: runs/slurm_faults
 epochs: 30
 data: {name: digits}
+optimizer: {name: sgd}
 checkpoint: {every_steps: 7}
 compute: {deadline_s: 30}
 sweep:

@@ -33,7 +33,7 @@ def attempt(data: dict[str, Any]) -> tuple[bool, str]:
     """Return whether an epoch is trained, and the first line of the run or its error."""
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stderr(io.StringIO()) as said:
         try:
-            config = resolve_config({"run_dir": folder, "epochs": 1, "data": data})
+            config = resolve_config({"run_dir": folder, "epochs": 1, "data": data, "optimizer": {"name": "sgd"}})
             trained = train_run(config, SingleProcess(), StopRequest(), progress="none", as_json=False) == 0
         except (ConfigError, RunError) as error:
             return False, str(error)

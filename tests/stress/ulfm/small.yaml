@@ -4,5 +4,6 @@ epochs: 20
 data: {name: digits, batch_size: 32}
 model: {name: mlp}
 exchange: {name: gossip, rho: 0.2}
+optimizer: {name: sgd}
 checkpoint: {every_epochs: 5}
 compute: {device: cpu, fault_tolerance: shrink, deadline_s: 100}

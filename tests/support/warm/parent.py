@@ -44,8 +44,8 @@ OURS = (
     "structlearn.hpc.run",
 )
 FIRST_RUNS = (
-    ("resumed", "--epochs 1 --model.norm batch --model.dropout 0.1"),
-    ("resumed", "--epochs 2 --model.norm batch --model.dropout 0.1"),
+    ("resumed", "--epochs 1 --model.norm batch --model.dropout 0.1 --optimizer.name sgd"),
+    ("resumed", "--epochs 2 --model.norm batch --model.dropout 0.1 --optimizer.name sgd"),
     ("pruned", "--epochs 2 --model.norm batch --pruning.name scalp --optimizer.name alrao"),
 )
 """Folders and options of the runs that this process trains before it forks."""

@@ -12,13 +12,14 @@ from jsonschema import validate
 
 from structlearn.analysis import load
 from structlearn.hpc.config.checks.all_checks import check_config
-from structlearn.hpc.config.loading import config_from_stored, config_json_schema, config_to_dict, resolve_config
+from structlearn.hpc.config.loading import config_from_stored, config_json_schema, config_to_dict
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.task.metrics import metric_set
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
+from tests.support.with_sgd import resolve_with_sgd
 
 BRIER, MARGIN = "custom_metrics:brier", "custom_metrics:median_margin"
 DIGITS = {"epochs": 3, "model": {"name": "mlp", "widths": [16]}, "data": {"name": "digits", "train_size": 256}}
@@ -44,7 +45,7 @@ def train(tmp_path, capsys):
     """Return a function that trains digits, and returns the summary, the rows of /epochs, and the messages."""
 
     def run(folder="run", **sections):
-        config = resolve_config({**DIGITS, **sections, "run_dir": str(tmp_path / folder)})
+        config = resolve_with_sgd({**DIGITS, **sections, "run_dir": str(tmp_path / folder)})
         check_config(config, 1, 1)
         code = run_rank(config, StopRequest(), progress="plain", as_json=True)
         out, err = capsys.readouterr()
@@ -162,7 +163,7 @@ def test_too_much_to_keep_is_foreseen_from_one_batch(train, monkeypatch):
 def test_names_are_short_for_sections_also_in_the_schema():
     values = {"metrics": ["f1", {"name": "auroc", "thresholds": 9}, {"name": BRIER, "scale": 2}], "monitor": "valid_f1"}
     validate(values, config_json_schema())
-    config = resolve_config(values)
+    config = resolve_with_sgd(values)
     assert config_from_stored(config_to_dict(config)) == config
 
 

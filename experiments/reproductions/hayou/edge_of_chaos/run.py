@@ -192,7 +192,7 @@ def trained(plan: Plan, images: Images, file: Path) -> None:
         if "rates_times_layers" in plan:
             rates = [float(f"{each / layers:.3g}") for each in plan["rates_times_layers"]]
         else:
-            rates = [resolve_config({"model": {"activation": name}}).optimizer.lr]
+            rates = [resolve_config({"model": {"activation": name}, "optimizer": {"name": "sgd"}}).optimizer.lr]
         best = max((Side(name, layers, start, rate, 0) for rate in rates), key=accuracy)
         accuracy(best._replace(seed=seed))
 

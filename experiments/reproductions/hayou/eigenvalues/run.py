@@ -119,7 +119,7 @@ def extremes(plan: Plan, _: Path) -> Found:
 
 def network(plan: Plan, runs: Path) -> Found:
     """The population is that of all training and validation images; samples are drawn from it without replacement."""
-    structlearn.train(plan["run"] | {"run_dir": str(runs)}, progress="none")
+    structlearn.train({"optimizer": {"name": "sgd"}} | plan["run"] | {"run_dir": str(runs)}, progress="none")
     parts = [RunSpectra(runs, part, RunSpectra(runs, part).available) for part in ("train", "valid")]
     for kind in ("activations", "gradients"):
         blocks = [block for part in parts for block in part.rows(plan[kind], gradients=kind == "gradients")]

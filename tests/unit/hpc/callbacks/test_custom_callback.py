@@ -13,11 +13,11 @@ import pytest
 import structlearn
 from structlearn.hpc.callbacks.custom_callback import CustomCallback
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.run import train_run
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from tests.support.with_sgd import resolve_with_sgd
 
 SMALL = {"model": {"widths": [8], "dropout": 0.1}, "data": {"batch_size": 128}, "epochs": 3}  # 10 steps an epoch
 
@@ -40,7 +40,7 @@ def named(monkeypatch):
 
 def train(run_dir, *callbacks, stop=None, **values):
     """Return the columns of /epochs."""
-    config = resolve_config({**SMALL, "run_dir": str(run_dir), "callbacks": list(callbacks), **values})
+    config = resolve_with_sgd({**SMALL, "run_dir": str(run_dir), "callbacks": list(callbacks), **values})
     train_run(config, SingleProcess(), stop or StopRequest(), progress="none")
     with h5py.File(run_dir / "record.h5") as file:
         return {name: column[()].tolist() for name, column in file["epochs"].items() if name != "seconds"}
@@ -139,7 +139,7 @@ def nothing(_self, _argument):
 )
 @pytest.mark.parametrize("bases", [(), (structlearn.Callback,)], ids=["plain", "subclass"])
 def test_a_class_that_is_no_callback_is_refused(bases, methods, message, named):
-    (section,) = resolve_config({"callbacks": [named(*bases, **methods)]}).callbacks
+    (section,) = resolve_with_sgd({"callbacks": [named(*bases, **methods)]}).callbacks
     with pytest.raises(ConfigError, match=message):
         CustomCallback("callbacks.0", section)
 
@@ -160,7 +160,7 @@ def test_an_error_in_a_hook_names_the_callback_and_the_line(tmp_path, named):
 
 
 def test_callbacks_are_custom_code_in_either_spelling():
-    config = resolve_config({"callbacks": ["counting:Count"]})
-    assert config == resolve_config({"callbacks": [{"name": "counting:Count"}]})
+    config = resolve_with_sgd({"callbacks": ["counting:Count"]})
+    assert config == resolve_with_sgd({"callbacks": [{"name": "counting:Count"}]})
     assert config.uses_custom_code
     assert list(custom_source_checksums([config])) == ["counting"]

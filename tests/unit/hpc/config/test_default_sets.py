@@ -22,6 +22,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.defaults import DEFAULTS_FILE, keep_begun_defaults, save_defaults_version
 from structlearn.jobs.sweep.expansion import load_sweep
 from structlearn.methods import options
+from tests.support.with_sgd import resolve_with_sgd
 
 KNOWN = [json.loads(line) for line in Path(__file__).with_name("known_defaults.jsonl").read_text().splitlines()]
 """For every section and choice, what an earlier version made of the shortest file. Lines are added, never changed."""
@@ -157,7 +158,7 @@ def test_a_sweep_stores_no_number_while_some_of_its_folders_are_unexplained(tmp_
 
 
 def test_a_begun_run_of_a_sweep_keeps_defaults_that_its_id_does_not_show(tmp_path):
-    values = {"run_dir": str(tmp_path), "data": {"name": "images", "root": "birds"}}
+    values = {"run_dir": str(tmp_path), "data": {"name": "images", "root": "birds"}, "optimizer": {"name": "sgd"}}
     begun, today = begin_run(values | {"defaults_version": 1}), resolve_config(values)
     assert (begun.data.legacy_reader, begun.answer, today.data.legacy_reader) == (True, "last", False)
     assert keep_begun_defaults(today, values, tmp_path) == begun
@@ -165,7 +166,7 @@ def test_a_begun_run_of_a_sweep_keeps_defaults_that_its_id_does_not_show(tmp_pat
 
 
 def test_the_default_bucket_follows_the_backend_and_changes_no_identity():
-    released, new = resolve_config({}, 6), resolve_config({})
+    released, new = resolve_with_sgd({}, 6), resolve_with_sgd({})
     assert (released.exchange.bucket_bytes, released.exchange.nccl_bucket_bytes) == (2**21, 2**21)
     assert (new.exchange.bucket_bytes, new.exchange.nccl_bucket_bytes) == (2**21, 25 * 2**20)
     assert compute_run_id(new) == compute_run_id(released)

@@ -13,6 +13,7 @@ from structlearn.hpc.config.frozen_config import load_frozen_config, resolve_run
 from structlearn.hpc.config.identity import compute_run_id, run_identity
 from structlearn.hpc.config.loading import config_to_dict, config_to_yaml, load_config, resolve_config, validate_config
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE
+from tests.support.with_sgd import resolve_with_sgd
 
 EARLIER_BUCKETS = {"exchange": {"name": "sync", "bucket_mb": 2.0}}
 """As every release wrote it into a run's folder."""
@@ -20,7 +21,7 @@ EARLIER_BUCKETS = {"exchange": {"name": "sync", "bucket_mb": 2.0}}
 
 @pytest.mark.parametrize("method", ["scala", "scalp"])
 def test_scaling_layers_train_with_the_rate_1(method: str) -> None:
-    optimizer = resolve_config({"pruning": {"name": method}}).optimizer
+    optimizer = resolve_with_sgd({"pruning": {"name": method}}).optimizer
     assert (optimizer.lr, optimizer.momentum) == (1.0, 0.0)
 
 
@@ -82,23 +83,23 @@ def test_scaling_layers_have_rates_for_every_optimizer(optimizer: str) -> None:
 
 def test_large_inputs_have_a_lower_rate() -> None:
     maxmin, dropout = {"model": {"activation": "maxmin"}}, {"regularizers": [{"name": "dropout"}]}
-    assert resolve_config({}).optimizer.lr == 0.02
-    assert resolve_config(maxmin).optimizer.lr == resolve_config(maxmin | dropout).optimizer.lr == 0.005
-    assert resolve_config(dropout).optimizer.lr == 0.01
-    assert resolve_config(maxmin | {"optimizer": {"lr": 0.1}}).optimizer.lr == 0.1
+    assert resolve_with_sgd({}).optimizer.lr == 0.02
+    assert resolve_with_sgd(maxmin).optimizer.lr == resolve_with_sgd(maxmin | dropout).optimizer.lr == 0.005
+    assert resolve_with_sgd(dropout).optimizer.lr == 0.01
+    assert resolve_with_sgd(maxmin | {"optimizer": {"lr": 0.1}}).optimizer.lr == 0.1
 
 
 def test_sigmoids_have_a_higher_rate_unless_weights_are_penalised_or_scaled() -> None:
     sigmoid = {"model": {"activation": "sigmoid"}}
-    assert resolve_config(sigmoid).optimizer.lr == 0.1
-    assert resolve_config(sigmoid | {"pruning": {"name": "budget", "flops": 0.5}}).optimizer.lr == 0.1
+    assert resolve_with_sgd(sigmoid).optimizer.lr == 0.1
+    assert resolve_with_sgd(sigmoid | {"pruning": {"name": "budget", "flops": 0.5}}).optimizer.lr == 0.1
     for more in (
         {"penalties": [{"name": "l2"}]},
         {"regularizers": [{"name": "variational"}]},
         {"pruning": {"name": "norm"}},
     ):
-        assert resolve_config(sigmoid | more).optimizer.lr == 0.02
-    assert resolve_config(sigmoid | {"pruning": {"name": "scala"}}).optimizer.lr == 1.0
+        assert resolve_with_sgd(sigmoid | more).optimizer.lr == 0.02
+    assert resolve_with_sgd(sigmoid | {"pruning": {"name": "scala"}}).optimizer.lr == 1.0
 
 
 def test_the_command_line_counts_as_given() -> None:
@@ -113,7 +114,7 @@ def test_a_run_goes_on_with_the_defaults_that_it_began_with(tmp_path: Path) -> N
     understood |= {"compute": {"backend": "mpi"}} | EARLIER_BUCKETS
     earlier = validate_config(values | {"defaults_version": LAST_UNNUMBERED} | understood)
     (tmp_path / CONFIG_FILE).write_text(yaml_without(earlier), encoding="utf-8")
-    assert resolve_run_config(values).optimizer.lr == 1.0  # nothing has been trained in the folder
+    assert resolve_run_config(values).optimizer.name == "auto"  # nothing has been trained in the folder
     (tmp_path / RECORD_FILE).touch()
     assert load_frozen_config(tmp_path) == resolve_run_config(values) == earlier
     given = {**values, "optimizer": {"lr": 1.0}}

@@ -14,7 +14,6 @@ from structlearn.hpc.config.loading import (
     config_to_dict,
     config_to_yaml,
     load_config,
-    resolve_config,
     validate_config,
 )
 from structlearn.hpc.config.overrides import parse_overrides
@@ -23,8 +22,9 @@ from structlearn.hpc.config.sections.data import CustomData, Digits, ImageFiles
 from structlearn.hpc.config.sections.exchange import PerSyn
 from structlearn.hpc.config.sections.lr_schedule import CosineSchedule
 from structlearn.hpc.config.sections.model import CustomModel, Mlp
-from structlearn.hpc.config.sections.optimizer import Adam, Sgd
+from structlearn.hpc.config.sections.optimizer import Adam, Auto, Sgd
 from structlearn.hpc.runtime.errors import ConfigError
+from tests.support.with_sgd import resolve_with_sgd
 
 
 def written(tmp_path: Path, text: str) -> Path:
@@ -37,7 +37,7 @@ def written(tmp_path: Path, text: str) -> Path:
 
 
 def test_no_file_is_all_defaults(tmp_path: Path) -> None:
-    assert load_config(written(tmp_path, "{}")) == load_config(None) == Config()
+    assert load_config(written(tmp_path, "{}")) == load_config(None) == Config(optimizer=Auto())
 
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "null"])
@@ -45,7 +45,7 @@ def test_an_empty_file_has_the_defaults_and_one_warning(
     text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for _ in range(2):
-        assert load_config(written(tmp_path, text), ["--epochs=3"]) == Config(epochs=3)
+        assert load_config(written(tmp_path, text), ["--epochs=3"]) == Config(epochs=3, optimizer=Auto())
     assert capsys.readouterr().err.count("config.yaml: there is no key in this file") == 1
 
 
@@ -201,10 +201,11 @@ FREE_OF_IMAGES = {"data.legacy_reader": True, "data.threads": 3, "data.stage": "
 
 def test_where_and_how_a_run_is_kept_does_not_make_it_another() -> None:
     assert FREE.keys() | FREE_OF_IMAGES.keys() == NON_IDENTITY_KEYS | {"data.root"}
-    here = load_config(None, ["--data.name", "mnist"])
+    given = ["--data.name", "mnist", "--optimizer.name", "sgd"]
+    here = load_config(None, given)
     values = flatten_keys(config_to_dict(here))
     assert all(values[key] != value for key, value in FREE.items()), "each is another value of a key that exists"
-    moved = load_config(None, ["--data.name", "mnist", *(f"--{key}={value}" for key, value in FREE.items())])
+    moved = load_config(None, [*given, *(f"--{key}={value}" for key, value in FREE.items())])
     assert compute_run_id(moved) == compute_run_id(here)
     assert identity_differences(here, moved) == []
     assert not NON_IDENTITY_KEYS & run_identity(here).keys()
@@ -286,7 +287,7 @@ ALIKE = {
 
 @pytest.mark.parametrize("identity", ALIKE)
 def test_a_file_that_means_the_same_keeps_its_identity(identity: str) -> None:
-    assert compute_run_id(resolve_config(ALIKE[identity])) == identity
+    assert compute_run_id(resolve_with_sgd(ALIKE[identity])) == identity
 
 
 def test_a_newer_key_in_a_list_counts_where_it_is_used() -> None:

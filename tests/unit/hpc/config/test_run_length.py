@@ -26,7 +26,7 @@ ONE_CYCLE = {"name": "torch.optim.lr_scheduler:OneCycleLR", "max_lr": 0.5}
 
 
 def configure(run_dir, **values):
-    return resolve_run_config({**SMALL, "run_dir": str(run_dir), **values})
+    return resolve_run_config({**SMALL, "optimizer": {"name": "sgd"}, "run_dir": str(run_dir), **values})
 
 
 class StopAfter(StopRequest):

@@ -10,6 +10,7 @@ from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import config_from_stored, config_to_dict, load_config, resolve_config
 from structlearn.hpc.runtime.errors import ConfigError
+from tests.support.with_sgd import resolve_with_sgd
 
 
 def typed(text: str) -> dict[str, Any]:
@@ -85,8 +86,8 @@ def test_the_released_spelling_decides_on_the_identity() -> None:
         "{optimizer: {name: SGD}, penalties: [{name: L2, strength: 1}]}",
         "{penalties: [{name: l2, strength: 1}]}",
     )
-    assert compute_run_id(resolve_config(yaml_io.parse_yaml(one, ""))) == compute_run_id(
-        resolve_config(yaml_io.parse_yaml(other, ""))
+    assert compute_run_id(resolve_with_sgd(yaml_io.parse_yaml(one, ""))) == compute_run_id(
+        resolve_with_sgd(yaml_io.parse_yaml(other, ""))
     )
 
 

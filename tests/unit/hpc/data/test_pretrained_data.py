@@ -16,7 +16,6 @@ from torch.utils.data import Dataset, random_split
 
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data.sample_hashing import hash_rows
 from structlearn.hpc.data.trees import pair_samples
 from structlearn.hpc.engine import Engine
@@ -30,6 +29,7 @@ from structlearn.hpc.trained.export_model import export_run
 from structlearn.hpc.trained.predictions import predict
 from structlearn.hpc.trained.score_samples import evaluate
 from structlearn.hpc.trained.trained_model import TrainedModel
+from tests.support.with_sgd import resolve_with_sgd
 
 MLP = {"name": "mlp", "widths": [8]}
 
@@ -48,7 +48,7 @@ def configure(name, data, weights=None, model=MLP, **keys):
     """A run with weights has the rate 0 and another seed: it ends with the model that it starts from."""
     if weights is not None:
         model, keys = model | {"weights": weights}, {"seed": 1, "optimizer": {"name": "sgd", "lr": 0.0}} | keys
-    return resolve_config({"run_dir": name, "epochs": 1, "data": {"batch_size": 8} | data, "model": model} | keys)
+    return resolve_with_sgd({"run_dir": name, "epochs": 1, "data": {"batch_size": 8} | data, "model": model} | keys)
 
 
 @pytest.fixture

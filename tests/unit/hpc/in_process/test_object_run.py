@@ -64,7 +64,7 @@ def splits(targets=Y):
 
 def train(**keys):
     return structlearn.train(
-        **{"model": Net(), "data": splits(), "epochs": 2, "run_dir": "r", "progress": "none"} | keys
+        **{"model": Net(), "data": splits(), "optimizer": "sgd", "epochs": 2, "run_dir": "r", "progress": "none"} | keys
     )
 
 

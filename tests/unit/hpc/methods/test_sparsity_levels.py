@@ -16,7 +16,6 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config
 from structlearn.hpc.config.identity import compute_run_id
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data.calibration_batch import saliency_batch_indices
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.methods.signal_propagation import measure_propagation
@@ -30,6 +29,7 @@ from structlearn.hpc.trained import export_model
 from structlearn.hpc.trained.score_samples import evaluate
 from structlearn.jobs.sweep.halving_rule import Halving
 from tests.support.identical import differences
+from tests.support.with_sgd import resolve_with_sgd
 
 DIGITS = {"epochs": 2, "model": {"name": "mlp", "widths": [32, 16]}, "data": {"name": "digits", "batch_size": 64}}
 WEIGHTS = 64 * 32 + 32 * 16 + 16 * 10
@@ -44,7 +44,7 @@ def _torch_as_before():
 
 
 def config_of(run_dir, **sections):
-    return resolve_config({**DIGITS, **sections, "run_dir": str(run_dir)})
+    return resolve_with_sgd({**DIGITS, **sections, "run_dir": str(run_dir)})
 
 
 def train(run_dir, capsys, **sections):
@@ -222,7 +222,7 @@ def test_the_report_has_a_line_for_each_method(tmp_path, capsys):
 
 
 def test_a_run_without_sparsity_has_the_identity_that_it_had():
-    assert compute_run_id(resolve_config({})) == "e1e61b3d5259"
+    assert compute_run_id(resolve_with_sgd({})) == "e1e61b3d5259"
 
 
 @pytest.mark.parametrize(

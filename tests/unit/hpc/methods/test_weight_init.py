@@ -15,7 +15,6 @@ from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.model_checks import RESIDUAL_MODELS
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.identity import run_identity
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.model import InitScheme, ResidualScale
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
@@ -26,6 +25,7 @@ from structlearn.hpc.trained import export_model
 from structlearn.initialisation import SCALES, STARTS, edge_of_chaos, report
 from structlearn.models.base import Block, Residual
 from structlearn.torch_utils.seeding import seed_for
+from tests.support.with_sgd import resolve_with_sgd
 
 DATA = {"name": "digits", "train_size": 128}
 TANH = {"name": "mlp", "activation": "tanh", "widths": [200, 200]}
@@ -42,7 +42,7 @@ def _torch_as_before():
 
 
 def configured(folder, **sections):
-    config = resolve_config({"epochs": 1, "data": DATA, "run_dir": str(folder), **sections})
+    config = resolve_with_sgd({"epochs": 1, "data": DATA, "run_dir": str(folder), **sections})
     check_config(config, 1, 1)
     return config
 

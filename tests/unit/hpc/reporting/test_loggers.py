@@ -22,6 +22,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 pytestmark = pytest.mark.skipif(bool(missing_library_warnings(["tensorboard", "wandb"])), reason="needs both libraries")
 
 RUN = ("--run_dir=run", "--model.widths=[8]", "--record.every_steps=20", "--json", "--progress=none")
+RUN += ("--optimizer.name=sgd",)
 RUN += ("--callbacks=[preemption:Preempt]",)
 PREEMPTION = """
 import os, psutil, signal, structlearn, sys

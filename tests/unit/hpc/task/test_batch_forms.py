@@ -12,12 +12,12 @@ from torch.nn import functional
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from tests.support.with_sgd import resolve_with_sgd
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0))
 Y = X.argmax(1)
@@ -36,7 +36,7 @@ class Run:
         data = {"name": "forms:load", "batch_size": 8, "validation": 0, **(data or {})}
         sections |= {"data": data | ({"collate": "forms:collate"} if collate else {}), "model": {"name": "forms:model"}}
         sections |= {"task": {"name": "forms:task"}} if task else {}
-        config = resolve_config({"epochs": 2, "answer": "last", "run_dir": "run", **sections})
+        config = resolve_with_sgd({"epochs": 2, "answer": "last", "run_dir": "run", **sections})
         check_config(config, 1, 1)
         freeze_config(config)
         return build_components(config, comm or SingleProcess(), StopRequest(), self.notes.append)

@@ -17,7 +17,6 @@ import structlearn
 from structlearn import methods
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.reporting.progress_display import SilentDisplay
@@ -25,6 +24,7 @@ from structlearn.hpc.run import build_components
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.tasks.batch_tree import map_tensors, split_batch
 from structlearn.torch_utils.example_inputs import call_with_arguments, place_example
+from tests.support.with_sgd import resolve_with_sgd
 
 X = torch.randn(8, 4, generator=torch.Generator().manual_seed(0), device="cpu")
 Y = torch.arange(8, device="cpu") % 4
@@ -212,7 +212,7 @@ def build_run(tmp_path, monkeypatch):
         if form.task == "regression":
             data["standardize_targets"] = False
         sections = {"optimizer": {"name": "sgd"}, "data": data, "model": {"name": "forms:model"}, **sections}
-        config = resolve_config({"epochs": 1, "answer": "last", "run_dir": "run", **sections})
+        config = resolve_with_sgd({"epochs": 1, "answer": "last", "run_dir": "run", **sections})
         freeze_config(config)
         return build_components(config, SingleProcess(), StopRequest(), lambda _: None)
 

@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import structlearn
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.loading import resolve_config, resolve_for_resume
+from structlearn.hpc.config.loading import resolve_for_resume
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.target_encoding import TargetEncoding, infer_task
 from structlearn.hpc.data.custom_data import read_arrays
@@ -29,6 +29,7 @@ from structlearn.hpc.task.loss_reduction import detect_reduction, trial_targets
 from structlearn.hpc.task.supervised import SupervisedTask
 from structlearn.hpc.trained.score_samples import evaluate as evaluate_run
 from structlearn.regularizers import LabelSmoothing, Regularizers
+from tests.support.with_sgd import resolve_with_sgd
 
 pytestmark = pytest.mark.placed
 
@@ -224,7 +225,7 @@ def test_a_joint_loss_of_many_samples_is_averaged_over_the_same_groups_for_any_b
 @pytest.mark.parametrize("name", ["torch.nn:CrossEntropyLoss", "torch.nn.functional:cross_entropy"])
 def test_torch_gets_class_weights_as_a_tensor_and_the_positions_of_a_sequence_as_samples(name):
     loss = build_custom_loss(
-        resolve_config({"loss": {"name": name, "weight": WEIGHTS.tolist()}}).loss, DEVICE, "sequence"
+        resolve_with_sgd({"loss": {"name": name, "weight": WEIGHTS.tolist()}}).loss, DEVICE, "sequence"
     )
     outputs, targets = torch.randn(5, 3, 3, requires_grad=True), torch.randint(3, (5, 3))
     torch.testing.assert_close(loss(outputs, targets), functional.cross_entropy(outputs.mT, targets, WEIGHTS))
@@ -239,8 +240,8 @@ def test_torch_gets_class_weights_as_a_tensor_and_the_positions_of_a_sequence_as
 )
 def test_targets_are_standardized_only_for_losses_that_mean_the_same_then(loss, standardized):
     values = {"data": {"name": "mine:load"}, "loss": loss and {"name": loss}}
-    assert resolve_config(values).data.standardize_targets is standardized
-    begun = resolve_config(values | {"data": {"name": "mine:load", "standardize_targets": True}}, defaults_version=4)
+    assert resolve_with_sgd(values).data.standardize_targets is standardized
+    begun = resolve_with_sgd(values | {"data": {"name": "mine:load", "standardize_targets": True}}, defaults_version=4)
     assert resolve_for_resume(values, begun) == begun
 
 
@@ -301,7 +302,7 @@ def train(tmp_path, monkeypatch, capsys):
 
     def call(name, **sections):
         code = run_rank(
-            resolve_config({**SMALL, **sections, "run_dir": name}), StopRequest(), progress="none", as_json=True
+            resolve_with_sgd({**SMALL, **sections, "run_dir": name}), StopRequest(), progress="none", as_json=True
         )
         out, err = capsys.readouterr()
         return (json.loads(out) if code == 0 else code), err

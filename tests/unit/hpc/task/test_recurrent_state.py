@@ -135,7 +135,7 @@ def test_the_state_is_carried_by_default_and_earlier_runs_go_on_without():
     plain = {"data": {"name": "text", "root": "ptb"}, "model": {"name": "lstm"}}
     assert resolve_config(plain).data.carry
     assert not resolve_config({**plain, "model": {"name": "mine:net"}}).data.carry
-    assert compute_run_id(validate_config(plain)) == "9c195324d474" != compute_run_id(resolve_config(plain))
+    assert compute_run_id(validate_config(plain)) == "9c195324d474" != compute_run_id(resolve_config(plain, 10))
     carried = validate_config({**plain, "data": {**plain["data"], "carry": True}, "model": {"name": "mine:net"}})
     with pytest.raises(ConfigError, match=r"data\.carry: true is for the state of model\.name: lstm"):
         check_config(carried, 1, 1)

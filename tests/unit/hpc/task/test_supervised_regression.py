@@ -16,7 +16,6 @@ from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config, resolve_run_config
 from structlearn.hpc.config.identity import compute_run_id
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.recovery.resume import restore_checkpoint
@@ -24,6 +23,7 @@ from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.trained.export_model import export_run
+from tests.support.with_sgd import resolve_with_sgd
 
 X = np.random.default_rng(0).normal(size=(240, 4))
 Y = 40 * X[:, 0] + 30 * np.sin(X[:, 1]) + 150
@@ -36,6 +36,7 @@ def values(folder, y=Y, *, more=None, **sections):
     return {
         "data": {"name": "tabular", "root": str(folder / "rows.npz"), "task": "regression", **(more or {})},
         "run_dir": str(folder / "run"), "model": {"name": "mlp", "widths": [12]}, "epochs": 3,
+        "optimizer": {"name": "sgd"},
         "record": {"every_steps": 1}, "compute": {"device": DEVICE.type, "threads": 1}, **sections,
     }  # fmt: skip
 
@@ -197,7 +198,7 @@ def test_a_run_of_an_earlier_version_goes_on_with_the_targets_as_they_are(tmp_pa
 
 def test_only_regressions_are_other_runs_than_before(tmp_path):
     def identity(**more):
-        return compute_run_id(resolve_config({"data": {"name": "tabular", "root": "t.csv", **more}}))
+        return compute_run_id(resolve_with_sgd({"data": {"name": "tabular", "root": "t.csv", **more}}))
 
     assert identity() == identity(task="classification", standardize_targets=False) == "e94b5ae778c2"
     assert identity(task="regression", standardize_targets=False) == "2edacacf275d"
@@ -206,7 +207,7 @@ def test_only_regressions_are_other_runs_than_before(tmp_path):
         ConfigError, match=r"data\.standardize_targets: true is for a regression, but data\.task is cla"
     ):
         check_config(
-            resolve_config(values(tmp_path, more={"task": "classification", "standardize_targets": True})), 1, 1
+            resolve_with_sgd(values(tmp_path, more={"task": "classification", "standardize_targets": True})), 1, 1
         )
 
 

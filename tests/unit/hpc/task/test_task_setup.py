@@ -13,7 +13,6 @@ from torch.nn import functional
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.reporting.progress_display import SilentDisplay
@@ -22,6 +21,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.tasks.model_call import ModelCall
 from structlearn.tasks.target_kinds import TARGET_KINDS
+from tests.support.with_sgd import resolve_with_sgd
 
 SUPPORT = Path(__file__).parents[3] / "support"
 PLAIN = {"epochs": 2, "answer": "last", "optimizer": {"name": "sgd", "lr": 0.5, "momentum": 0}}
@@ -79,7 +79,7 @@ def _in_a_folder(tmp_path, monkeypatch):
 
 
 def build(run_dir="run", **sections):
-    config = resolve_config({**PLAIN, **sections, "run_dir": run_dir})
+    config = resolve_with_sgd({**PLAIN, **sections, "run_dir": run_dir})
     check_config(config, 1, 1)
     freeze_config(config)
     return build_components(config, SingleProcess(), StopRequest(), lambda _: None)
@@ -154,7 +154,7 @@ def test_a_task_with_state_and_random_numbers_resumes_with_the_same_bits(capsys)
     sections["optimizer"] = {"name": "adam"}
     found = []
     for run_dir, epochs in (("whole", 3), ("parts", 1), ("parts", 3)):
-        config = resolve_config(sections | {"run_dir": run_dir, "epochs": epochs})
+        config = resolve_with_sgd(sections | {"run_dir": run_dir, "epochs": epochs})
         assert run_rank(config, StopRequest(), progress="none", as_json=True) == 0
         found.append(json.loads(capsys.readouterr().out))
     assert found[0]["test_loss"] == found[2]["test_loss"] != found[1]["test_loss"]

@@ -10,7 +10,6 @@ import pytest
 import torch
 
 import structlearn
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data.sample_history import SampleRole
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError
@@ -19,6 +18,7 @@ from structlearn.hpc.trained.output_mean import OutputMean
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.jobs.cli import app
 from structlearn.jobs.commands.submit import submit_sweep
+from tests.support.with_sgd import resolve_with_sgd
 
 X = np.random.default_rng(0).normal(size=(360, 3)).astype(np.float32)
 TABLE = pd.DataFrame(X, columns=list("abc")).assign(
@@ -60,7 +60,7 @@ def _in_a_folder(tmp_path_factory):
 def trained(name, seed, variant="", **keys):
     if not (run_dir := Path(f"{name}{variant}-{seed}")).exists():
         usual = {"epochs": 2, "model": {"name": "mlp", "widths": [16]}, "seed": seed, "run_dir": str(run_dir)}
-        assert run_rank(resolve_config(usual | RUNS[name] | keys), StopRequest(), progress="none") == 0
+        assert run_rank(resolve_with_sgd(usual | RUNS[name] | keys), StopRequest(), progress="none") == 0
     return run_dir
 
 

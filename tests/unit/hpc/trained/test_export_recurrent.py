@@ -8,7 +8,6 @@ from torch import nn
 from torch.nn.utils.rnn import pack_padded_sequence, pad_packed_sequence
 
 from structlearn.folding.output_equivalence import ReferenceOutputs
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.stop_signals import StopRequest
@@ -16,6 +15,7 @@ from structlearn.hpc.trained.export_check import write_most_dynamic
 from structlearn.hpc.trained.export_formats import ExportableModel
 from structlearn.hpc.trained.export_inputs import DynamicAxes, ModelSignature
 from structlearn.hpc.trained.export_model import export_run
+from tests.support.with_sgd import resolve_with_sgd
 
 pytestmark = [
     pytest.mark.usefixtures("onnx_registry_once"),
@@ -141,7 +141,7 @@ def test_the_built_in_lstm_takes_any_length(kind, tmp_path):
         "model": {"name": "lstm", "hidden": 6, "embedding": 3},
     }
     run, path = tmp_path / "run", tmp_path / f"model.{kind}"
-    run_rank(resolve_config(keys | {"epochs": 1, "run_dir": str(run)}), StopRequest())
+    run_rank(resolve_with_sgd(keys | {"epochs": 1, "run_dir": str(run)}), StopRequest())
     assert export_run(run, kind, path).inputs == "input int64 (batch, length)"
     tokens = torch.randint(4, (1, 23))
     torch.testing.assert_close(load(path)(tokens), load_finished_run(run).model(tokens))

@@ -14,7 +14,6 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
 
 import structlearn
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.files import safetensors_state
 from structlearn.hpc.files.checkpoints import mapped_tensors
 from structlearn.hpc.methods.final_model import load_finished_run
@@ -22,6 +21,7 @@ from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.export_model import export_run
+from tests.support.with_sgd import resolve_with_sgd
 
 HERE = "adapted_models"
 REVIEWS = {"name": "trained_tasks:reviews", "collate": "pad", "batch_size": 8}
@@ -67,7 +67,7 @@ def _in_a_folder(tmp_path_factory):
 def train(run, data, model, lr=0.03):
     if not run.exists():
         keys = {"epochs": 1, "answer": "last", "optimizer": {"name": "adamw", "lr": lr}, "data": data, "model": model}
-        assert run_rank(resolve_config(keys | {"run_dir": str(run)}), StopRequest()) == 0
+        assert run_rank(resolve_with_sgd(keys | {"run_dir": str(run)}), StopRequest()) == 0
     return run
 
 

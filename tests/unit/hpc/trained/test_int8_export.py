@@ -11,7 +11,6 @@ import torch
 from torch import nn
 
 import structlearn
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
@@ -19,6 +18,7 @@ from structlearn.hpc.trained import int8_export
 from structlearn.hpc.trained.export_formats import export_context
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.jobs.commands.export import export_command, int8_warnings
+from tests.support.with_sgd import resolve_with_sgd
 
 DIGITS = {"name": "digits", "train_size": 320}
 RUNS = {
@@ -53,7 +53,7 @@ def _in_a_folder(tmp_path_factory):
 def trained(name):
     if not Path(name).exists():
         usual = {"epochs": 3, "model": {"name": "mlp", "widths": [16]}, "run_dir": name}
-        assert run_rank(resolve_config(usual | RUNS[name]), StopRequest(), progress="none") == 0
+        assert run_rank(resolve_with_sgd(usual | RUNS[name]), StopRequest(), progress="none") == 0
     return Path(name)
 
 

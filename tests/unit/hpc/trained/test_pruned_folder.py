@@ -18,7 +18,6 @@ from torch import nn
 import structlearn
 from structlearn import load_pruned, methods, save_pruned
 from structlearn.budget.shapes import Shapes
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.methods.pretrained.load_weights import read_pretrained
 from structlearn.hpc.rank import run_rank
@@ -29,6 +28,7 @@ from structlearn.hpc.trained.pruned_folder import PRUNED_FILE, PRUNED_KEY
 from structlearn.structure import Plan, Structure
 from structlearn.structure.residual_blocks import is_removed
 from structlearn.tasks.batch_tree import map_tensors
+from tests.support.with_sgd import resolve_with_sgd
 
 pytestmark = pytest.mark.placed
 
@@ -299,7 +299,7 @@ def test_a_pruned_run_exports_in_all_formats(uniform, tmp_path, monkeypatch):
         "pruning": {"name": "budget", **options},
         "optimizer": {"name": "sgd", "lr": 0.01},
     }
-    run_rank(resolve_config(keys | {"epochs": 2, "run_dir": str(run)}), StopRequest())
+    run_rank(resolve_with_sgd(keys | {"epochs": 2, "run_dir": str(run)}), StopRequest())
     model, inputs = load_finished_run(run).model, {key: each.cpu() % 11 for key, each in TEXT.items()}
     expected, notes = model(**inputs).logits.detach(), export_run(run, "safetensors", out).notes
     assert out.with_name("config.json").exists() is uniform

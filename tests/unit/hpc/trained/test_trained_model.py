@@ -12,13 +12,13 @@ import pytest
 import torch
 
 import structlearn
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank as run
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.predictions import predict, predict_to_file
 from structlearn.hpc.trained.score_samples import evaluate
+from tests.support.with_sgd import resolve_with_sgd
 
 pytestmark = pytest.mark.device_ci
 
@@ -99,7 +99,7 @@ def run_of(folder):
         if name not in known:
             known[name] = folder / "runs" / name
             usual = {"epochs": 4, "model": {"name": "mlp", "widths": [16]}, "run_dir": str(known[name])}
-            assert run(resolve_config(usual | RUNS[name]), StopRequest(), progress="none") == 0
+            assert run(resolve_with_sgd(usual | RUNS[name]), StopRequest(), progress="none") == 0
         return known[name]
 
     return find

@@ -13,13 +13,13 @@ import pytest
 import torch
 from torch.utils.data import Subset
 
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.hpc.trained.prediction_files import PredictionBatches, write_batches
 from structlearn.hpc.trained.predictions import predict, predict_batches
 from structlearn.hpc.trained.score_samples import evaluate
+from tests.support.with_sgd import resolve_with_sgd
 
 N = 120
 PIXELS = np.random.default_rng(0).integers(0, 256, (N, 2, 3)).astype(np.uint8)
@@ -81,7 +81,7 @@ def run_of(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         if not (folder / name).exists():
             model = {"name": "lstm", "hidden": 4} if name in {"tokens", "text"} else {"name": "mlp", "widths": [8]}
             data = others.get(name, {"name": "my_samples:load", "which": name})
-            config = resolve_config({"epochs": 1, "model": model, "data": data, "run_dir": str(folder / name)})
+            config = resolve_with_sgd({"epochs": 1, "model": model, "data": data, "run_dir": str(folder / name)})
             assert run_rank(config, StopRequest(), progress="none") == 0
         return folder / name
 

@@ -18,7 +18,6 @@ import structlearn
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.methods.final_model import load_finished_run
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.run import build_components
@@ -29,6 +28,7 @@ from structlearn.hpc.trained.covariance_spectra import RunSpectra
 from structlearn.hpc.trained.export_model import export_run
 from structlearn.hpc.trained.predictions import predict_to_file
 from structlearn.jobs.commands.evaluate import evaluate_command
+from tests.support.with_sgd import resolve_with_sgd
 
 SUPPORT = Path(__file__).parents[3] / "support"
 HERE = "trained_tasks"
@@ -74,7 +74,7 @@ def _in_a_folder(tmp_path_factory):
 
 def configured(name, run_dir, **keys):
     plain = {"epochs": 2, "answer": "last", "optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0}}
-    config = resolve_config(plain | RUNS[name] | keys | {"run_dir": run_dir})
+    config = resolve_with_sgd(plain | RUNS[name] | keys | {"run_dir": run_dir})
     check_config(config, 1, 1)
     return config
 

@@ -12,7 +12,7 @@ import yaml
 from waiting import wait_until
 
 from structlearn import __version__
-from structlearn.hpc.config.loading import config_json_schema, config_to_yaml, validate_config
+from structlearn.hpc.config.loading import config_json_schema, config_to_yaml, resolve_config, validate_config
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.machine.launcher import detect_launch
 from structlearn.hpc.run_folder import write_final_status
@@ -56,7 +56,7 @@ def test_the_resolved_configuration_is_printed(structlearn: Called, tmp_path: Pa
 
 @pytest.mark.parametrize("arguments", [[], ["--seed", "0"], ["--seed=0"], ["--data.name", "digits", "--seed", "0"]])
 def test_without_a_file_the_first_override_is_no_file(arguments: list[str], structlearn: Called) -> None:
-    assert structlearn("train", *arguments, "--print_config") == (0, config_to_yaml(Config()), "")
+    assert structlearn("train", *arguments, "--print_config") == (0, config_to_yaml(resolve_config({})), "")
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_options_may_stand_anywhere(structlearn: Called, tmp_path: Path) -> None
         ("--print-config", "--", "--epochs", "4", "c.yaml"),
     ):
         code, out, _ = structlearn("train", *arguments)
-        assert (code, out) == (0, config_to_yaml(validate_config({"seed": 3, "epochs": 4})))
+        assert (code, out) == (0, config_to_yaml(resolve_config({"seed": 3, "epochs": 4})))
 
 
 def test_overrides_may_precede_the_file_of_every_command(structlearn: Called, tmp_path: Path) -> None:

@@ -263,3 +263,10 @@ assert "torch" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program, *paths], env=cold, check=True, timeout=300)
     assert not Path("ran").exists()
+
+
+def test_few_photos_get_the_commands_for_a_pretrained_model(capsys):
+    assert init(images("photos"), "--data.size", "96")["model"] == {"name": "resnet18"}
+    for text in (capsys.readouterr().out, OUT.read_text()):
+        file, folder = re.search(r"hf download timm/resnet18\S+ (\S+) --local-dir (\S+)", text).groups()
+        assert f"structlearn train out.yaml --model.weights {folder}/{file} " in text

@@ -15,7 +15,6 @@ from torch.nn.functional import l1_loss
 from structlearn import spectrum
 from structlearn.analysis.plots.eigenvalue_spectra import spectra_figure
 from structlearn.analysis.style import render_figure
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.rank import run_rank
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
@@ -24,6 +23,7 @@ from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.jobs.cli import app
 from structlearn.jobs.cli.analysis_commands import Estimator
 from structlearn.jobs.commands.spectrum import ESTIMATOR_TARGETS
+from tests.support.with_sgd import resolve_with_sgd
 
 OWN = """
 from torch import nn
@@ -84,7 +84,7 @@ def run_of(folder, monkeypatch):
                 "model": {"name": "mlp", "widths": [16]},
                 "data": {"name": "digits", "train_size": 320},
             }
-            config = resolve_config(usual | RUNS[name] | {"run_dir": str(folder / "runs" / name)})
+            config = resolve_with_sgd(usual | RUNS[name] | {"run_dir": str(folder / "runs" / name)})
             assert run_rank(config, StopRequest(), progress="none") == 0
         return folder / "runs" / name
 

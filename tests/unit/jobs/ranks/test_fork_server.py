@@ -40,7 +40,7 @@ print(type(child).__name__, child.wait(120))
 def test_runs_of_a_worker_have_the_same_bits_and_nothing_of_each_other(cold, train, tmp_path):
     (tmp_path / "mine.py").write_text(MODEL)
     (tmp_path / "sweep.yaml").write_text(
-        "{run_dir: s, epochs: 2, model: {name: 'mine:build'}, sweep: {seeds: [1, 2, 3]}, "
+        "{run_dir: s, epochs: 2, optimizer: {name: sgd}, model: {name: 'mine:build'}, sweep: {seeds: [1, 2, 3]}, "
         f"resources: {{pack: 2, gpus_per_rank: {int(ON_CUDA)}}}}}"
     )
     env = cold | {"STRUCTLEARN_LOCAL": str(tmp_path / "tokens"), "OMP_NUM_THREADS": "2"}

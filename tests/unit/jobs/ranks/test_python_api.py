@@ -18,7 +18,13 @@ from tests.support import identical
 
 pytestmark = pytest.mark.device
 
-SMALL = {"run_dir": "run", "epochs": 2, "data": {"name": "digits", "train_size": 64}, "model": {"widths": [8]}}
+SMALL = {
+    "run_dir": "run",
+    "epochs": 2,
+    "data": {"name": "digits", "train_size": 64},
+    "model": {"widths": [8]},
+    "optimizer": {"name": "sgd"},
+}
 MINE = """
 from torch import nn
 
@@ -40,6 +46,7 @@ for _ in range(2):
 """A script without a word on __main__; after a Ctrl-C it goes on."""
 LONG = """
 epochs: 12
+optimizer: {name: sgd}
 data: {name: digits, train_size: 64}
 model: {name: "mine:build"}
 checkpoint: {every_epochs: 100}

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.loading import config_to_dict, validate_config
+from structlearn.hpc.config.loading import config_to_dict, resolve_config
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.expansion import Sweep, iter_combinations, load_sweep
 from structlearn.jobs.sweep.resources import Resources
@@ -130,7 +130,7 @@ def test_copies_of_a_dataset_run_once_and_other_data_of_that_name_are_refused(tm
 def test_a_file_without_a_sweep_is_one_run(tmp_path) -> None:
     (run,) = sweep(tmp_path).runs
     assert run.label == "the only run"
-    assert config_to_dict(run.config) == config_to_dict(validate_config({**BASE, "run_dir": f"runs/s/{run.id}"}))
+    assert config_to_dict(run.config) == config_to_dict(resolve_config({**BASE, "run_dir": f"runs/s/{run.id}"}))
 
 
 @settings(max_examples=50, deadline=None)

@@ -31,6 +31,7 @@ def sweep_file(tmp_path):
         values = {
             "run_dir": str(tmp_path / "sweep"),
             "epochs": 4,
+            "optimizer": {"name": "sgd"},
             "data": {"name": "tabular", "root": str(tmp_path / "rows.npz"), "task": "regression", **data},
             "model": {"name": "mlp", "widths": [8]},
             "loss": loss,

@@ -65,9 +65,9 @@ def test_a_run_clips_as_prepare_does(proximal):
 
 
 @pytest.mark.parametrize(("methods", "values"), [((), {}), ((m.scala(),), {"pruning": {"name": "scala"}})])
-def test_the_default_optimizer_is_that_of_a_run(methods, values):
+def test_the_default_sgd_is_that_of_a_run(methods, values):
     group = structlearn.prepare(nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 2)), *methods).optimizer().param_groups[0]
-    section = resolve_config(values).optimizer
+    section = resolve_config(values | {"optimizer": {"name": "sgd"}}).optimizer
     assert (group["lr"], group["momentum"]) == (section.lr, section.momentum)
 
 

@@ -9,6 +9,7 @@ from structlearn.hpc.config.identity import compute_run_id
 from structlearn.hpc.config.loading import config_from_stored, config_to_yaml, load_config, resolve_config
 from structlearn.hpc.config.sections.optimizer import Auto, ScheduleFree, Sgd
 from structlearn.hpc.runtime.errors import ConfigError
+from tests.support.with_sgd import resolve_with_sgd
 
 NAMES = ("auto", "schedule_free", "prodigy")
 
@@ -47,8 +48,8 @@ def test_the_name_auto_is_not_left_to_the_derived_defaults(others):
     assert load_config(None, ["--optimizer.name", "auto", *others]).optimizer == Auto()
 
 
-def test_a_configuration_without_an_optimizer_has_sgd():
-    assert resolve_config({}).optimizer == Sgd(lr=0.02, momentum=0.9)
+def test_sgd_has_a_default_rate_and_momentum():
+    assert resolve_with_sgd({}).optimizer == Sgd(lr=0.02, momentum=0.9)
 
 
 @pytest.mark.parametrize(

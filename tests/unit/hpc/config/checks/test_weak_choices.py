@@ -6,6 +6,7 @@ import pytest
 
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.loading import resolve_config
+from tests.support.with_sgd import resolve_with_sgd
 
 AUTO = {"name": "shade", "strength": "auto"}
 SUM = {"name": "downpour", "tau": 10, "updates": "sum"}
@@ -30,7 +31,7 @@ DEEP = {"activation": "tanh", "widths": [8] * 6}
     ],
 )
 def test_weak_choices_are_told(values: dict[str, Any], ranks: int, words: str) -> None:
-    (text,) = weak_choice_warnings(resolve_config(values), ranks, 10_000)
+    (text,) = weak_choice_warnings(resolve_with_sgd(values), ranks, 10_000)
     assert words in text
 
 
@@ -62,14 +63,14 @@ def test_other_choices_are_not(values: dict[str, Any], ranks: int) -> None:
 
 def test_a_short_run_is_told_where_scaled_layers_start_slowly() -> None:
     scaled = {"pruning": {"name": "scala", "init_std": 1}}
-    (text,) = weak_choice_warnings(resolve_config(scaled), 1, 400)
+    (text,) = weak_choice_warnings(resolve_with_sgd(scaled), 1, 400)
     assert text.startswith("400 steps are few")
     assert "give pruning.init_std: 0.1" in text
-    assert not list(weak_choice_warnings(resolve_config({"pruning": {"name": "scala"}}), 1, 400))
+    assert not list(weak_choice_warnings(resolve_with_sgd({"pruning": {"name": "scala"}}), 1, 400))
     unnormalized = {"pruning": {"name": "scala", "batch_norm": False, "init_std": 0.1}}
-    ignored, slow = weak_choice_warnings(resolve_config(unnormalized), 1, 400)
+    ignored, slow = weak_choice_warnings(resolve_with_sgd(unnormalized), 1, 400)
     assert ignored.startswith("pruning.init_std: it has no effect")
     assert slow.startswith("400 steps are few")
     assert "init_std" not in slow
     for values in ({}, scaled | {"optimizer": {"name": "adam"}}, scaled | {"optimizer": {"momentum": 0.9}}):
-        assert not list(weak_choice_warnings(resolve_config(values), 1, 400))
+        assert not list(weak_choice_warnings(resolve_with_sgd(values), 1, 400))

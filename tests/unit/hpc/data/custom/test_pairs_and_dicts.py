@@ -8,7 +8,6 @@ from torch import nn
 
 from structlearn import evaluate, predict
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.data import build_loader, load_dataset
 from structlearn.hpc.errors import ConfigError
 from structlearn.hpc.run import train_run
@@ -16,6 +15,7 @@ from structlearn.hpc.stop_signals import StopRequest
 from structlearn.hpc.trained.export_model import load_exportable
 from structlearn.hpc.trained.trained_model import TrainedModel
 from structlearn.tasks.batch_tree import split_batch
+from tests.support.with_sgd import resolve_with_sgd
 
 N = 48
 RNG = np.random.default_rng(0)
@@ -82,7 +82,7 @@ def configure(user_module, tmp_path):
         setattr(user_module, form, lambda: Samples(form, inputs, targets))
         data = {"name": f"mine:{form}", "task": task, "batch_size": 8}
         run = {"run_dir": str(tmp_path / form), "epochs": 1, "compute": {"device": DEVICE.type}}
-        return resolve_config({**run, "data": data, "model": models[inputs.shape], **keys})
+        return resolve_with_sgd({**run, "data": data, "model": models[inputs.shape], **keys})
 
     return configure
 

@@ -18,7 +18,6 @@ from structlearn import methods
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.frozen_config import freeze_config
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.exchange import weights_and_buffers
 from structlearn.hpc.methods.final_model import load_finished_run
@@ -29,6 +28,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.ema import MovingAverage
 from structlearn.methods.optimizer_method import OptimizerMethod
 from structlearn.methods.options import Positive, section
+from tests.support.with_sgd import resolve_with_sgd
 
 STEPS = 4
 MLP = {"name": "mlp", "widths": [12, 8], "norm": "batch"}
@@ -111,7 +111,7 @@ def _own_module(monkeypatch):
 def start(folder, notify=print, **sections):
     """Return the engine of a run, resumed if it has a checkpoint."""
     data = {"name": "digits", "train_size": 16 * STEPS, "batch_size": 16}
-    config = resolve_config({"epochs": 3, "data": data, "model": MLP, "run_dir": str(folder), **sections})
+    config = resolve_with_sgd({"epochs": 3, "data": data, "model": MLP, "run_dir": str(folder), **sections})
     check_config(config, None, 1)
     freeze_config(config)
     engine = Engine(build_components(config, SingleProcess(), SimpleNamespace(requested=False), notify))

@@ -16,7 +16,6 @@ from structlearn.analysis import RecordError, load
 from structlearn.analysis.plots import landscapes
 from structlearn.analysis.style import render_figure
 from structlearn.hpc.comm.single_process import SingleProcess
-from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.locks.lease import Lease
 from structlearn.hpc.rank import run_rank as train
@@ -27,6 +26,7 @@ from structlearn.hpc.trained.landscape.request import LandscapeRequest
 from structlearn.hpc.trained.landscape.result_file import LandscapeResult
 from structlearn.hpc.trained.score_samples import evaluate
 from structlearn.jobs.cli import main
+from tests.support.with_sgd import resolve_with_sgd
 
 OWN = """
 from torch import nn
@@ -83,7 +83,7 @@ def trained(*names):
     usual = {"epochs": 2, "data": {"name": "digits", "train_size": 160}, "model": {"name": "mlp", "widths": [16]}}
     for name in names:
         if not Path(name).exists():
-            assert train(resolve_config(usual | RUNS[name] | {"run_dir": name}), StopRequest(), progress="none") == 0
+            assert train(resolve_with_sgd(usual | RUNS[name] | {"run_dir": name}), StopRequest(), progress="none") == 0
     return names
 
 

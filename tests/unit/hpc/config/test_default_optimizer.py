@@ -1,0 +1,102 @@
+"""A run without optimizer and schedule gets auto wherever its other keys allow it, and keeps what it began with."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from structlearn.hpc.config.checks.method_checks import method_problems
+from structlearn.hpc.config.checks.optimizer_checks import optimizer_problems
+from structlearn.hpc.config.default_optimizer import describe_optimizer
+from structlearn.hpc.config.loading import load_config, resolve_config, resolve_for_resume
+from structlearn.hpc.reporting.learning_failure import learning_failure_advice
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.defaults import save_defaults_version
+from structlearn.jobs.sweep.expansion import load_sweep
+
+COSINE = {"schedule": {"name": "cosine"}}
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {},
+        {"optimizer": {}},
+        {"pruning": {"name": "scala"}},
+        {"pruning": {"name": "norm", "proximal": False}},
+        {"regularizers": [{"name": "dropout"}], "exchange": {"name": "gossip", "momentum": "mix"}},
+    ],
+)
+def test_a_run_without_an_optimizer_equals_one_that_names_auto(values):
+    assert resolve_config(values) == resolve_config(values | {"optimizer": {"name": "auto"}})
+
+
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ({"optimizer": {"clip_norm": 1.0}}, ""),
+        ({"schedule": {"warmup_steps": 5}}, ""),
+        ({"defaults_version": 10}, ""),
+        ({"ema": {}}, "ema"),
+        ({"swa": {}}, "swa"),
+        ({"record": {"smoothness_every": 5}}, "record.smoothness_every"),
+        ({"exchange": {"name": "persyn", "tau": 4, "momentum": "reset"}}, "exchange.momentum"),
+        ({"penalties": [{"name": "l1", "proximal": True}]}, "penalties.0.proximal"),
+        ({"pruning": {"name": "bn_lasso"}}, "pruning.proximal"),
+        ({"pruning": {"name": "norm"}}, "pruning.proximal"),
+        ({"regularizers": [{"name": "mine:Average"}]}, "regularizers.0"),
+    ],
+)
+def test_a_run_that_needs_sgd_gets_it_and_says_why(values, reason):
+    config = resolve_config(values)
+    assert config.optimizer == resolve_config(values, 10).optimizer
+    assert describe_optimizer(config) == (f"sgd (the default with {reason})" if reason else "sgd")
+
+
+@pytest.mark.parametrize("compute", [{}, {"shard": 2}, {"precision": "float16"}])
+def test_the_default_refuses_no_choice_that_sgd_allows(compute):
+    def problems(config):
+        return {*method_problems(config, 2), *optimizer_problems(config, config.optimizer)}
+
+    for line in Path(__file__).with_name("known_defaults.jsonl").read_text().splitlines():
+        values = json.loads(line)["given"] | {"compute": compute}
+        assert problems(resolve_config(values)) <= problems(resolve_config(values, 10)), values
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "name"),
+    [({"defaults_version": 10}, {}, "sgd"), ({}, COSINE, "auto"), (COSINE, {}, "sgd")],
+)
+def test_a_resumed_run_keeps_its_optimizer(first, then, name):
+    model = {"model": {"activation": "selu"}}  # SGD has another rate for it
+    begun = resolve_config(model | first)
+    assert begun.optimizer.name == name
+    assert resolve_for_resume(model | then, begun).optimizer == begun.optimizer
+
+
+def test_a_new_sweep_warns_of_different_default_optimizers_and_a_begun_one_keeps_sgd(tmp_path):
+    file = tmp_path / "sweep.yaml"
+    file.write_text(json.dumps({"run_dir": str(tmp_path), "sweep": {"grid": {"ema.decay": [None, 0.9]}}}))
+    new = load_sweep(file, [])
+    (warning,) = new.kind.warnings(new.runs)
+    assert "auto for 1 run, sgd (the default with ema) for 1 run" in warning
+    (tmp_path / "sweep").mkdir()
+    save_defaults_version(tmp_path, 10)
+    begun = load_sweep(file, [])
+    assert [run.config.optimizer.name for run in begun.runs] == ["sgd", "sgd"]
+    assert begun.kind.warnings(begun.runs) == []
+
+
+def test_advice_after_a_divergence_names_auto_or_a_key_that_auto_has():
+    sgd, auto = resolve_config(COSINE).optimizer, resolve_config({}).optimizer
+    assert "{name: auto} in a new run_dir and without ema" in learning_failure_advice("diverged", 1, sgd, ["ema"])
+    assert "optimizer.lr_scale" in learning_failure_advice("diverged", 1, auto)
+
+
+@pytest.mark.parametrize(
+    ("flag", "key"),
+    [("--lr", "optimizer.lr"), ("--learning-rate", "optimizer.lr"), ("--batch-size", "data.batch_size")],
+)
+def test_a_key_without_its_section_suggests_the_whole_key(flag, key):
+    with pytest.raises(ConfigError, match=f"unknown key; did you mean {key}"):
+        load_config(None, [flag, "1"])
