@@ -15,6 +15,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `inherited.npz` | with `model.weights`: their split, scaling, columns and classes; needed to resume and evaluate |
 | `widths.json` | if `model.weights` were pruned to a size: their widths; needed to resume |
 | `initial_model.safetensors` | of a model given as an object: its first tensors and layers; needed to resume and load |
+| `analysis.safetensors` | with `compute.shard`: the results of trial passes on the host; safe to delete |
 | `exchange.json` | with `exchange.name: auto` on several ranks: its choice and measurements |
 | `masks/` | in a sparse run: `level-00.safetensors`, ..., with a Boolean tensor for each pruned layer |
 | `landscapes/` | a folder for each [landscape](#landscapes) |
@@ -54,6 +55,7 @@ SAMPLES_FILE: Final = "samples.npz"
 INHERITED_FILE: Final = "inherited.npz"
 WIDTHS_FILE: Final = "widths.json"
 MODEL_OBJECT_FILE: Final = "initial_model.safetensors"
+ANALYSIS_FILE: Final = "analysis.safetensors"
 EXCHANGE_FILE: Final = "exchange.json"
 REHEARSAL_LOG: Final = "rehearsal.jsonl"
 MASKS_DIR: Final = "masks"

@@ -12,6 +12,7 @@ from structlearn.hpc.comm.gloo_communicator import GlooCommunicator
 from structlearn.hpc.comm.rendezvous import start_store
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.comm.torch_communicator import TorchCommunicator
+from structlearn.hpc.runtime.errors import RunError
 
 
 class ShardGroups(NamedTuple):
@@ -32,10 +33,15 @@ def open_shard_groups(
     deadline_s: float,
     select_backend: Callable[[Communicator], Communicator],
 ) -> ShardGroups:
-    """Divide the ranks into groups of a size. Collective."""
+    """Divide the ranks into groups of a size. Collective. Raises RunError on GPUs without NCCL."""
+    if device.type == "cuda" and not uses_nccl(comm, device):  # over gloo, DTensor's gather may crash (pytorch#132471)
+        raise RunError(
+            f"compute.shard: got {size}, which needs NCCL on GPUs, but tensors go through {comm.transport}. Give each "
+            f"rank a GPU of its own and compute.backend: auto (NCCL_DEBUG=INFO shows why a trial fails), or give 1"
+        )
     host = comm.host if isinstance(comm, TorchCommunicator) else comm
     rendezvous = host.rendezvous if isinstance(host, GlooCommunicator) else start_store(host, deadline_s, deadline_s)
-    mesh = rendezvous.create_mesh("nccl" if uses_nccl(comm, device) else "gloo", device, size)
+    mesh = rendezvous.create_mesh("nccl" if device.type == "cuda" else "gloo", device, size)
     if size == comm.size:
         return ShardGroups(comm, SingleProcess(), mesh)
 

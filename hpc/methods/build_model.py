@@ -229,7 +229,12 @@ def _build_custom(config: CustomModel, data: DataSizes) -> nn.Module:
 def narrow_model(model: nn.Module, inputs: Any, widths: Mapping[str, int]) -> None:
     """Keep the first units of the coupled sets that are named, so that the weights of a pruned model fit."""
     if widths:
-        apply_saved_plan(Structure(model, inputs), Plan({name: tuple(range(width)) for name, width in widths.items()}))
+        apply_saved_plan(Structure(model, inputs), first_units(widths))
+
+
+def first_units(widths: Mapping[str, int]) -> Plan:
+    """Return the plan that keeps this many units of each set, from the first on."""
+    return Plan({name: tuple(range(width)) for name, width in widths.items()})
 
 
 def apply_saved_plan(structure: Structure, plan: Plan) -> None:

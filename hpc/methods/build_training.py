@@ -145,6 +145,7 @@ def build_training(
     load: Callable[[nn.Module], None] = lambda _: None,
     deviation: torch.Tensor | None = None,
     steps: int | None = None,
+    find_call: Callable[[nn.Module, Batch], ModelCall] = ModelCall.from_signature,
 ) -> TrainingCore:
     """Build a run's model and apply its methods, on the host. Used for training and for export.
 
@@ -158,6 +159,7 @@ def build_training(
         load: loads the initial weights into the model, before methods change it.
         deviation: standard deviation by which regression targets were divided, if they were.
         steps: optimizer steps of the whole run, if it is built for training.
+        find_call: returns how the model takes a batch.
     """
     _check_model_fits_data(config.model, example, data, task)
     model = build_model.build_model(config.model, data, config.seed)
@@ -172,7 +174,7 @@ def build_training(
         trained = None if isinstance(config.model, CustomModel) else False  # a function of the user's may load weights
     else:
         trained = True  # also where a checkpoint follows: its tensors have names and shapes by what methods do here
-    inputs = ModelCall.from_signature(model, example).inputs(example)
+    inputs = find_call(model, example).inputs(example)
     setting = Setting(
         "custom" if config.task else task,
         num_targets,

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from structlearn.hpc.config.sections.model import CustomModel, ModelConfig
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
+from structlearn.hpc.methods.sharded_analysis import shorten_sequences
 from structlearn.tasks.batch_tree import Batch, iter_tensors, map_tensors
 from structlearn.tasks.model_call import ModelCall
 from structlearn.torch_utils.seeding import make_generator
@@ -28,7 +29,7 @@ _MAX_DISTINCT_WEIGHTS: Final = 50_000_000
 """In a larger model, matrices of one shape share their fixed weights, so that it is not held twice."""
 
 
-def probe_model(config: ModelConfig, model: nn.Module, example: Batch) -> Tensor | None:
+def probe_model(config: ModelConfig, model: nn.Module, example: Batch, *, shorten: bool = False) -> Tensor | None:
     """Return some outputs of a new model for fixed inputs and fixed weights.
 
     The model is not modified, and its initial weights do not matter.
@@ -37,6 +38,7 @@ def probe_model(config: ModelConfig, model: nn.Module, example: Batch) -> Tensor
         config: the section ``model``.
         model: the model, on the host, before methods change it.
         example: inputs of two samples; only their shape and dtype matter. Or a batch, if it is a tree.
+        shorten: take only a few tokens of each sequence.
 
     Returns:
         The outputs; None for a built-in model, for a 16-bit model, whose rounding errors are too large, and for a model
@@ -47,7 +49,9 @@ def probe_model(config: ModelConfig, model: nn.Module, example: Batch) -> Tensor
     try:
         with torch.no_grad(), seeded_global_rngs(0):
             memo = _shared_matrices(model)
-            shape = (1, -1) if memo else (-1,)  # tells the two kinds of probe apart
+            shape = [1, -1] if memo else [-1]  # the number of axes tells the kinds of probe apart
+            if shorten:
+                example, shape = shorten_sequences(example), [1, 1, *shape]
             copied = copy.deepcopy(model, memo)  # a call may change more than tensors, and only rank 0 makes it
             copied.eval()
             for number, parameter in enumerate(copied.parameters(), 1):
@@ -61,6 +65,11 @@ def probe_model(config: ModelConfig, model: nn.Module, example: Batch) -> Tensor
     except Exception:  # noqa: BLE001 - it is the user's code: perhaps it runs on another device only
         return None
     return outputs[:: math.ceil(len(outputs) / _MAX_OUTPUTS)].clone().view(shape)
+
+
+def is_short_probe(probe: Tensor | None) -> bool:
+    """Return whether a probe was taken on shortened sequences."""
+    return probe is not None and probe.dim() > 2
 
 
 def _shared_matrices(model: nn.Module) -> dict[int, nn.Parameter]:

@@ -20,7 +20,7 @@ from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, narrow_model, without_load_report
 from structlearn.hpc.methods.build_training import build_training, configured_methods
-from structlearn.hpc.methods.code_change_probe import probe_model, probes_differ
+from structlearn.hpc.methods.code_change_probe import is_short_probe, probe_model, probes_differ
 from structlearn.hpc.methods.model_object import check_model_object, model_builder, needs_model_error
 from structlearn.hpc.methods.torch_state import load_model_state
 from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
@@ -212,7 +212,8 @@ def _restore_training(
     calls, inputs = list[ModelCall](), list[Any]()
 
     def load(model: nn.Module) -> None:
-        if probes_differ(shared.get("probe"), probe_model(config.model, model, batch)):
+        probe = shared.get("probe")
+        if probes_differ(probe, probe_model(config.model, model, batch, shorten=is_short_probe(probe))):
             if _has_model_object(config):
                 raise needs_model_error(run_dir, "the same weights give other outputs than in training")
             on_code_change(

@@ -2,6 +2,8 @@
 
 import operator
 from collections.abc import Callable
+from dataclasses import asdict
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -25,6 +27,7 @@ from structlearn.hpc.methods.optim.parameter_groups import UserParameters
 from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
+from structlearn.hpc.methods.sharded_analysis import ShardedAnalysis
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -47,6 +50,7 @@ from structlearn.tasks.batch_tree import map_tensors
 from structlearn.tasks.model_call import ModelCall
 from structlearn.torch_utils.seeding import seed_for
 from structlearn.training.core import TrainingCore
+from structlearn.training.model_analysis import ModelAnalysis
 
 
 class RunModel(NamedTuple):
@@ -92,15 +96,15 @@ def build_run_model(
     plain: list[_PlainModel] = []
     named: list[UserParameters] = []
     widths: dict[str, Any] = {}
+    analysis = ModelAnalysis() if groups is None else ShardedAnalysis(config, writes=comm.rank == 0)
 
     def init_model(network: nn.Module) -> None:
-        failed = check_model(config, network, example, dataset.task, dataset.outputs)
-        call = ModelCall.for_model(network, example)
+        failed, call, probe = _try_model(config, dataset, network, analysis, takes_probe=comm.rank == 0)
         for line in (*describe_modes(network), *(() if config.task else call.keyword_notes(network, example))):
             notify(line)
-        probe = probe_model(config.model, network, example) if comm.rank == 0 else None
         output = None if config.loss is None or tried else example_output(network, example)
-        widths.update(inherit_widths(config, network, call.inputs(example), pretrained, comm))
+        inputs = call.inputs(analysis.shortened(example))
+        widths.update(inherit_widths(config, network, inputs, pretrained, comm, analysis))
         plain.append(_PlainModel(probe, call, output, failed, load(network)))
         init_weights(config, network, dataset, loader, comm)
         named.append(UserParameters(network))
@@ -116,8 +120,10 @@ def build_run_model(
         num_targets = max(1, round(dataset.target_count * dataset.train.labelled_fraction()))
         length = RunLength.of(config, loader.steps_per_epoch)
         training = build_training(
-            config, methods, dataset, example, dataset.task, num_targets, init_model, deviation, length.total_steps
-        )
+            config, methods, dataset, example, dataset.task, num_targets, init_model, deviation, length.total_steps,
+            find_call=lambda *_: plain[0].call,
+        )  # fmt: skip
+        training.analysis = analysis
         model = _place_model(config, training, device, groups)
         torch.manual_seed(seed_for(config.seed, "forward", comm.rank))  # dropout differs from rank to rank
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
@@ -145,6 +151,19 @@ def build_run_model(
     indices = [] if config.sparsity is None else saliency_batch_indices(dataset, config.data.batch_size, config.seed)
     metrics = prepare_metrics(config, task, model, dataset, loader, comm, groups.within if groups else None)
     return RunModel(training, model, optimizer, task, metrics, FixedBatches(loader, indices, call.inputs), about, probe)
+
+
+def _try_model(
+    config: Config, dataset: DataSet, model: nn.Module, analysis: ModelAnalysis, *, takes_probe: bool
+) -> tuple[bool, ModelCall, Tensor | None]:
+    """Return whether a new model fails on the example, how it takes a batch, and the probe of its code."""
+    example = dataset.example
+    analysis.begin(model, example)
+    short = analysis.shortened(example)
+    failed = analysis.result("fails", lambda: check_model(config, model, short, dataset.task, dataset.outputs))
+    call = ModelCall(**analysis.result("call", lambda: asdict(ModelCall.for_model(model, short))))
+    take_probe = partial(probe_model, config.model, model, example, shorten=short is not example)
+    return failed, call, analysis.result("probe", take_probe) if takes_probe else None
 
 
 def _place_model(config: Config, training: TrainingCore, device: torch.device, groups: ShardGroups | None) -> nn.Module:

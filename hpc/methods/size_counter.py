@@ -13,7 +13,7 @@ from torch import nn
 
 from structlearn.tasks.batch_tree import map_tensors
 from structlearn.torch_utils.example_inputs import Example
-from structlearn.torch_utils.flop_count import count_flops
+from structlearn.torch_utils.flop_count import FlopCounter, flops_by_module
 from structlearn.torch_utils.model_copy import copy_model
 from structlearn.torch_utils.restore_state import preserve_python_rng_state, use_buffer_copies
 
@@ -31,11 +31,17 @@ class SizeCounter:
         model: the model, on its device.
         example: its inputs for a few samples; None: the FLOPs are unknown.
         export: returns a copy in evaluation mode that is counted in its place, if any.
+        counter: counts the FLOPs of a copy.
     """
 
     def __init__(
-        self, model: nn.Module, example: Example | None, export: Callable[[], nn.Module] | None = None
+        self,
+        model: nn.Module,
+        example: Example | None,
+        export: Callable[[], nn.Module] | None = None,
+        counter: FlopCounter = flops_by_module,
     ) -> None:
+        self._counter = counter
         self._model, self._example, self._export, self._version = model, example, export, 0
         with preserve_python_rng_state():
             before = _python_rng_position()
@@ -75,7 +81,8 @@ class SizeCounter:
             _drop_custom_hooks(copy)
             place = next(copy.parameters()).device
             with torch.compiler.set_stance("force_eager"):
-                return count_flops(copy, map_tensors(lambda each: each.to(place, copy=True), self._example))
+                example = map_tensors(lambda each: each.to(place, copy=True), self._example)
+                return round(sum(self._counter(copy, example).values()))
 
 
 def _count_parameters(model: nn.Module) -> int:

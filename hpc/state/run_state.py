@@ -141,7 +141,9 @@ class RunState:
         training = components.training
         # As in a budget, Alrao's other heads, switches and the like do not count towards one.
         counted_copy = None if training.cuts.final_fraction is None else training.pruned_copy
-        counter = SizeCounter(components.model, training.setting.inputs, counted_copy)
+        counter = SizeCounter(
+            components.model, training.setting.inputs, counted_copy, training.analysis.flops_by_module
+        )
         recurrent = RecurrentState(components.model)
         record = Record()
         record.exchange_choice = components.exchange_choice or {}

@@ -15,7 +15,7 @@ from structlearn.budget.allocation import NARROW_MULTIPLE
 from structlearn.budget.cost_model import CostModel, Term
 from structlearn.structure import Plan
 from structlearn.torch_utils.example_inputs import place_example
-from structlearn.torch_utils.flop_count import count_flops, flops_by_module
+from structlearn.torch_utils.flop_count import FlopCounter, flops_by_module
 
 if TYPE_CHECKING:
     from structlearn.structure import Structure
@@ -114,9 +114,12 @@ class Flops(Count):
         ValueError: torch's counter finds none.
     """
 
-    def __init__(self, structure: Structure, pruned_copy: PrunedCopy, example: Example) -> None:
+    def __init__(
+        self, structure: Structure, pruned_copy: PrunedCopy, example: Example, counter: FlopCounter = flops_by_module
+    ) -> None:
+        self._counter = counter
         self._example, self._dtype = example, next(structure.model.parameters()).dtype
-        super().__init__(structure, pruned_copy, CostModel(structure, *flop_terms(structure.model, example)))
+        super().__init__(structure, pruned_copy, CostModel(structure, *flop_terms(structure.model, example, counter)))
         if not self.full:
             raise ValueError("it has no matrix product or convolution, so no FLOPs are counted; limit its parameters")
 
@@ -124,7 +127,7 @@ class Flops(Count):
         """Count the FLOPs."""
         if next(self._structure.model.parameters()).dtype != self._dtype:  # it was cast, and the example was not
             model = model.to(self._dtype)
-        return count_flops(model, place_example(model, self._example))
+        return round(sum(self._counter(model, place_example(model, self._example)).values()))
 
 
 def parameter_terms(model: nn.Module) -> list[Term]:
@@ -132,14 +135,14 @@ def parameter_terms(model: nn.Module) -> list[Term]:
     return [Term(name, each.numel()) for name, each in model.named_parameters()]
 
 
-def flop_terms(model: nn.Module, example: Example) -> tuple[list[Term], float]:
+def flop_terms(model: nn.Module, example: Example, counter: FlopCounter = flops_by_module) -> tuple[list[Term], float]:
     """Divide each module's FLOPs among its weights. Return these terms, and the FLOPs of modules without weights.
 
     A module also computes with the weights of submodules that it never calls, such as a ParameterList. If it has no
     other weights, it takes those of submodules without FLOPs: a parametrization, or an embedding that it multiplies by.
     Products of activations, as in attention, grow with the outputs of the module's first layer.
     """
-    flops = flops_by_module(model, place_example(model, example))
+    flops = counter(model, place_example(model, example))
     first_name = {each: name for name, each in model.named_parameters()}
     weights = [
         (owner, weight)

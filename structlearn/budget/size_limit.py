@@ -19,6 +19,7 @@ from structlearn.interfaces.replicas import Replicas
 from structlearn.structure import Plan
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed
 from structlearn.torch_utils.example_inputs import place_arguments
+from structlearn.torch_utils.flop_count import FlopCounter, flops_by_module
 from structlearn.torch_utils.model_copy import copy_model
 
 if TYPE_CHECKING:
@@ -59,6 +60,7 @@ class SizeLimit:
         uniform: Whether all layers keep one shape (:class:`~structlearn.budget.shapes.Shapes`).
         ranks: The ranks that create it together; by default those of torch.distributed.
         restore_uncut: Gives a copy of a model that was pruned before its first sizes. Fractions then refer to these.
+        flop_counter: Returns the FLOPs of each module of a model, for an example.
 
     Attributes:
         limits: The sizes in the measure's unit.
@@ -80,7 +82,9 @@ class SizeLimit:
         uniform: bool = False,
         ranks: Collectives | None = None,
         restore_uncut: Callable[[nn.Module], None] | None = None,
+        flop_counter: FlopCounter | None = None,
     ) -> None:
+        flop_counter = flop_counter or flops_by_module
         ranks = ranks or Replicas(structure.model)
         self.structure, self.sizes, self._multiple = structure, list(sizes), multiple
         last = sizes[-1]
@@ -90,13 +94,13 @@ class SizeLimit:
             relative = any(each.relative for each in sizes)
             self.measure = Latency(structure, pruned_copy, example, batch_size, relative=relative)
         elif last.measure == "flops":
-            self.measure = Flops(structure, pruned_copy, _counted_example(structure, example))
+            self.measure = Flops(structure, pruned_copy, _counted_example(structure, example), flop_counter)
         else:
             self.measure = Parameters(structure, pruned_copy)
         self._counted = "parameters" if last.measure == "parameters" else "FLOPs"
         self._terms = parameter_terms(structure.model), 0.0
         if last.measure != "parameters":
-            self._terms = flop_terms(structure.model, _counted_example(structure, example))
+            self._terms = flop_terms(structure.model, _counted_example(structure, example), flop_counter)
         self.shapes = Shapes(structure, uniform=uniform)
         self.measure.full = self._agreed(self.measure.full, ranks)
         whole = self.measure.full

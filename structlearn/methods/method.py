@@ -87,6 +87,8 @@ class Setting:
     """For a pruner whose fractions refer to the sizes before an earlier pruning: gives a copy of the model these."""
     will_shard: bool = False
     """Whether the training shards the model itself, so that no device has room for a second one."""
+    flop_counter: "Callable[[nn.Module, Example], dict[str, float]] | None" = None
+    """For a pruner: returns the FLOPs of each module of a model; None: a plain forward pass counts them."""
 
     @property
     def example(self) -> "Example":

@@ -121,5 +121,6 @@ class SizeTarget:
             uniform=uniform,
             ranks=setting.ranks,
             restore_uncut=setting.restore_uncut,
+            flop_counter=setting.flop_counter,
         )
         return limit, schedule

@@ -21,7 +21,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard, register_f
 from torch.distributed.tensor import Shard, distribute_tensor
 from torch.optim import Optimizer
 
-from structlearn.sharding.blocks import CannotShardError, choose_sharded_blocks
+from structlearn.sharding.blocks import CannotShardError
 from structlearn.torch_utils.example_inputs import argument_tensors
 from structlearn.torch_utils.model_hooks import EagerHook
 from structlearn.torch_utils.restore_state import override_attribute
@@ -88,9 +88,9 @@ class ModelShards:
         self._is_in_call = False
         self._hooks, self._autocast = ExitStack(), ExitStack()
 
-    def apply(self, arguments: tuple[Any, ...], optimizer: Optimizer) -> None:
-        """Give the model and its optimizer new, sharded parameters. `arguments` are those of a call on the host."""
-        self.blocks = choose_sharded_blocks(self._model, arguments)
+    def apply(self, blocks: list[str], optimizer: Optimizer) -> None:
+        """Give the model and its optimizer new, sharded parameters. Each named block is gathered as one."""
+        self.blocks = [self._model.get_submodule(name) for name in blocks]
         moved = {buffer: buffer.to(self.mesh.device_type) for buffer in self._model.buffers()}
         for parameter in self._model.parameters():
             sharded = distribute_tensor(parameter.detach().contiguous(), self.mesh, [Shard(0)], src_data_rank=None)

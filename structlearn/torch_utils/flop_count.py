@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import torch
 from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
 from structlearn.torch_utils.attention import plain_attention_kernels
@@ -22,7 +23,27 @@ from structlearn.torch_utils.restore_state import override_attribute, trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
+
+
+FlopCounter: TypeAlias = "Callable[[nn.Module, Example], dict[str, float]]"
+"""`flops_by_module`, or a function with its results."""
+_MAX_EXPERTS = 512
+
+
+class SkipWideProducts(TorchDispatchMode):
+    """Returns zeros for matrix products, which a count within this mode still sees.
+
+    Layers with few outputs are computed, because they may be routers, which decide what else runs.
+    """
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        aten = torch.ops.aten
+        is_linear = func in {aten.mm.default, aten.addmm.default}
+        if func is aten.bmm.default or (is_linear and args[-1].shape[-1] > _MAX_EXPERTS):
+            left, right = args[-2:]
+            return torch.zeros((*left.shape[:-1], right.shape[-1]), dtype=left.dtype, device=left.device)
+        return func(*args, **(kwargs or {}))
 
 
 def count_flops(model: nn.Module, example: Example) -> int:

@@ -40,6 +40,7 @@ from structlearn.pruning.cut_decision import Decision
 from structlearn.rebuild.pruned_shape import restore_uncut
 from structlearn.rebuild.transformers_models import disable_hub_kernels
 from structlearn.regularizers.self_distillation import find_self_distillation
+from structlearn.sharding.blocks import choose_sharded_blocks
 from structlearn.sparse.sparsifier import reset_optimizer_state
 from structlearn.structure import Plan, Structure
 from structlearn.structure.plan import plan_between
@@ -60,6 +61,7 @@ from structlearn.training.cuts.by_level import LevelCuts
 from structlearn.training.cuts.by_step import AwaitedCuts, StepCuts
 from structlearn.training.earlier_layers import convert_again, method_of_state, replace_parameters
 from structlearn.training.method_setup import attach_regularizers, convert_model, create_step_hooks
+from structlearn.training.model_analysis import ModelAnalysis
 from structlearn.training.model_copies import ModelCopies
 from structlearn.training.model_export import ModelExporter
 from structlearn.training.notices import log_message
@@ -118,6 +120,8 @@ class TrainingCore:
     """The masks, and what each level has kept, if a method prunes single weights."""
     shards: ModelShards | None = None
     """Set before :meth:`begin`, which then shards the model, once the pruner has traced it on the host."""
+    analysis: ModelAnalysis = ModelAnalysis()
+    """Makes the trial passes of :meth:`begin`."""
     inputs: TrainingInputs
     _optimizer_hooks: OptimizerHooks
 
@@ -232,7 +236,7 @@ class TrainingCore:
             self._report_start(warn or self.warn)
             self._begin_distillation(self.unit_removal)
         if self.shards is not None:
-            self.shards.apply(example_arguments(self.model, self.example_on_device()), optimizer)
+            self.shards.apply(self.analysis.result("sharded blocks", self._choose_sharded_blocks), optimizer)
             if self.pruner is not None:
                 self.pruner.after_move()
         hooks = self._create_step_hooks(optimizer)
@@ -242,6 +246,11 @@ class TrainingCore:
         if self.setting.has_run and self.shards is None:  # torch cannot swap a tensor that has weak references
             reserve_for_optimizer(self.model, optimizer)
         return optimizer
+
+    def _choose_sharded_blocks(self) -> list[str]:
+        arguments = example_arguments(self.model, self.analysis.shortened(self.example_on_device()))
+        names = {module: name for name, module in self.model.named_modules()}
+        return [names[block] for block in choose_sharded_blocks(self.model, arguments)]
 
     @property
     def awaits_example(self) -> bool:
@@ -278,16 +287,15 @@ class TrainingCore:
                 "prepare it again, and load the state_dicts of the model and the optimizer before you call it"
             )
         with self._copyable(), attribute_errors_to(method):
-            example, typical = self.example_on_device(), self._samples()
             warn_of_sets = warn if method.size_target is None else lambda _: None  # StepCuts says more about them
-            self.structure = checked_structure(
-                self.model, example, typical, method.units, warn_of_sets, method.declared_calls
-            )
+            trace = partial(self._trace_structure, method, warn_of_sets)
+            self.structure = self.analysis.structure("structure", self.model, trace)
             only_counts = method.size_target is not None and method.size_target.measure != "latency"
             setting = replace(
                 self.setting,
                 pruned_copy=partial(self.pruned_copy, lazy=only_counts),
                 typical_inputs=self._samples,
+                flop_counter=self.analysis.flops_by_module,
                 ranks=self.replicas.to("hear the latency of rank 0"),
             )
             self.pruner = method.prune(self.structure, setting, optimizer)
@@ -296,6 +304,16 @@ class TrainingCore:
             self.cuts = StepCuts(self.pruner, method.size_target)
         elif isinstance(self.pruner, Pruner) and isinstance(method, UnitPruning):
             self.cuts = EpochCuts(self.pruner, method, self._samples, optimizer, setting.steps)
+
+    def _trace_structure(self, method: UnitRemoval, warn: Callable[[str], None]) -> Structure:
+        example, typical = self.example_on_device(), self.analysis.shortened(self._samples())
+        short = self.analysis.shortened(example)
+        structure = checked_structure(self.model, short, typical, method.units, warn, method.declared_calls)
+        limits_flops = method.size_target is not None and method.size_target.measure == "flops"
+        if limits_flops and short is not example and structure.larger_example is not None:
+            # FLOPs are counted on the batch that has reached all routed experts, so that needs the full length.
+            return checked_structure(self.model, example, typical, method.units, warn, method.declared_calls)
+        return structure
 
     def _report_start(self, warn: Callable[[str], None]) -> None:
         """Say what can be pruned. This needs the pruner, whose budget may protect less than the structure would."""

@@ -5,6 +5,8 @@ mpiexec -n 4 python test_sharded_runs.py FOLDER CASE...
 
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+from typing import ClassVar
 
 import pytest
 import torch
@@ -118,6 +120,21 @@ class CallsWithGradients:
         context.model(torch.ones(2, 1, 8, 8, device=next(context.model.parameters()).device))
 
 
+class CountsPasses(nn.Module):
+    """A token model that notes the length of every pass, also of its copies."""
+
+    lengths: ClassVar[list[int]] = []
+
+    def __init__(self, fixed_length=False):
+        super().__init__()
+        self.positions = nn.Parameter(torch.zeros(40 if fixed_length else 1, 8))
+        self.embedding, self.hidden, self.head = nn.Embedding(11, 8), nn.Linear(8, 520), nn.Linear(520, 11)
+
+    def forward(self, tokens):
+        self.lengths.append(tokens.shape[1])
+        return self.head(self.hidden(self.embedding(tokens) + self.positions).relu())
+
+
 class Cases:
     """Each method is a case that all four ranks run."""
 
@@ -161,6 +178,29 @@ class Cases:
         for shard, stop in ((1, 1), (4, 9), (2, 21), (1, None)):
             run = self.run("resumed", shard, **sections).train(stop)
         self.assert_close(run, self.run("whole", 1, **sections).train())
+
+    def analyzed_once(self):
+        from test_sharded_runs import CountsPasses  # the runs' class, not that of __main__
+
+        path, lengths = self.folder.with_suffix(".bin"), CountsPasses.lengths
+        if self.comm.rank == 0:
+            path.write_bytes(bytes(byte for token in range(3300) for byte in (token % 11, 0)))
+        self.comm.barrier("write the tokens")
+        model = {"name": "test_sharded_runs:CountsPasses"}
+        sections = {
+            "data": {"name": "tokens", "root": str(path), "length": 40, "batch_size": 4},
+            "pruning": {"name": "budget", "flops": 0.5, "until_step": 2, "distill": False},
+        }
+        run = self.run("run", 2, model=model, **sections)
+        assert set(lengths) == {19, 40}
+        assert lengths.count(40) == 3  # FLOPs of the whole, the half and the smallest model
+        run.train(stop_after=1)
+        lengths.clear()
+        run = self.run("run", 2, model=model, **sections)
+        assert lengths == []
+        self.assert_close(run.train(), self.run("whole", 1, model=model, **sections).train())
+        fixed = self.run("fixed", 2, model=model | {"fixed_length": True}, **sections)
+        assert fixed.parts.training.structure.widths["hidden"] == 520
 
     def habits(self):
         self.equals_unsharded(2, model={"name": "test_sharded_runs:Habits"}, swa={})
@@ -313,11 +353,15 @@ class Cases:
         pytest.param("auto_and_budget other_shards", id="core"),
         pytest.param("habits frozen_weights optimizers batch_norm_scales removed_blocks bfloat16", id="models"),
         pytest.param("views_and_experts channels_last custom_task callback lost_teacher different_blocks", id="custom"),
-        pytest.param("pretrained_transformer never_whole", id="transformer"),
+        pytest.param("pretrained_transformer never_whole analyzed_once", id="transformer"),
         pytest.param("local_sgd local_sgd_with_other_shards compressed_local_sgd powersgd divergence", id="groups"),
     ],
 )
 def test_sharded_runs(cases, ranks, tmp_path):
+    from devices import ON_CUDA
+
+    if ON_CUDA and torch.cuda.device_count() < 4:
+        pytest.skip("NCCL needs a GPU for each rank")
     done = ranks(4, "-m", "mpi4py", str(FILE), str(tmp_path), *cases.split(), path=FILE.parents[1] / "support")
     assert done.returncode == 0, done.stderr
 
@@ -332,6 +376,7 @@ def test_sharded_runs(cases, ranks, tmp_path):
         ({"exchange": {"name": "auto"}}, "cannot have exchange.name: auto"),
         ({"pruning": {"name": "budget", "latency": 0.5}}, "pruning.latency: it needs a whole model"),
         ({"compute": {"shard": 2, "precision": "float16"}}, "cannot have compute.precision: float16"),
+        ({"compute": {"shard": 2, "device": "cuda", "backend": "gloo"}}, "needs NCCL on GPUs"),
         ({"compute": {"shard": 3}}, "got 3, which does not divide the number of ranks, 4"),
     ],
 )
@@ -370,6 +415,15 @@ def test_a_forward_pass_that_changes_weights_is_refused(change):
     model.register_forward_hook(lambda *_: change(model.weight))
     with pytest.raises(ValueError, match="forward pass changes weight"):
         choose_sharded_blocks(model, (torch.ones(2),))
+
+
+def test_gpus_without_nccl_are_refused_with_the_reason():
+    from structlearn.hpc.comm.shard_groups import open_shard_groups
+    from structlearn.hpc.runtime.errors import RunError
+
+    comm = SimpleNamespace(is_stream_ordered=lambda _: False, transport="MPI (no NCCL: ranks share a GPU)")
+    with pytest.raises(RunError, match=r"needs NCCL on GPUs.*ranks share a GPU"):
+        open_shard_groups(comm, 2, torch.device("cuda"), 1, None)
 
 
 if __name__ == "__main__":

@@ -33,6 +33,8 @@ def shard_problems(config: Config, world_size: int) -> Iterator[str]:
         return
     if world_size % shard:
         yield f"compute.shard: got {shard}, which does not divide the number of ranks, {world_size}; change one of them"
+    if config.compute.device == "cuda" and config.compute.backend in {"mpi", "gloo"}:
+        yield f"compute.backend: got {config.compute.backend}, but compute.shard needs NCCL on GPUs; give auto or nccl"
     unsupported = {
         "exchange.name: auto": config.exchange.name == "auto",
         "optimizer.groups with a name": any(group.name for group in config.optimizer.groups),

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,15 +13,21 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.pruning_checks import size_target_of
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.hpc.methods.build_model import WIDTHS_KEY, narrow_model, pretrained_path
+from structlearn.hpc.methods.build_model import WIDTHS_KEY, apply_saved_plan, first_units, pretrained_path
 from structlearn.hpc.methods.pretrained.load_weights import PretrainedWeights, without_added_norms
 from structlearn.hpc.run_folder import WIDTHS_FILE
 from structlearn.structure import Structure
 from structlearn.structure.residual_blocks import is_inside
+from structlearn.training.model_analysis import ModelAnalysis
 
 
 def inherit_widths(
-    config: Config, model: nn.Module, inputs: Any, pretrained: PretrainedWeights | None, comm: Communicator
+    config: Config,
+    model: nn.Module,
+    inputs: Any,
+    pretrained: PretrainedWeights | None,
+    comm: Communicator,
+    analysis: ModelAnalysis,
 ) -> dict[str, Any]:
     """Narrow a new model to the widths of ``model.weights``, and return the entries for the run's metadata. Collective.
 
@@ -30,11 +37,13 @@ def inherit_widths(
         inputs: an example of its inputs.
         pretrained: the weights; None if there are none, or the run resumes from a checkpoint.
         comm: the ranks.
+        analysis: traces the model.
     """
+    trace = partial(analysis.structure, "structure before narrowing", model, partial(Structure, model, inputs))
     path, widths = Path(config.run_dir, WIDTHS_FILE), dict[str, int]()
     if pretrained is not None and WIDTHS_KEY in (pretrained.about or {}):
         trained = without_added_norms(model.state_dict(), pretrained.tensors[0])
-        widths = _narrower_widths(Structure(model, inputs), trained)
+        widths = _narrower_widths(trace(), trained)
     elif pretrained is None and pretrained_path(config.model) is not None:
         saved = json.loads(path.read_bytes()) if comm.rank == 0 and path.exists() else {}
         widths = comm.all_gather(saved, "hear the widths to start from")[0]
@@ -42,7 +51,8 @@ def inherit_widths(
         path.unlink(missing_ok=True)  # of a start that failed before its first checkpoint
         if widths:
             write_atomically(path, json.dumps(widths))
-    narrow_model(model, inputs, widths)
+    if widths:
+        apply_saved_plan(trace(), first_units(widths))
     return {WIDTHS_KEY: widths} if widths or size_target_of(config.pruning)[1] else {}
 
 

@@ -21,6 +21,7 @@ from structlearn.hpc.reporting.final_table import build_sizes_table
 from structlearn.hpc.reporting.json_summary import summarize_run
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs import cli
+from structlearn.training import model_analysis
 
 SIZES = [0.5, 0.25, 0.1]
 FULL = 2 * 74 * 64
@@ -72,8 +73,8 @@ def matrix_flops(state):
 
 
 def test_a_run_without_pruning_counts_once_and_records_its_flops(run, tmp_path, monkeypatch):
-    counts, count = [], size_counter.count_flops
-    monkeypatch.setattr(size_counter, "count_flops", lambda *given: counts.append(1) or count(*given))
+    counts, count = [], model_analysis.flops_by_module
+    monkeypatch.setattr(model_analysis, "flops_by_module", lambda *given: counts.append(1) or count(*given))
     trained = run(tmp_path, pruning={"name": "none"}).train()
     summary, records = summary_of(trained), analysis.load(tmp_path)
     assert (summary["flops"], len(counts), "sizes" in summary) == (FULL, 1, False)
