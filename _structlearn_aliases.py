@@ -106,7 +106,7 @@ def keep_old_names() -> None:
 
     from structlearn._compat import old_names
 
-    with_old_methods = {*old_names.RENAMED_METHODS, *old_names.FUNCTIONS_WITH_COLLECTIVES}
+    with_old_methods = {*old_names.RENAMED_METHODS, *old_names.MOVED_METHODS, *old_names.FUNCTIONS_WITH_COLLECTIVES}
     affected = {
         *with_old_methods,
         *old_names.RENAMED_ATTRIBUTES,

@@ -106,7 +106,7 @@ def score_columns(runs: pd.DataFrame) -> list[str]:
 
 
 def _size_columns(runs: pd.DataFrame) -> list[str]:
-    """Return the columns of the models' sizes. Older records have no FLOPs."""
+    """Return the columns of the models' sizes. FLOPs are left out if no run has them."""
     return ["parameters", "flops"] if "flops" in runs and runs["flops"].notna().any() else ["parameters"]
 
 
@@ -116,9 +116,7 @@ def _series_keeping_none(values: list[Any]) -> pd.Series[Any]:
 
 def _further_columns(runs: pd.DataFrame) -> list[str]:
     """Return the columns of the runs' metrics, and of the top-5 accuracy if it is informative for them."""
-    many = runs[
-        (runs["outputs"] > _MIN_CLASSES_FOR_TOP5) | (runs["outputs"] == 0)
-    ]  # 0: an older record does not say it
+    many = runs[(runs["outputs"] > _MIN_CLASSES_FOR_TOP5) | (runs["outputs"] == 0)]  # 0: unknown
     return [*metric_columns(runs), *(name for name in _TOP5_COLUMNS if many[name].notna().any())]
 
 

@@ -39,6 +39,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Literal, TextIO, cast
 
+from structlearn._compat.run_states import upgrade_outcome
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.locks.lease import Lease, has_live_owner, watch_owner
@@ -148,7 +149,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         status = json.loads((run_dir / STATUS_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return {}
-    return status if isinstance(status, dict) else {}
+    return upgrade_outcome(status) if isinstance(status, dict) else {}
 
 
 def write_final_status(run_dir: Path, state: str, error: str, exit_code: int) -> None:

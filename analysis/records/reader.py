@@ -15,6 +15,7 @@ import h5py
 import numpy as np
 import yaml
 
+from structlearn._compat.run_states import upgrade_outcome
 from structlearn.analysis.records.record_schema import (
     DTYPES,
     EXCHANGE_CHOICE,
@@ -178,7 +179,7 @@ def _read_attributes(file: Path, record: StoredRecord) -> dict[str, Any]:
         if not isinstance(value, type(OPTIONAL_ATTRIBUTES[name])) or (isinstance(value, int) and value < 0):
             allowed = "text" if isinstance(OPTIONAL_ATTRIBUTES[name], str) else "a whole number, at least 0"
             raise _corrupt_record_error(file, f"attribute {name}: {value!r}", allowed)
-    return {**{name: found[name] for name in REQUIRED_ATTRIBUTES}, **later}
+    return upgrade_outcome({**{name: found[name] for name in REQUIRED_ATTRIBUTES}, **later})
 
 
 def parse_yaml(text: str) -> Any:

@@ -58,7 +58,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     SELECTED_EPOCH: 0,
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
     "outputs": 0,  # of the network: number of classes, in a regression of targets
-    "added_keys": "",  # JSON: the settings that older records may lack, with the values that then stand for them
+    "added_keys": "",  # JSON: the settings that other records may lack, with the values that then stand for them
     "optimizer_account": "",  # what `auto` has decided, as text
     METRICS: "",
     MONITOR: "",
@@ -67,56 +67,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     MONITOR_MODE: "",
     MONITOR_ANSWER: "",
 }
-"""Attributes that older records lack, with their defaults."""
-
-NEWER: Final[dict[str, object]] = {
-    "accumulate": 1,
-    "answer": "last",
-    "data.carry": False,
-    "data.columns.categorical": [],
-    "data.columns.ignore": [],
-    "data.day_first": None,
-    "data.decimal": None,
-    "data.header": None,
-    "data.legacy_reader": True,
-    "data.missing": None,
-    "data.standardize_targets": False,
-    "data.unlabelled": "refuse",
-    "ema": None,
-    "evaluation.batch_size": None,
-    "evaluation.every_epochs": 1,
-    "evaluation.samples": None,
-    "exchange.rate": None,
-    "exchange.updates": "sum",
-    "loss": None,
-    "model.initialisation": "he",
-    "model.norm": None,
-    "model.residual_scale": "none",
-    "model.weights": None,
-    "optimizer.clip_units": None,
-    "optimizer.decay": "all",
-    "pruning.fine_tuning": True,
-    "pruning.min_lr": None,
-    "pruning.until_epoch": None,
-    "record.noise_every": "auto",
-    "record.smoothness_every": None,
-    "sparsity": None,
-    "swa": None,
-}
-"""Settings that records of the first release lack, each with the value that gives that release's behavior.
-
-This table and the next two are closed. Later keys need no entry: a record lists them in its attribute `added_keys`.
-"""
-_PENALTIES: Final = ("l2", "l1", "group_lasso", "reversed_group_lasso", "sparse_group_lasso", "bn_lasso")
-NEWER_IN_LISTS: Final[dict[str, dict[str, object]]] = {
-    "shade": {"logits": False},
-    "dropconnect": {"first_layer": True},
-    "variational": {"share": 1.0},
-    **{name: {"share": 1.0} for name in _PENALTIES},
-}
-"""The same for the sections in lists, by their names."""
-INSTEAD: Final[dict[str, str]] = {"share": "strength", "first_layer": "layers"}
-"""Keys of these that mean nothing where another key is given, which they stand in for."""
+"""Attributes that a record may lack, with their defaults."""
 
 REQUIRED_GROUPS: Final[dict[str, dict[str, ColumnKind]]] = {
     "epochs": {
@@ -152,7 +103,7 @@ OPTIONAL_COLUMNS: Final[dict[str, dict[str, ColumnKind]]] = {
         "flops": "float",  # of the forward pass for one sample
     },
 }
-"""Columns of required groups that older records lack; they are then NaN."""
+"""Columns of required groups that a record may lack; they are then NaN."""
 
 STRENGTH_COLUMNS: Final = {
     "shade_strength": "SHADE strength",

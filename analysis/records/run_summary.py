@@ -28,7 +28,7 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
     known = isinstance(batch, int) and isinstance(accumulate, int)  # a script's keys may hold anything
     samples = last["step"] * accumulate * run.attributes["world_size"] * batch if known else np.nan
     state, error = _state_and_error(run)
-    failed = _failure_reason(run) if state == "done" else ""
+    failed = str(run.attributes["failed"]) if state == "done" else ""
     promoted = run.attributes["ended_by"] == "rung" and (state != "stopped" or error)  # since its last record
     selected_epoch = run.attributes[SELECTED_EPOCH] or (int(last["epoch"]) if begun else 0)
     timed = (
@@ -129,8 +129,3 @@ def _state_and_error(run: RunRecord) -> tuple[str, str]:
     if recorded == "done" or state not in STATES or state == "done":
         return recorded, ""
     return state, error if state in ("failed", "stopped") else ""
-
-
-def _failure_reason(run: RunRecord) -> str:
-    """Return why a finished run failed to learn. Older records only say whether it diverged."""
-    return str(run.attributes["failed"]) or ("diverged" if run.attributes["ended_by"] == "diverged" else "")

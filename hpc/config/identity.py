@@ -3,7 +3,7 @@
 Checkpoints and the folders of a sweep are named by it, so it must not change when the program does. A key is therefore
 hashed only where it differs from its *original* default: that of its field or, if the default has changed since, the
 oldest value in ``default_sets.py``. Adding a key leaves all identities as they are, and changing a default changes
-only those of new runs. The keys of the released versions, which are always hashed, are listed in ``identity_keys.py``.
+only those of new runs. The keys of the released versions, which are always hashed, are in ``_compat/identity_keys.py``.
 """
 
 import hashlib
@@ -13,9 +13,9 @@ from dataclasses import MISSING, fields, is_dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn._compat.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.default_sets import VERSION_KEY, first_change
 from structlearn.hpc.config.dotted_keys import FoundSection, flatten_keys, iter_sections
-from structlearn.hpc.config.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import SequenceFiles, Tabular
 from structlearn.hpc.config.sections.data_images import CustomImages

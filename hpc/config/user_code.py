@@ -101,7 +101,8 @@ def _check_shared_names(key: str, section: CustomSection, function: Callable[...
     except (TypeError, ValueError):  # some C functions have no signature
         return
     unset = {field.name for field in fields(section) if field.name == "collate" and not getattr(section, field.name)}
-    section_keys = {field.name for field in fields(section)} - {"name", "options"} - unset  # see shadowed_options.py
+    # An unset key may be an option: see structlearn/_compat/shadowed_options.py.
+    section_keys = {field.name for field in fields(section)} - {"name", "options"} - unset
     if shared := sorted(section_keys & parameters.keys() - section.options.keys()):
         raise ConfigError(
             f"{key}.{shared[0]}: this key is the run's, but {section.name} has a parameter of the same name; rename "

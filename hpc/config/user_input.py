@@ -15,6 +15,7 @@ from typing import Any, Literal, get_args, get_origin
 
 from pydantic import Discriminator
 
+from structlearn._compat.shadowed_options import keep_shadowed_options
 from structlearn.arguments.spellings import ValueAlias, key_aliases, value_aliases
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.named_unions import (
@@ -24,7 +25,6 @@ from structlearn.hpc.config.sections.named_unions import (
     tagged_members,
     union_members,
 )
-from structlearn.hpc.config.shadowed_options import keep_shadowed_options
 from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.config.yaml_limits import decimal_comma_advice
 from structlearn.methods.options import PATH_MARKER

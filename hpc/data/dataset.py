@@ -283,8 +283,3 @@ class DataSet:
         for part in self.parts().values():
             digest = part.update_checksum(digest)
         return f"{digest:08x}-{self.content}" if self.content else f"{digest:08x}"
-
-
-def fingerprints_match(first: str, second: str) -> bool:
-    """Return whether two fingerprints agree. Those of earlier versions lack the content of image files."""
-    return all(ours == theirs for ours, theirs in zip(first.split("-"), second.split("-"), strict=False))

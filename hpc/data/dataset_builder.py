@@ -233,10 +233,11 @@ def read_dataset(  # noqa: PLR0911 - one for each kind of data
                 config, seed, prior, check_files=check_files, comm=comm, report=report
             )
         case TextFiles():
+            from structlearn._compat.data.text import text_opener
             from structlearn.hpc.data.published import character_text
 
             return character_text.read_character_text(
-                files, config.length, all_characters=bool(prior.evaluated), legacy=config.legacy_reader
+                files, config.length, all_characters=bool(prior.evaluated), opener=text_opener(config)
             )
         case TokenFiles():
             from structlearn.hpc.data.published import token_ids

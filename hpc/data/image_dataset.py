@@ -16,6 +16,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from structlearn._compat.data.images import CONVERSION_NOTE, fixed_conversion, scan_policy, trained_ranges
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, CustomImages, ImageColumns, ImageFolders, ImageNet
@@ -191,9 +192,7 @@ class ImageSamples(LazySamples):
         else:
             choose = partial(center_box, fraction=self.config.centre)
         try:
-            decode_box(
-                self.source.read(image_index), choose, pixels, None if self.config.legacy_reader else self.ranges
-            )
+            decode_box(self.source.read(image_index), choose, pixels, self.ranges, fixed_conversion(self.config))
         except ImageError as error:
             raise RunError(f"{self.source.describe(image_index)} {error}. {_unreadable_advice(self.config)}") from None
         if not row:
@@ -275,7 +274,7 @@ def read_image_dataset(
         RunError: some cannot be read.
     """
     source = open_images(
-        Path(config.root), imagenet=isinstance(config, ImageNet), legacy=config.legacy_reader,
+        Path(config.root), imagenet=isinstance(config, ImageNet), policy=scan_policy(config),
         columns=_named_columns(config), read_table=read_path_table,
     )  # fmt: skip
     if check_files and not isinstance(source, PackedFile) and len(source.listing) <= MAX_PRECHECKED_FILES:
@@ -343,17 +342,16 @@ def _pixel_ranges(
 ) -> tuple[PixelRanges, list[str]]:
     """Return black and white for images of more than 8 bits, and a note. A trained model's ranges take precedence."""
     measured, trained = measure_ranges(source), metadata.get("pixel_ranges", {})
-    if config.legacy_reader:
-        note = f"{config.root}: only the upper 8 bits of 16-bit images are used (data.legacy_reader)"
-        return {}, [note] if measured else []
+    if fixed_conversion(config) is not None:
+        return {}, [f"{config.root}: {CONVERSION_NOTE}"] if measured else []
     if retraining:
         trained = {name: old for name, old in trained.items() if name in measured and range_fits(old, measured[name])}
     ranges = measured | trained
     used = describe_ranges({name: ranges[name] for name in measured})
     if measured.keys() <= trained.keys():
         remark = ", as in training"
-    else:  # earlier versions took the upper 8 of 16 bits
-        before = {"uint16": [0, 65535]} | metadata.get("pixel_ranges", {})
+    else:
+        before = trained_ranges(metadata)
         changed = retraining and metadata and any(ranges[name] != before.get(name) for name in measured)
         remark = "; model.weights was not trained with this range" if changed else ""
     return ranges, [f"{config.root}: {used}{remark}"] * bool(used)

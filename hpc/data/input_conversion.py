@@ -10,6 +10,7 @@ from typing import Any, Final, Literal
 import torch
 from torch import Tensor
 
+from structlearn._compat.data.metadata import stored_input_range, stored_input_type
 from structlearn.hpc.config.sections.data import DataConfig, InMemoryImages
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.data.reading.lazy_rows import LazyRows, Rows, row_blocks
@@ -67,11 +68,9 @@ def input_converter(
             raise ConfigError(f"{what} have fractions, but the network takes whole numbers, which stand for tokens")
         return inputs.long()
 
-    if metadata.get("input_type", "int64" if metadata["task"] == "sequence" else "float32") == "int64":
+    if stored_input_type(metadata) == "int64":
         return to_tokens
-    # Runs of earlier versions have no input_range.
-    always_bytes = isinstance(config, InMemoryImages | ImageFolders) or metadata["std"] == 255
-    trained = metadata.get("input_range", "bytes" if always_bytes else None)
+    trained = stored_input_range(metadata, are_images=isinstance(config, InMemoryImages | ImageFolders))
     given = trained and value_range(examples)
     examples = _sampled_rows(examples) if isinstance(examples, LazyRows) else examples
     if ranges := metadata.get("pixel_ranges"):

@@ -10,9 +10,9 @@ from typing import Any, Final
 import numpy as np
 from torch.utils.data import Subset
 
+from structlearn._compat.data.notes import legacy_reading_note
 from structlearn.hpc.config.sections.data import CustomData, Tabular
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples
-from structlearn.hpc.data.prior_training import legacy_reading_note
 from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
 from structlearn.hpc.data.sample_history import SampleHistory, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 import torch
 
+from structlearn._compat.run_states import upgrade_record_state
 from structlearn.hpc.files.record_file import COLUMNS, OPTIONAL_COLUMNS, SCHEMA_VERSION, RecordContents
 from structlearn.hpc.files.record_tables import (
     AlraoTable,
@@ -39,11 +40,9 @@ if TYPE_CHECKING:
 OPTIONAL_TABLES: Final = frozenset({"steps", "consensus", "ranks", "resized", "lost", "noise", "smoothness", "sizes"})
 """Tables that are left out of the file while they are empty."""
 
-ADDED_TABLES: Final = frozenset({"noise", "smoothness", "sizes"})
-"""Tables that checkpoints of earlier versions lack. They are left out of a checkpoint while they are empty."""
+OPTIONAL_IN_CHECKPOINTS: Final = frozenset({"noise", "smoothness", "sizes"})
+"""Tables that are left out of a checkpoint while they are empty."""
 
-ADDED_COLUMNS: Final = OPTIONAL_COLUMNS | {"valid_top5_accuracy", "test_top5_accuracy"}
-"""Columns that checkpoints of earlier versions lack. A run that resumes from one has nan there."""
 MIN_WRITE_INTERVAL_S: Final = 2.0
 """Minimum seconds between two writes during training. One takes 10 ms, and checkpoints hold all rows anyway."""
 
@@ -97,7 +96,8 @@ class Table:
         """Replace all rows by the given columns."""
         rows = len(next(iter(arrays.values())))
         for name in self.columns:
-            self.columns[name] = [math.nan] * rows if name in ADDED_COLUMNS - arrays.keys() else arrays[name].tolist()
+            is_omitted = name in OPTIONAL_COLUMNS and name not in arrays
+            self.columns[name] = [math.nan] * rows if is_omitted else arrays[name].tolist()
 
 
 class Record:
@@ -148,7 +148,7 @@ class Record:
         columns = {
             name: {column: torch.from_numpy(array) for column, array in table.arrays().items()}
             for name, table in self.tables.items()
-            if len(table) or name not in ADDED_TABLES
+            if len(table) or name not in OPTIONAL_IN_CHECKPOINTS
         }
         return {
             **columns,
@@ -163,16 +163,17 @@ class Record:
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Any]]) -> None:
         """Restore what :meth:`state_dict` returned."""
+        state = upgrade_record_state(state)
         self.tables["epochs"], self.metrics = Table(COLUMNS["epochs"]), {}
         self.declare_metrics(**state.get("metrics", {"modes": {}, "monitor": ""}))
         for name, table in self.tables.items():
-            if name in ADDED_TABLES and name not in state:
+            if name in OPTIONAL_IN_CHECKPOINTS and name not in state:
                 table.clear()
             else:
                 table.load(state[name])
         self.alrao.load(state["alrao"])
         self.structure.load(state["structure"])
-        self.changes.load(state.get("changes", {}))  # checkpoints of earlier versions lack it
+        self.changes.load(state["changes"])
         self.sparsity.load(state.get("sparsity", {}))
         self.selected_epoch = int(state["answer"]["epoch"])
         self.exchange_choice = dict(state.get("exchange_choice", {}))

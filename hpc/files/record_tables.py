@@ -6,6 +6,7 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from structlearn._compat.run_states import upgrade_widths
 from structlearn.hpc.files.record_layout import Field, Group
 
 GROUPS: Final = {
@@ -159,9 +160,7 @@ class StructureTable:
             floor: number of groups that would have lost all their units, but kept one.
             strength: that of a steered penalty at the end of the epoch; None if the run has none.
         """
-        if self.layers != tuple(widths):  # a run of an earlier release may not have traced all experts
-            earlier = [{**widths, **dict(zip(self.layers, row, strict=True))} for row in self._widths]
-            self._widths = [[row[name] for name in widths] for row in earlier]
+        self._widths = upgrade_widths(self._widths, self.layers, widths)
         self.layers = tuple(widths)
         self._widths.append(list(widths.values()))
         self._phases.append(phase)

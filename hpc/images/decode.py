@@ -72,7 +72,11 @@ def decode_high_depth(data: bytes) -> Values | None:
 
 
 def decode_box(
-    data: bytes, choose: Callable[[int, int], Box], out: Values, ranges: PixelRanges | None = MappingProxyType({})
+    data: bytes,
+    choose: Callable[[int, int], Box],
+    out: Values,
+    ranges: PixelRanges = MappingProxyType({}),
+    convert: Callable[[Values], Values] | None = None,
 ) -> None:
     """Decode a rectangle of an image, resized to the shape of `out`.
 
@@ -80,12 +84,13 @@ def decode_box(
         data: the encoded image.
         choose: returns the rectangle for an image of this height and width.
         out: (height, width, 3), contiguous, uint8 or float32; it receives the result, from 0 to 255.
-        ranges: black and white of images of more than 8 bits; None: keep the upper 8 of 16, as earlier versions did.
+        ranges: black and white of images of more than 8 bits.
+        convert: changes the stored values of such an image before `ranges` apply.
 
     Raises:
         ImageError: the image cannot be decoded.
     """
-    pixels, box = _decode_reduced(data, choose, ranges, out.shape)
+    pixels, box = _decode_reduced(data, choose, ranges, out.shape, convert)
     part = pixels[box.top : box.top + box.height, box.left : box.left + box.width]
     shrunk = min(box.height / out.shape[0], box.width / out.shape[1])
     # Linear interpolation skips pixels where it more than halves an image; the mean of areas takes five times as long.
@@ -98,7 +103,11 @@ def decode_box(
 
 
 def _decode_reduced(
-    data: bytes, choose: Callable[[int, int], Box] | None, ranges: PixelRanges | None, shape: tuple[int, ...] = ()
+    data: bytes,
+    choose: Callable[[int, int], Box] | None,
+    ranges: PixelRanges,
+    shape: tuple[int, ...] = (),
+    convert: Callable[[Values], Values] | None = None,
 ) -> tuple[Values, Box]:
     """Decode an image, at a reduced size if that suffices for `shape`. Also return the chosen box in it."""
     kind = image_format(data)
@@ -115,7 +124,8 @@ def _decode_reduced(
                 least = (least[1], least[0]) if turn > 4 else least
             pixels = _turn_upright(_decode_jpeg(data, *least), turn)
             return pixels, _scale_box(box, seen, pixels.shape)
-    pixels = _to_rgb(_decode_stored(data, kind), ranges)
+    stored = _decode_stored(data, kind)
+    pixels = _to_rgb(stored if convert is None else convert(stored), ranges)
     return pixels, choose(*pixels.shape[:2]) if choose else Box(0, 0, *pixels.shape[:2])
 
 
@@ -206,14 +216,12 @@ def drop_alpha(values: Values) -> Values:
     return values[:, :, :-1] if values.shape[2] in {2, 4} else values
 
 
-def _to_rgb(values: Values, ranges: PixelRanges | None) -> Values:
+def _to_rgb(values: Values, ranges: PixelRanges) -> Values:
     """Convert stored values to RGB from 0 to 255, composited on white: uint8, or float32 for more than 8 bits."""
-    if ranges is None and values.dtype == np.uint16:
-        values = (values >> 8).astype(np.uint8)
     shown: Any = drop_alpha(values)
     alpha = values[:, :, shown.shape[2] :]
     if values.dtype != np.uint8:
-        shown = rescale_to_255(shown, ranges or {})
+        shown = rescale_to_255(shown, ranges)
         if alpha.size:
             opacity = (alpha / (1 if alpha.dtype.kind == "f" else np.iinfo(alpha.dtype).max)).astype(np.float32)
             shown = 255 + (shown - 255) * np.nan_to_num(opacity).clip(0, 1)

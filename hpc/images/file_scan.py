@@ -16,8 +16,10 @@ from structlearn.hpc.images.image_source import NameArray
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
-_LEGACY_ENDINGS: Final = ("jpg", "jpeg", "jpe", "png", "webp", "bmp", "ppm", "pgm", "tif", "tiff", "gif")
-IMAGE_EXTENSIONS: Final = (*_LEGACY_ENDINGS, "jfif", "avif", "jp2", "pbm", "pnm", "dib")
+IMAGE_EXTENSIONS: Final = (
+    "jpg", "jpeg", "jpe", "png", "webp", "bmp", "ppm", "pgm", "tif", "tiff", "gif",
+    "jfif", "avif", "jp2", "pbm", "pnm", "dib",
+)  # fmt: skip
 """Extensions of image files, matched case-insensitively."""
 LAYOUT_ADVICE: Final = (
     "one folder for each class (ROOT/cat/1.jpg), or these in train/, val/ and test/ (ROOT/train/cat/1.jpg)"
@@ -28,7 +30,6 @@ SETTLED_NS: Final = 2_000_000_000
 """Minimum age of a file about which anything is cached. A younger file could change again and keep its timestamps."""
 
 _SUFFIXES: Final = tuple(f".{ending}".encode() for ending in IMAGE_EXTENSIONS)
-_LEGACY_SUFFIXES: Final = _SUFFIXES[: len(_LEGACY_ENDINGS)]
 _NEVER_OPENED: Final = (
     b".txt", b".xml", b".json", b".csv", b".md", b".npy", b".mat",  # annotations, often one for each image
     b".bak", b".orig", b".old", b"~", b".tmp", b".part", b".crdownload", b".thm",  # second or partial copies
@@ -40,6 +41,24 @@ _SYSTEM_NAMES: Final = frozenset({
     b"system volume information", b"__pycache__", b"thumbs.db", b"ehthumbs.db", b"desktop.ini", b"icon\r",
 })  # fmt: skip
 """Folders and files that operating systems, file servers and archivers create, in lowercase."""
+
+
+@dataclass(frozen=True)
+class ScanPolicy:
+    """Which files count as images, and which folders as splits and classes."""
+
+    suffixes: tuple[bytes, ...] = _SUFFIXES
+    opens_other_files: bool = True
+    """Whether a file with another suffix is an image if its first bytes are those of one."""
+    enters_system_folders: bool = False
+    """Whether such folders within a class are searched. They are never classes themselves."""
+    guesses_splits: bool = True
+    """Whether splits are also recognized under other names than the standard ones."""
+    normalizes_names: bool = True
+    """Whether names that differ only in their Unicode form are one class."""
+
+
+DEFAULT_POLICY: Final = ScanPolicy()
 
 
 class ScanResult(NamedTuple):
@@ -58,18 +77,18 @@ class FolderNode:
     path: Path
     folders: list[str] = field(default_factory=list)
     images: int = 0
-    legacy: bool = False
+    policy: ScanPolicy = DEFAULT_POLICY
     _children: dict[str, "FolderNode"] = field(default_factory=dict, repr=False, compare=False)
 
     @classmethod
-    def scan(cls, path: Path, *, legacy: bool = False) -> "FolderNode":
-        """Scan a folder; ``legacy`` is as for :func:`scan_images`.
+    def scan(cls, path: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> "FolderNode":
+        """Scan a folder.
 
         Raises:
             ConfigError: the folder cannot be read.
         """
-        top = cls(path, legacy=legacy)
-        for entry, kind in _classify_entries(os.fsencode(path), legacy=legacy, system_folders=False):
+        top = cls(path, policy=policy)
+        for entry, kind in _classify_entries(os.fsencode(path), policy=policy, system_folders=False):
             if kind == "folder":
                 top.folders.append(os.fsdecode(entry.name))
             top.images += kind == "image"
@@ -79,17 +98,17 @@ class FolderNode:
     def child(self, name: str) -> "FolderNode":
         """Scan a subfolder. The result is cached."""
         if name not in self._children:
-            self._children[name] = FolderNode.scan(self.path / name, legacy=self.legacy)
+            self._children[name] = FolderNode.scan(self.path / name, policy=self.policy)
         return self._children[name]
 
 
-def scan_images(root: Path, folder: Path, *, legacy: bool = False) -> ScanResult:
+def scan_images(root: Path, folder: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> ScanResult:
     """Find the images in a folder and its subfolders, and count the other files.
 
     Args:
         root: the folder that the returned names are relative to.
         folder: the folder to scan.
-        legacy: find the images that earlier versions found: by fewer extensions, and in system folders too.
+        policy: which files count as images.
 
     Raises:
         ConfigError: a folder cannot be read.
@@ -99,7 +118,7 @@ def scan_images(root: Path, folder: Path, *, legacy: bool = False) -> ScanResult
     while waiting:
         inner = waiting.pop()
         path = os.path.join(base, inner)  # noqa: PTH118 - names are bytes: some are no text
-        for entry, kind in _classify_entries(path, legacy=legacy, system_folders=legacy):
+        for entry, kind in _classify_entries(path, policy=policy, system_folders=policy.enters_system_folders):
             if kind == "image":
                 images.append(inner + entry.name)
             elif kind != "folder":
@@ -154,9 +173,11 @@ def format_some(names: Sequence[str]) -> str:
     return ", ".join(names[:MAX_NAMES_SHOWN]) + more
 
 
-def _classify_entries(path: bytes, *, legacy: bool, system_folders: bool) -> Iterator[tuple["os.DirEntry[bytes]", str]]:
+def _classify_entries(
+    path: bytes, *, policy: ScanPolicy, system_folders: bool
+) -> Iterator[tuple["os.DirEntry[bytes]", str]]:
     """Yield the entries of a folder, each with "image", "folder", or the extension of a skipped file."""
-    suffixes = _LEGACY_SUFFIXES if legacy else _SUFFIXES
+    suffixes = policy.suffixes
     try:
         with os.scandir(path) as entries:
             for entry in entries:
@@ -170,7 +191,7 @@ def _classify_entries(path: bytes, *, legacy: bool, system_folders: bool) -> Ite
                     continue
                 elif entry.is_dir():
                     yield entry, "folder"
-                elif not legacy and is_image(entry.path):
+                elif policy.opens_other_files and is_image(entry.path):
                     yield entry, "image"
                 else:
                     yield entry, os.fsdecode(os.path.splitext(name)[1]) or "without an ending"  # noqa: PTH122

@@ -11,9 +11,11 @@ from typing import Final
 import numpy as np
 
 from structlearn.hpc.images.file_scan import (
+    DEFAULT_POLICY,
     IMAGE_EXTENSIONS,
     LAYOUT_ADVICE,
     FolderNode,
+    ScanPolicy,
     format_some,
     scan_images,
     skipped_note,
@@ -65,13 +67,13 @@ class ClassGroup:
     names: NameArray
 
 
-def open_folder(root: Path, *, legacy: bool = False) -> ImageFolder:
-    """List the images of a folder; with ``legacy``, those that earlier versions found.
+def open_folder(root: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> ImageFolder:
+    """List the images of a folder.
 
     Raises:
         ConfigError: the folder is not laid out as a data set; the message says what was found, and what is needed.
     """
-    top, splits, notes = find_layout(FolderNode.scan(root, legacy=legacy))
+    top, splits, notes = find_layout(FolderNode.scan(root, policy=policy))
     return ImageFolder(top.path, list_classes(top.path, splits, notes))
 
 
@@ -87,7 +89,7 @@ def list_classes(root: Path, tops: Mapping[str, FolderNode], notes: Sequence[str
         ConfigError: there are fewer than two classes, or a class is empty or missing from the training part.
     """
     train = tops["train"]
-    classes, key = tuple(train.folders), str if train.legacy else normalize_name
+    classes, key = tuple(train.folders), normalize_name if train.policy.normalizes_names else str
     labels = {key(name): label for label, name in enumerate(classes)}
     if len(labels) < len(classes):
         twice = next(name for label, name in enumerate(classes) if labels[key(name)] != label)
@@ -106,7 +108,7 @@ def list_classes(root: Path, tops: Mapping[str, FolderNode], notes: Sequence[str
         for label, name in sorted((labels[key(name)], name) for name in tops[part].folders)
     ]
     with ThreadPoolExecutor(_LISTING_THREADS) as pool:
-        found = list(pool.map(lambda each: scan_images(root, each[2], legacy=train.legacy), wanted))
+        found = list(pool.map(lambda each: scan_images(root, each[2], policy=train.policy), wanted))
     groups = [ClassGroup(part, label, files.images) for (part, label, _), files in zip(wanted, found, strict=True)]
     skipped = sum((files.skipped for files in found), Counter[str]())
     if empty := [str(each[2].relative_to(root)) for each, files in zip(wanted, found, strict=True) if not files.images]:

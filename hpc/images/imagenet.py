@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from structlearn.hpc.images.file_scan import FolderNode, format_some, scan_images
+from structlearn.hpc.images.file_scan import DEFAULT_POLICY, FolderNode, ScanPolicy, format_some, scan_images
 from structlearn.hpc.images.image_folder import ClassGroup, ImageFolder, build_listing, list_classes
 from structlearn.hpc.images.image_source import ImageListing, NameArray
 from structlearn.hpc.runtime.console import format_count
@@ -41,13 +41,13 @@ _UNPACK: Final = {
 _UNPACK_CLASSES: Final = 'for f in n*.tar; do mkdir "${f%.tar}" && tar -xf "$f" -C "${f%.tar}" && rm "$f"; done'
 
 
-def open_imagenet(root: Path, *, legacy: bool = False) -> ImageFolder:
-    """List the images of ImageNet, or of some of its classes; with ``legacy``, those that earlier versions found.
+def open_imagenet(root: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> ImageFolder:
+    """List the images of ImageNet, or of some of its classes.
 
     Raises:
         ConfigError: something is missing. The message says which file, where it was looked for, and where it is from.
     """
-    base, train = _find_training_folder(root, legacy=legacy)
+    base, train = _find_training_folder(root, policy=policy)
     if tars := sorted(path.name for path in train.path.glob("n*.tar")):
         raise ConfigError(
             f"{train.path}: {len(tars):,} archives of classes ({format_some(tars)}) are not unpacked yet; "
@@ -71,14 +71,14 @@ def open_imagenet(root: Path, *, legacy: bool = False) -> ImageFolder:
     return ImageFolder(base, _list_with_flat_validation(root, base, train, validation))
 
 
-def _find_training_folder(root: Path, *, legacy: bool) -> tuple[Path, FolderNode]:
+def _find_training_folder(root: Path, *, policy: ScanPolicy) -> tuple[Path, FolderNode]:
     """Return the folder that holds the parts, and that of the training images."""
     top = FolderNode.scan(root)
     inside = [root / name for name in top.folders if len(top.folders) <= 3]  # an archive's own folder around it
     bases = [root, *(root / below for below in _BELOW), *(each / below for each in inside for below in ("", *_BELOW))]
     for base in bases:
         if (found := _first_existing_folder(base, TRAIN)) is not None:
-            return base, FolderNode.scan(found, legacy=legacy)
+            return base, FolderNode.scan(found, policy=policy)
     if any(_WORDNET.fullmatch(name) for name in top.folders):
         raise ConfigError(
             f"{root}: holds class folders, but the validation images are needed as well; give the folder that has "
@@ -106,7 +106,7 @@ def _missing_folder_error(what: str, folder: Path, names: Sequence[str], archive
 def _list_with_flat_validation(root: Path, base: Path, train: FolderNode, validation: Path) -> ImageListing:
     """List the training images by folder, and the images of a flat validation folder by their published labels."""
     classes = {name: label for label, name in enumerate(train.folders)}
-    images, skipped = scan_images(base, validation, legacy=train.legacy)
+    images, skipped = scan_images(base, validation, policy=train.policy)
     wordnet = _validation_labels(root, base, validation)
     by_class: dict[int, list[bytes]] = {}
     unknown, others = [], 0

@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern, is_shard
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, ImageColumns
-from structlearn.hpc.images.file_scan import FolderNode, format_some
+from structlearn.hpc.images.file_scan import DEFAULT_POLICY, FolderNode, ScanPolicy, format_some
 from structlearn.hpc.images.image_folder import ImageFolder, open_folder
 from structlearn.hpc.images.image_source import ImageListing, ImageSource
 from structlearn.hpc.images.imagenet import open_imagenet
@@ -31,7 +31,7 @@ def open_images(
     root: Path,
     *,
     imagenet: bool = False,
-    legacy: bool = False,
+    policy: ScanPolicy = DEFAULT_POLICY,
     columns: ImageColumns = NO_COLUMNS,
     read_table: TableReader | None = None,
 ) -> ImageSource:
@@ -41,7 +41,7 @@ def open_images(
         root: a folder with a folder for each class, with or without parts; a file that ``data pack`` has written; or
             tar shards or tables of paths: one file, a pattern, or a folder of them.
         imagenet: the folder is laid out as ImageNet (ILSVRC 2012) is published; its validation images are the test.
-        legacy: find the splits and images that earlier versions found.
+        policy: which files of a folder count as images, and which subfolders as splits.
         columns: the columns of a table, if the user has named them.
         read_table: reads a table; None: tables are not recognized.
 
@@ -63,7 +63,7 @@ def open_images(
     if root.is_file():
         return _with_unused_columns(root, open_packed(root, imagenet=imagenet), columns)
     return (
-        open_imagenet(root, legacy=legacy) if imagenet else _open_any_folder(root, columns, read_table, legacy=legacy)
+        open_imagenet(root, policy=policy) if imagenet else _open_any_folder(root, columns, read_table, policy=policy)
     )
 
 
@@ -92,13 +92,15 @@ def _open_shards(root: Path, shards: list[Path], columns: ImageColumns) -> TarSh
     return TarShards(root, shards, columns.label)
 
 
-def _open_any_folder(root: Path, columns: ImageColumns, read_table: TableReader | None, *, legacy: bool) -> ImageSource:
+def _open_any_folder(
+    root: Path, columns: ImageColumns, read_table: TableReader | None, *, policy: ScanPolicy
+) -> ImageSource:
     """Open class folders, or else the shards or tables in a folder. Naming a column gives tables precedence."""
     tables = find_tables(root) if read_table else []
     if read_table and tables and columns != NO_COLUMNS and not find_shards(root):
         return open_path_tables(root, tables, columns, read_table)
     try:
-        folder = open_folder(root, legacy=legacy)
+        folder = open_folder(root, policy=policy)
     except ConfigError as error:
         if shards := find_shards(root):
             return _open_shards(root, shards, columns)

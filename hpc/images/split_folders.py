@@ -58,7 +58,7 @@ def find_layout(given: FolderNode) -> FolderLayout:
             f"folders"
         )
     if not names:
-        return FolderLayout(top, {"train": top}, notes + ([] if top.legacy else _check_classes(top)))
+        return FolderLayout(top, {"train": top}, notes + (_check_classes(top) if top.policy.guesses_splits else []))
     splits = {"train": _unwrap_split(top.child(names["train"]), set())}
     classes = set(map(normalize_name, splits["train"].folders))
     for split, name in names.items():
@@ -106,7 +106,7 @@ def _split_folders(top: FolderNode) -> dict[str, str]:
     named = {
         name: split
         for name in top.folders
-        if (split := STANDARD_NAMES.get(name.lower()) or (None if top.legacy else split_from_name(name)))
+        if (split := STANDARD_NAMES.get(name.lower()) or (split_from_name(name) if top.policy.guesses_splits else None))
     }
     standard = [name for name in named if name.lower() in STANDARD_NAMES]
     if not standard and len(top.folders) < 2:  # a wrapper
@@ -209,7 +209,9 @@ def _has_splits(top: FolderNode, name: str, number: int) -> bool:
     """Return whether a subfolder has splits. Beyond the first few subfolders, only the usual names are tried."""
     usual = any((top.path / name / train).is_dir() for train in ("train", "Train", "TRAIN"))
     if not usual and (
-        top.legacy or number >= MAX_INSPECTED or "train" not in map(split_from_name, top.child(name).folders)
+        not top.policy.guesses_splits
+        or number >= MAX_INSPECTED
+        or "train" not in map(split_from_name, top.child(name).folders)
     ):
         return False
     return bool(_split_folders(top.child(name)))

@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol
 from torch import nn
 
 from structlearn import models
+from structlearn._compat.shadowed_options import takes_option
 from structlearn.arguments.spellings import released_value
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.processes_adapter import RankProcesses
@@ -22,7 +23,6 @@ from structlearn.hpc.config.checks.model_checks import overwritten_init_problems
 from structlearn.hpc.config.checks.pretrained_checks import SAFETENSORS
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.model import NON_BUILDER_KEYS, CustomModel, ModelConfig
-from structlearn.hpc.config.shadowed_options import takes_option
 from structlearn.hpc.config.user_code import call_user_function, load_user_function
 from structlearn.hpc.data import BatchLoader, DataSet
 from structlearn.hpc.data.calibration_batch import calibration_inputs

@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from structlearn._compat.data.metadata import stored_input_type
+from structlearn._compat.run_states import upgrade_shared_state, upgrade_split
 from structlearn.arguments.sizes import find_size
 from structlearn.folding.output_rescaling import rescale_outputs
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -119,7 +121,8 @@ def load_finished_run(
                 f"again in another run_dir"
             )
         raise RunError(f"{run_dir}: the run has not begun (it has no checkpoint); train it first")
-    shared, passed_over = found
+    stored, passed_over = found
+    shared = upgrade_shared_state(stored)
     if not shared["place"]["ended_by"]:
         damaged = "".join(f"\n  {text}" for text in passed_over)
         raise RunError(
@@ -190,10 +193,10 @@ def _earlier_size(config: Config, shared: Mapping[str, Any], size: float | str, 
 
 
 def _split_settings(config: Config, shared: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that reproduce a run's split, and its checksum. Earlier versions stored no seeds."""
+    """Return the settings that reproduce a run's split, and its checksum."""
     settings = {key: value for key, value in vars(config.data).items() if key in {"test", "validation", "train_size"}}
-    seeds = {"seed": config.seed, "data_seed": config.seed}
-    return {**seeds, **shared["data"].get("split", {}), "settings": settings, "checksum": shared["samples"]}
+    split = upgrade_split(shared["data"].get("split", {}), config.seed)
+    return {**split, "settings": settings, "checksum": shared["samples"]}
 
 
 def _fold_to_plain(model: nn.Module, example: Any, run_dir: Path) -> nn.Module:
@@ -240,8 +243,8 @@ def _restore_training(
 
 
 def selected_plan_of(shared: Mapping[str, Any]) -> Plan:
-    """Return the pruning plan of the selected model in a shared state; earlier versions selected the last plan."""
-    return Plan.from_dict(shared.get("answer_plan", shared["pruning"].get("plan", {})))
+    """Return the pruning plan of the selected model in a shared state."""
+    return Plan.from_dict(shared["answer_plan"])
 
 
 def _example_batch(shared: Mapping[str, Any]) -> Batch:
@@ -249,5 +252,4 @@ def _example_batch(shared: Mapping[str, Any]) -> Batch:
     if "example_batch" in shared:
         return shared["example_batch"]
     data = shared["data"]
-    earlier = "int64" if data["task"] == "sequence" else "float32"  # earlier versions did not store it
-    return torch.zeros(2, *data["input_shape"], dtype=getattr(torch, data.get("input_type", earlier)))
+    return torch.zeros(2, *data["input_shape"], dtype=getattr(torch, stored_input_type(data)))

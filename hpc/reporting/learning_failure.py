@@ -26,7 +26,7 @@ def detect_learning_failure(
     fail that ranks the samples of a rare class well but always predicts the frequent class.
 
     Args:
-        data: dataset metadata (``DataSet.about``); that of earlier versions has no constant baselines.
+        data: dataset metadata (``DataSet.about``). Without its constant baselines, only divergence counts.
         scores: the row of /epochs for the selected model.
         ended_by: why the run ended.
         custom_loss: whether the losses come from a custom function. Then the best constant's value of that loss

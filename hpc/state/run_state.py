@@ -49,6 +49,7 @@ from typing import Any
 
 import torch
 
+from structlearn._compat.run_states import upgrade_shared_state
 from structlearn.hpc.config.run_length import RunLength
 from structlearn.hpc.files.record import Record
 from structlearn.hpc.methods.build_training import RunSwaAverage
@@ -306,11 +307,11 @@ class RunState:
 
     def load_shared_state(self, shared: dict[str, Any]) -> None:
         """Restore the progress, the record and the schedules from a shared state."""
+        shared = upgrade_shared_state(shared)
         self.progress = RunProgress(**shared["place"])
         self.completed_epochs, self.length.extra_epochs = self.progress.epoch, shared.get("extra_epochs", 0)
         self.record.load_state_dict(shared["record"])
-        selected = shared["answer"] or shared["pruning"].get("best")  # where earlier versions had it until the end
-        self.selected_weights = selected if self.keeps_selected and self.record.selected_epoch else None
+        self.selected_weights = shared["answer"] if self.keeps_selected and self.record.selected_epoch else None
         self.selected_plan = selected_plan_of(shared)
         self.earlier_sizes = tuple(shared.get("sizes", ())) if self.keeps_selected else ()
         self.schedule.load_state_dict(shared["schedule"])

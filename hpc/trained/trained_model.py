@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from structlearn._compat.data.metadata import fingerprints_match, stored_input_type
 from structlearn.hpc import data
 from structlearn.hpc.accelerator.gpu_check import default_device
 from structlearn.hpc.config.checks.metric_checks import metric_problems
@@ -19,7 +20,7 @@ from structlearn.hpc.config.sections.data import DataConfig
 from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data import BatchLoader
-from structlearn.hpc.data.dataset import DataSet, Samples, fingerprints_match
+from structlearn.hpc.data.dataset import DataSet, Samples
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole, sample_keys
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
@@ -188,7 +189,7 @@ class TrainedModel:
         dataset = DataSet(
             config.name, about["task"], samples, samples, samples, tuple(about["input_shape"]), about["outputs"],
             torch.tensor(about["mean"]), torch.tensor(about["std"]), tuple(about["labels"]),
-            about.get("input_type", "int64" if about["task"] == "sequence" else "float32"), scaler=scaler,
+            stored_input_type(about), scaler=scaler,
         )  # fmt: skip
         config = replace(config, batch_size=min(config.batch_size, len(samples)), placement="host")
         loader = self.loader(dataset, config)

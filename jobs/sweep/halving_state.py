@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn._compat.run_states import has_outdated_result
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.config.sections.metrics import mode_by_name
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -135,7 +136,7 @@ class HalvingState:
             if (trial := self.trials.get(state.id)) is None:
                 continue
             moved = (trial.epoch, trial.done) != (state.epoch, state.kind == "done")
-            is_outdated = self.rule.mode and trial.done and not trial.answer  # an earlier version took the last value
+            is_outdated = has_outdated_result(trial, is_script=bool(self.rule.mode))
             if moved or is_outdated or trial.out or state.cancelled or state.error or trial.unread:
                 self.refresh_trial(trial)
 

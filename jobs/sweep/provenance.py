@@ -85,7 +85,7 @@ def find_edited_modules(folder: SweepFolder, now: Mapping[str, str], *, begun: b
     path = folder.metadata / CHECKSUM_FILE
     try:
         before = json.loads(path.read_text(encoding="utf-8")) if begun else {}
-    except (OSError, ValueError):  # a sweep of an earlier version
+    except (OSError, ValueError):  # without checksums, no change can be seen
         before = {}
     if now.keys() - before.keys():
         write_atomically(path, json.dumps({**now, **before}) + "\n")

@@ -216,7 +216,7 @@ def derive_run_state(
         seconds_left=status.get("seconds_left") if trains else None,
         accuracy=status.get("test_accuracy") if kind == "done" else None,
         error=error,
-        failed=_learning_failure(status) if kind == "done" else "",
+        failed=str(status.get("failed") or "") if kind == "done" else "",
         starts=len(finished) + under_way,
         stops=sum(each.how == "stopped" for each in finished),
         host=finished[-1].host if finished else "",
@@ -228,11 +228,6 @@ def derive_run_state(
         curves=status.get("curves", {}),
         last_lines=tuple(status.get("last_lines", ())) if error else (),
     )
-
-
-def _learning_failure(status: Mapping[str, Any]) -> str:
-    """Return how a finished run failed to learn. Status files of earlier versions only record divergence."""
-    return str(status.get("failed") or ("diverged" if status.get("ended_by") == "diverged" else ""))
 
 
 def _state_kind(

@@ -7,6 +7,7 @@ other, too. So an override is found under either, and ``super()`` reaches the ne
 import functools
 import inspect
 import operator
+import pkgutil
 from collections.abc import Callable, Mapping
 from types import ModuleType
 from typing import Any
@@ -14,6 +15,7 @@ from typing import Any
 from structlearn._compat.old_names import (
     COLLECTIVES_METHODS,
     FUNCTIONS_WITH_COLLECTIVES,
+    MOVED_METHODS,
     RENAMED_METHODS,
     STEP_HOOK_METHODS,
 )
@@ -39,10 +41,23 @@ class _OldMethodName:
         delattr(instance, self._new)
 
 
+class _MovedMethod:
+    """A method that has become a function of another module, which is imported on first use."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def __get__(self, instance: object, cls: type) -> Any:
+        return pkgutil.resolve_name(self._path).__get__(instance, cls)
+
+
 def keep_old_methods(module: ModuleType) -> None:
     """Apply the tables of renamed methods to a module that has just been imported."""
     for name, renamed in RENAMED_METHODS.get(module.__name__, {}).items():
         _link_names_in_subclasses(getattr(module, name), renamed)
+    for path, function in MOVED_METHODS.get(module.__name__, {}).items():
+        class_name, name = path.split(".")
+        setattr(getattr(module, class_name), name, _MovedMethod(function))
     for path, argument in FUNCTIONS_WITH_COLLECTIVES.get(module.__name__, {}).items():
         class_name, _, name = path.rpartition(".")
         owner = getattr(module, class_name) if class_name else module

@@ -1,6 +1,6 @@
 """Module paths and public names of released versions, and what they are called today.
 
-Add a row when you move a released module, or rename a released public name outside ``hpc`` and ``jobs``.
+Add a row when you move or rename something that ``docs/compatibility.md`` promises. Rows are never removed.
 Private names are listed if ``torch.save(model)`` stores them. ``_structlearn_aliases.py`` uses the tables.
 """
 
@@ -114,6 +114,7 @@ MOVED_MODULES: Final = {
     "structlearn.hpc.config.flocks": "structlearn.hpc.locks.flock",
     "structlearn.hpc.config.folder": "structlearn.hpc.run_folder",
     "structlearn.hpc.config.gpus": "structlearn.hpc.machine.gpus",
+    "structlearn.hpc.config.identity_keys": "structlearn._compat.identity_keys",
     "structlearn.hpc.config.images": "structlearn.hpc.config.sections.data_images",
     "structlearn.hpc.config.launcher": "structlearn.hpc.machine.launcher",
     "structlearn.hpc.config.layout": "structlearn.hpc.config.yaml_limits",
@@ -134,6 +135,7 @@ MOVED_MODULES: Final = {
     "structlearn.hpc.config.sections.callbacks": "structlearn.hpc.config.sections.custom_code",
     "structlearn.hpc.config.sections.loss": "structlearn.hpc.config.sections.custom_code",
     "structlearn.hpc.config.sections.task": "structlearn.hpc.config.sections.custom_code",
+    "structlearn.hpc.config.shadowed_options": "structlearn._compat.shadowed_options",
     "structlearn.hpc.config.sizes": "structlearn.hpc.config.data_files.split_sizes",
     "structlearn.hpc.config.sources": "structlearn.hpc.config.source_checksums",
     "structlearn.hpc.config.sparsity": "structlearn.hpc.config.sections.pruning",
@@ -579,6 +581,7 @@ MOVED_MODULES: Final = {
     "structlearn.training.agreement": "structlearn.training.method_setup",
     "structlearn.training.averaged_evaluation": "structlearn.training.user_loop.averaged_evaluation",
     "structlearn.training.copies": "structlearn.training.model_copies",
+    "structlearn.training.earlier_layers": "structlearn._compat.earlier_layers",
     "structlearn.training.epoch_end": "structlearn.training.training",
     "structlearn.training.fit": "structlearn.training.compatibility",
     "structlearn.training.losses": "structlearn.training.task_losses",
@@ -880,8 +883,11 @@ RENAMED_ATTRIBUTES: Final = {
         "ATTRIBUTES": "REQUIRED_ATTRIBUTES",
         "COLLECTED": "COLLECTED_ATTRIBUTE",
         "INFERENCE": "INFERENCE_FILE",
+        "INSTEAD": "structlearn._compat.record_settings:INSTEAD",
         "Kind": "ColumnKind",
         "LATER": "OPTIONAL_ATTRIBUTES",
+        "NEWER": "structlearn._compat.record_settings:NEWER",
+        "NEWER_IN_LISTS": "structlearn._compat.record_settings:NEWER_IN_LISTS",
         "OPTIONAL": "OPTIONAL_GROUPS",
         "RECORD": "RECORD_FILE",
         "REQUIRED": "REQUIRED_GROUPS",
@@ -1158,6 +1164,13 @@ RENAMED_ATTRIBUTES: Final = {
     "structlearn.schedule_free.optimizer": {
         "BATCH_NORM_SAMPLES": "structlearn.interfaces.averaging_optimizer:BATCH_NORM_SAMPLES",
     },
+    "structlearn.schedule_free.rate_probe": {
+        "CAUTIOUS_STEPS": "structlearn._compat.auto.probe:CAUTIOUS_STEPS",
+        "DECAY_AFTER": "structlearn._compat.auto.probe:DECAY_AFTER",
+        "LOSS_SHARE": "structlearn._compat.auto.probe:LOSS_SHARE",
+        "MIN_RELATIVE_RATE": "structlearn._compat.auto.probe:MIN_RELATIVE_RATE",
+        "SMOOTHING": "structlearn._compat.auto.probe:SMOOTHING",
+    },
     "structlearn.shrinknets.fold": {"LINEAR": "LINEAR_LAYERS"},
     "structlearn.shrinknets.switch_layer": {
         "ALIVE": "ALIVE_THRESHOLD",
@@ -1351,6 +1364,15 @@ RENAMED_METHODS: Final = {
     "structlearn.methods.method": {"Setting": {"keeps": "is_pretrained"}},
 }
 """Today's name by module, class and old name. It holds for subclasses, too."""
+
+MOVED_METHODS: Final = {
+    "structlearn.schedule_free.rate_probe": {
+        "RateProbe.add_norm": "structlearn._compat.auto.probe:add_norm",
+        "RateProbe.from_model": "structlearn._compat.auto.probe:probe_model",
+        "RateProbe.rate": "structlearn._compat.auto.probe:rate_from_loss",
+    },
+}
+"""The function that a method has become, by module and method."""
 
 FUNCTIONS_WITH_COLLECTIVES: Final = {
     "structlearn.budget.size_limit": {"SizeLimit.__init__": "ranks"},

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 
+from structlearn._compat.method_states import upgrade_alrao_group
 from structlearn.alrao.array_backend import is_on_host, to_backend_array
 from structlearn.alrao.heads import Heads
 from structlearn.alrao.learning_rates import draw_rates, rate_grid
@@ -209,7 +210,7 @@ class PerUnit(Optimizer, OptimizerTraits):
         device, clip = self.param_groups[0]["rates"].device, self.param_groups[0]["clip_units"]
         super().load_state_dict(state_dict)
         for group in self.param_groups:
-            group.setdefault("clip_units", clip)  # earlier versions had no such option
+            upgrade_alrao_group(group, clip)
             for key in ("rates", "lost", "start"):
                 group[key] = torch.as_tensor(group[key], device=device).clone()
             pending = group.pop("pending_flags", [])  # a CPU needs none: it sees the divergence in its next loss

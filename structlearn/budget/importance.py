@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from structlearn._compat.method_states import upgrade_budget_state, upgrade_importance
 from structlearn.budget.cost_model import widths_of
 from structlearn.budget.cut_schedule import MAX_CUTS, CutSchedule
 from structlearn.budget.outgoing_weights import OutgoingWeights
@@ -87,11 +88,8 @@ class TaylorImportance:
         return found
 
     def load(self, gathered: Tensor) -> None:
-        """Take saved values. If an earlier release has traced fewer experts, they are for other units: start again."""
-        if gathered.shape == self.gathered.shape:
-            self.gathered.copy_(gathered)
-        else:
-            self.gathered.zero_()
+        """Take saved values."""
+        self.gathered.copy_(upgrade_importance(gathered, self.gathered.shape))
 
     def remaining(self, values: Tensor, plan: Plan) -> Tensor:
         """Return those of the values [..., units] whose units a plan keeps. Call it before :meth:`follow`."""
@@ -208,8 +206,9 @@ class BudgetPruner(StepPruner):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`; the model must already have the shape that it had then."""
+        state = upgrade_budget_state(state)
         super().load_state_dict(state)
         self._taylor.load(state["local"]["importance"])
-        self.merges = bool(state.get("merges"))  # a resumed training may be built with random weights
-        self._set_ranking(from_scratch=bool(state.get("from_scratch")))
-        self._scales = self._new_scales(state["local"].get("scales")) if state.get("learns_scales") else None
+        self.merges = bool(state["merges"])  # a resumed training may be built with random weights
+        self._set_ranking(from_scratch=bool(state["from_scratch"]))
+        self._scales = self._new_scales(state["local"].get("scales")) if state["learns_scales"] else None

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import numpy as np
 import torch
 
+from structlearn._compat.method_states import upgrade_target_state
 from structlearn.budget.allocation import PREFERRED_MULTIPLE
 from structlearn.budget.cost_model import widths_of
 from structlearn.budget.cut_schedule import MIN_INTERVAL, CutSchedule
@@ -229,8 +230,7 @@ class TargetPruner(StepPruner):
         if reached:
             plan, remaining = self.limit.plan(importance, limit), min(1.0, excess)
         else:
-            # The reading of an earlier release may have fewer sets.
-            if self.reading is not None and len(self.reading.totals) == len(reading.totals):
+            if self.reading is not None:
                 strength *= strength_factor(self.reading, reading, self.schedule)
             strength = min(strength, self._highest_strength(statistics))
             multiples = self.limit.shapes.multiples(self._multiple)
@@ -306,13 +306,14 @@ class TargetPruner(StepPruner):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`; the model must already have the shape that it had then."""
+        state = upgrade_target_state(state, len(self.structure.widths))
         super().load_state_dict(state)
         self.schedule = SteeringSchedule(**state["schedule"])
         self.method.strength, self.reading = state["strength"], Reading(*state["reading"]) if state["reading"] else None
         self.forced = state["forced"]
         self._gathered.copy_(state["local"]["gradient_norms"])
         # A resumed training may be built with random weights.
-        self._taylor = TaylorImportance(self.structure) if state.get("pretrained") else None
+        self._taylor = TaylorImportance(self.structure) if state["pretrained"] else None
         if self._taylor is not None and "importance" in state["local"]:
             self._taylor.load(state["local"]["importance"])
 

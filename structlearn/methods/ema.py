@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Any, Literal
 
+from structlearn._compat.method_states import upgrade_moving_average
 from structlearn.interfaces.weight_average import WeightAverage
 from structlearn.methods.method import Method, Setting
 from structlearn.methods.options import Fraction, section
@@ -139,25 +140,17 @@ class MovingAverage(WeightAverage):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
+        from structlearn.torch_utils.averaging_rules import averaged_tensors
         from structlearn.torch_utils.shards import shard_like
 
-        values = (
-            state["values"] if self.values.keys() <= state["values"].keys() else self._from_legacy_keys(state["values"])
-        )
+        state = upgrade_moving_average(state, self.values, self.model, averaged_tensors)
+        values = state["values"]
         for name in self.values.keys() & values.keys():
             average = self.values[name]
             saved = shard_like(values[name], average)
             self.values[name] = average.copy_(saved) if average.shape == saved.shape else saved.to(average, copy=True)
-        self.steps, self.frozen = int(state["steps"]), list(state.get("frozen", ()))
+        self.steps, self.frozen = int(state["steps"]), list(state["frozen"])
         self.is_outdated = bool(state.get("is_outdated"))
-
-    def _from_legacy_keys(self, values: "dict[str, Tensor]") -> "dict[str, Tensor]":
-        """Convert an earlier version's state, which used state_dict keys (wrappers change these), to tensor names."""
-        from structlearn.torch_utils.averaging_rules import averaged_tensors
-
-        names = {id(tensor): name for name, tensor in averaged_tensors(self.model).items()}
-        current = self.model.state_dict(keep_vars=True)
-        return {names.get(id(current.get(key)), key): value for key, value in values.items()}
 
 
 def _float32_copy(value: "Tensor") -> "Tensor":

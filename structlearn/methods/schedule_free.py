@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 from pydantic import BeforeValidator, Field
 from pydantic_core import PydanticCustomError
 
+from structlearn._compat.auto.features import unsupported_options
 from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import Setting
 from structlearn.methods.optimizer_method import OptimizerMethod, mark_auto_decay
@@ -147,7 +148,7 @@ class auto(ScheduleFreeMethod):
     rule: Annotated[Int, Field(ge=1, le=3)] = 3
     """1 and 2 are for trainings that began with them; a stored run or state brings its own rule. 2 judges the model
     as a whole, by the majority of its weights. 1 also has Adam's direction, no default weight decay, and a rate from
-    the first losses (those of `run.loss`) and gradients."""
+    the first losses (those of `run.loss`) and gradients, for which one step waits for the device."""
 
     chooses_lr = True
 
@@ -157,10 +158,9 @@ class auto(ScheduleFreeMethod):
         return None if self.pretrained is None else bool(self.pretrained)
 
     def overridden_options(self) -> "Iterator[tuple[str, str]]":
-        """Yield the declarations that an earlier rule cannot follow."""
-        for option, first_rule in (("pretrained", 3), ("adversarial", 2)):
-            if getattr(self, option) is not None and self.rule < first_rule:
-                yield option, f"rule {self.rule} does not have this option; leave it out, or give rule 3"
+        """Yield the declarations that the rule cannot follow."""
+        for option in unsupported_options(self.rule, self):
+            yield option, f"rule {self.rule} does not have this option; leave it out, or give rule 3"
 
     def _create_optimizer(self, parameters: "Iterable[Any]", weight_decay: Any) -> "ScheduleFreeAdamW":
         from structlearn.schedule_free.auto_optimizer import AutoOptimizer

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim.adamw import adamw
 
+from structlearn._compat.auto.features import PLAIN_RULE, has_special_steps, upgrade_optimizer
 from structlearn.arguments import method_defaults as defaults
 from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.interfaces.replicas import Replicas, SingleReplica
@@ -69,8 +70,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         params: Parameters or parameter groups.
         weight_decay: Decoupled weight decay.
         has_default_decay: Whether the parameters in :attr:`decayed` get at least :data:`DEFAULT_DECAY`.
-        rule: 1 takes the steps of :class:`ScheduleFreeAdamW`. 3 has steps of their own for 16-bit weights and for
-            sparse gradients. A state that is loaded brings its own rule.
+        rule: The option of `methods.auto`. A state that is loaded brings its own rule.
 
     Attributes:
         matrices: The parameters that may take matrix steps.
@@ -107,10 +107,9 @@ class AutoOptimizer(ScheduleFreeAdamW):
         return {**super().__getstate__(), **own, "replicas": SingleReplica(), "_layout": [], "_batches": self._batches}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Take rule 1 from the groups; only the hook's state tells the others apart. `load_state_dict` calls this."""
+        """Take the rule that the groups show. `load_state_dict` calls this."""
         super().__setstate__(state)
-        vars(self).setdefault("decayed_tables", set())
-        self.rule = max(getattr(self, "rule", 2), 2) if "lead_share" in self.param_groups[0] else 1
+        upgrade_optimizer(vars(self))
 
     def explain(self) -> str:
         """Return what `auto` has decided: for each parameter, whether it counts as trained, why, and its rate."""
@@ -120,7 +119,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group. If it has a `weight_decay`, that replaces the default one."""
-        if self.rule != 1:
+        if self.rule != PLAIN_RULE:
             param_group.setdefault("default_decay", 0.0 if "weight_decay" in param_group else self._default_decay)
             param_group.setdefault("lead_share", FULL_SHARE)
         super().add_param_group(param_group)
@@ -133,19 +132,19 @@ class AutoOptimizer(ScheduleFreeAdamW):
         self.lead_share, self.decay_factor = FULL_SHARE, 1.0
 
     def gradient_unit(self) -> float:
-        """Return the peak norm. Rule 1 has none, and takes the gradients as they are."""
+        """Return the peak norm, or 1 while there is none."""
         return float(self.peak_norm) or 1.0
 
     # --- 16-bit weights and sparse gradients -----------------------------------------------------------
 
     def _is_compensated(self, parameter: Tensor) -> bool:
-        return self.rule >= 3 and has_low_precision(parameter)
+        return has_special_steps(self.rule) and has_low_precision(parameter)
 
     def _takes_row_steps(self, parameter: Tensor) -> bool:
-        return self.rule >= 3 and has_sparse_rows(parameter) and parameter not in self.matrices
+        return has_special_steps(self.rule) and has_sparse_rows(parameter) and parameter not in self.matrices
 
     def new_state(self, parameter: Tensor) -> dict[str, Tensor]:
-        """Return the state without a residual: torch.distributed.checkpoint would miss that in earlier checkpoints."""
+        """Return the state without a residual: torch.distributed.checkpoint fails if a checkpoint lacks it."""
         state = super().new_state(parameter)
         if self._is_compensated(parameter):
             state["exp_avg_sq"] = state["exp_avg_sq"].float()
@@ -237,7 +236,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         return [parameter.grad for parameter in parameters if parameter.grad is not None]
 
     def _step_groups(self) -> None:
-        gradients = [] if self.rule == 1 else self.gradients()
+        gradients = [] if self.rule == PLAIN_RULE else self.gradients()
         if not gradients:
             super()._step_groups()
             return

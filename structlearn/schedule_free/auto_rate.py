@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
+from structlearn._compat.auto.features import PLAIN_RULE, rule_of_state, unsupported_options
 from structlearn.interfaces.rate_control import NOTICE, RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.schedule_free.auto_optimizer import AutoOptimizer
@@ -20,8 +21,6 @@ from structlearn.schedule_free.last_good_state import LastGoodState
 from structlearn.schedule_free.rate_probe import PROBE_STEPS, RateProbe
 from structlearn.schedule_free.rules.base import PROBE_EVERY, SUSPICIOUS, Declarations, Rule, is_measured
 from structlearn.schedule_free.rules.by_layer import LayerRule
-from structlearn.schedule_free.rules.by_loss import LossRule
-from structlearn.schedule_free.rules.by_model import ModelRule
 from structlearn.schedule_free.step_control import StepControl
 from structlearn.torch_utils.delayed_read import DelayedRead
 
@@ -32,7 +31,6 @@ if TYPE_CHECKING:
 
     from structlearn.interfaces.process_group import Collectives
 
-RULES: Final[dict[int, type[Rule]]] = {1: LossRule, 2: ModelRule, 3: LayerRule}
 SNAPSHOT_EVERY: Final = 64
 """Steps between two copies of the last good state."""
 EXPLODED: Final = 1000.0
@@ -56,12 +54,20 @@ class Health:
     recoveries: int = 0
 
 
+def _rule_class(number: int) -> type[Rule]:
+    if number == LayerRule.number:
+        return LayerRule
+    from structlearn._compat.auto.rules import OLD_RULES  # they import this package
+
+    return OLD_RULES[number]
+
+
 class AutoRate(LastGoodState, RateControl):
     """Chooses the learning rate of a Schedule-Free optimizer, and returns to the last good state if training diverges.
 
     Each measurement is read at the next one, when the device has long finished it. Decisions depend only on the
     gradients and on all-reduced numbers, so synchronous ranks make the same ones. The rule is the optimizer's; a plain
-    :class:`ScheduleFreeAdamW` gets rule 1.
+    :class:`ScheduleFreeAdamW` gets its rate from the first losses and gradients.
 
     Args:
         model: The model, on its device.
@@ -84,7 +90,7 @@ class AutoRate(LastGoodState, RateControl):
         pretrained: bool | None = None,
         ranks: Collectives | None = None,
         declared: Declarations | None = None,
-        rule: int = 1,
+        rule: int = PLAIN_RULE,
     ) -> None:
         super().__init__(model)
         self.pretrained, self.declared = pretrained, declared or Declarations()
@@ -99,14 +105,14 @@ class AutoRate(LastGoodState, RateControl):
         self._step_control: StepControl | None = None
 
     def _create_rule(self, number: int, ranks: Collectives) -> Rule:
-        rule = RULES[number](self.model, self.declared)
+        rule = _rule_class(number)(self.model, self.declared)
         rule.inspect_weights(ranks, pretrained=self.pretrained)
         return rule
 
     def bind(self, optimizer: Optimizer) -> None:
         """Remember the optimizer, and give it the first learning rate."""
         super().bind(optimizer)
-        number = LossRule.number
+        number = PLAIN_RULE
         if isinstance(optimizer, AutoOptimizer):
             self._step_control = StepControl(self.model, optimizer)
             self.model_hooks = self._step_control.row_counter
@@ -396,15 +402,15 @@ class AutoRate(LastGoodState, RateControl):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of :meth:`state_dict`."""
         super().load_state_dict(state)
-        if self._step_control is not None and self._step_control.optimizer.rule != LossRule.number:
-            self._step_control.optimizer.rule = state.get("rule", ModelRule.number)  # its groups show only rule 1
-        for option in self.rule.ignored_options:
-            if getattr(self.declared, option) is not None:
-                self.report(
-                    logging.WARNING,
-                    f"auto: this training began with rule {self.rule.number}, which ignores the option {option}; to "
-                    f"use it, load only the model's weights",
-                )
+        if self._step_control is not None:
+            optimizer = self._step_control.optimizer
+            optimizer.rule = rule_of_state(state, optimizer.rule)
+        for option in unsupported_options(self.rule.number, self.declared):
+            self.report(
+                logging.WARNING,
+                f"auto: this training began with rule {self.rule.number}, which ignores the option {option}; to "
+                f"use it, load only the model's weights",
+            )
         self.rule.load_state_dict(state)
         self.health = Health(**state["health"])
         self._pending = None if state["pending"] is None else DelayedRead(state["pending"])

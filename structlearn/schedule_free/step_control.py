@@ -46,7 +46,7 @@ def _is_layer_weight(name: str) -> bool:
 
 
 class StepControl:
-    """The part of :class:`AutoRate` that its first rule does not have."""
+    """The part of :class:`AutoRate` that steers an :class:`AutoOptimizer`."""
 
     def __init__(self, model: nn.Module, optimizer: AutoOptimizer) -> None:
         self._model, self.optimizer = model, optimizer

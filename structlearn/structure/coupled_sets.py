@@ -252,7 +252,7 @@ class Layout:
     def only(self, kinds: Collection[UnitKind]) -> Layout:
         """Fix the sets of other kinds, and those with traits that cannot be pruned after all. Return what is left.
 
-        With "channels" alone, no set with any trait is left, as in the runs that began with an earlier release.
+        With "channels" alone, no set with any trait is left. Stored plans rely on that.
         """
         positional = self.positional_reasons()
         made = {name for each in self.axes if each.role != "in" for name in self._sets_with(each.units)}

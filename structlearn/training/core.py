@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from structlearn._compat.earlier_layers import convert_again, method_of_state, replace_parameters
 from structlearn._compat.old_methods import adapt_step_hook
 from structlearn.budget import BudgetPruner, StepPruner
 from structlearn.interfaces.rate_control import RateControl
@@ -59,7 +60,6 @@ from structlearn.training.cuts.base import Cuts
 from structlearn.training.cuts.by_epoch import EpochCuts
 from structlearn.training.cuts.by_level import LevelCuts
 from structlearn.training.cuts.by_step import AwaitedCuts, StepCuts
-from structlearn.training.earlier_layers import convert_again, method_of_state, replace_parameters
 from structlearn.training.method_setup import attach_regularizers, convert_model, create_step_hooks
 from structlearn.training.model_analysis import ModelAnalysis
 from structlearn.training.model_copies import ModelCopies

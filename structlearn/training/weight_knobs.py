@@ -61,7 +61,7 @@ class _WeightDecayKnob(Knob):
 
     def set(self, strength: float) -> None:
         for part, index in self._groups:
-            # The state of an earlier version, once loaded, lacks the flag.
+            # Loading a state replaces the group, which may then lack the flag.
             part.param_groups[index].update(weight_decay=max(strength, AUTO_DECAY_START), auto_decay=True)
 
 

@@ -7,6 +7,8 @@ from functools import cache
 import pytest
 import yaml
 
+from structlearn._compat import record_settings
+from structlearn._compat.run_states import ADDED_EPOCH_COLUMNS
 from structlearn.analysis import load
 from structlearn.analysis.grouping import differing_columns
 from structlearn.analysis.records import record_schema
@@ -35,8 +37,8 @@ def test_both_know_the_settings_that_older_records_lack():
     pruned = flatten_keys(config_to_dict(config_from_stored({"pruning": {"name": "norm"}})))
     stored = [flatten_keys(config_to_dict(config_from_stored(each))) for each in files]
     values = pruned | stored[2] | stored[1] | stored[0]
-    assert {key: values[key] for key in record_schema.NEWER} == record_schema.NEWER
-    for name, newer in record_schema.NEWER_IN_LISTS.items():
+    assert {key: values[key] for key in record_settings.NEWER} == record_settings.NEWER
+    for name, newer in record_settings.NEWER_IN_LISTS.items():
         key = "regularizers" if name in {"shade", "dropconnect", "variational"} else "penalties"
         (section,) = config_to_dict(config_from_stored({key: [{"name": name}]}))[key]
         assert {each: section[each] for each in newer} == newer
@@ -163,9 +165,10 @@ def test_every_column_of_the_reader_is_one_of_the_writer_with_its_type():
     }
     required["epochs"] |= dict.fromkeys(record_schema.STRENGTH_COLUMNS, "float")
     assert ours == required | {name: record_schema.OPTIONAL_GROUPS[name] for name in written.OPTIONAL_TABLES}
-    assert (
-        set().union(*record_schema.OPTIONAL_COLUMNS.values(), record_schema.STRENGTH_COLUMNS) == written.ADDED_COLUMNS
-    )
+    assert set().union(*record_schema.OPTIONAL_COLUMNS.values(), record_schema.STRENGTH_COLUMNS) == {
+        *written.OPTIONAL_COLUMNS,
+        *ADDED_EPOCH_COLUMNS,
+    }
 
 
 def test_version_and_name_of_the_file_agree():

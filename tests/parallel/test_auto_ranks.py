@@ -163,13 +163,13 @@ def total(run):
 if __name__ == "__main__":
     from auto_runs import SMALL
 
+    from structlearn._compat.auto import probe
     from structlearn.hpc.comm.connect import connect_ranks
-    from structlearn.schedule_free import rate_probe
 
     RULE = SMALL["optimizer"]["rule"] = int(sys.argv[3])
     world = connect_ranks(60.0)
     if sys.argv[1] != "recovery":
-        rate_probe.LOSS_SHARE = 0.08  # or these small models would all get the highest rate
+        probe.LOSS_SHARE = 0.08  # or these small models would all get the highest rate
     try:
         globals()[sys.argv[1]](world, Path(sys.argv[2]))
     except Exception:  # noqa: BLE001 - the other rank must not wait

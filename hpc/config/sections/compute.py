@@ -28,7 +28,7 @@ class Compute:
     | the progress display | when it shows a loss |
     | `precision: float16`; the lengths of packed sequences | every step |
     | Alrao; `auto` | every step; every fourth. Both wait only for a copy queued four steps earlier |
-    | the first losses of `auto`'s rule 1; the check of `distill`'s teacher | once |
+    | the check of `distill`'s teacher | once |
     | sums over ranks without NCCL | every sum |
     | local SGD, synchronous EASGD | every `consensus_every` steps |
     | uncompressed local SGD with frozen parameters or constant buffers | every round |

@@ -79,9 +79,6 @@ class Loss(CustomSection):
     - **Any other loss** (Dice, RMSE, contrastive) is averaged over the batches of a step, with a warning. Evaluation
       computes it on all samples at once, on every rank. Beyond 16,384 samples (4,096 for a loss of pairs) or 2^24
       values in a tensor, it takes the mean over groups of that size.
-
-    A run of an earlier version resumes with sums and other losses averaged over batches, so that its epochs stay
-    comparable. `evaluate` follows the rules above.
     """
 
 

@@ -11,8 +11,7 @@ The user of a single file has not chosen the split, so its vocabulary is that of
 import sys
 import threading
 import weakref
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -24,7 +23,6 @@ import torch
 from structlearn.hpc.config.data_files.dataset_metadata import split_sequences
 from structlearn.hpc.config.data_files.text_decoding import detect_text_encoding
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
-from structlearn.hpc.data.prior_training import legacy_reading_note
 from structlearn.hpc.data.published.token_ids import count_windows, lazy_windows
 from structlearn.hpc.data.reading import lazy_rows
 from structlearn.hpc.data.stratified_sampling import Indices
@@ -36,7 +34,7 @@ _PAGE: Final = 8192
 """Characters between two positions at which decoding can start."""
 
 
-class _TextFile:
+class TextFile:
     """An open text whose characters can be read from any position, whatever its encoding and line ends.
 
     Attributes:
@@ -82,12 +80,22 @@ class _TextFile:
         return line
 
 
+TextOpener = Callable[[Path], tuple[TextFile, tuple[str, ...]]]
+
+
 def _code_points(text: str) -> Codes:
     return np.frombuffer(text.encode("utf-32-le"), np.uint32)
 
 
+def open_text(path: Path) -> tuple[TextFile, tuple[str, ...]]:
+    """Return the text of a file, and notes for the user."""
+    encoding = detect_text_encoding(path)
+    notes = () if encoding.startswith("utf") else (f"{path}: not in UTF-8, read as {encoding}",)
+    return TextFile(path, encoding), notes
+
+
 def read_character_text(
-    files: Mapping[str, Path], length: int, *, all_characters: bool = False, legacy: bool = False
+    files: Mapping[str, Path], length: int, *, all_characters: bool = False, opener: TextOpener = open_text
 ) -> RawDataset:
     """Read windows of characters: inputs int64 (N, T), and as targets the next character at each position.
 
@@ -98,14 +106,14 @@ def read_character_text(
         files: the path of each part's file.
         length: T, the characters per window.
         all_characters: take the vocabulary from all files, for a trained model that has its own.
-        legacy: ``data.legacy_reader``.
+        opener: opens a file in its encoding.
 
     Raises:
         RunError: a file is no text, is too short, or has a character that is not in the training file.
     """
-    texts, notes = dict[str, _TextFile](), tuple[str, ...]()
+    texts, notes = dict[str, TextFile](), tuple[str, ...]()
     for name, path in files.items():
-        texts[name], file_notes = _open_text(path, legacy=legacy)
+        texts[name], file_notes = opener(path)
         notes += file_notes
     known = [text.characters for name, text in texts.items() if all_characters or name in {"all", "train"}]
     vocabulary, parts = np.unique(np.concatenate(known)), {}
@@ -115,25 +123,7 @@ def read_character_text(
     return RawDataset(parts["train"], parts["valid"], parts["test"], tuple(map(chr, vocabulary)), "sequence", notes)
 
 
-def _open_text(path: Path, *, legacy: bool) -> tuple[_TextFile, tuple[str, ...]]:
-    """Return the text of a file, and notes for the user."""
-    if legacy and not _is_utf8_text(path):
-        with suppress(UnicodeDecodeError):  # no run has begun on such a file
-            note = legacy_reading_note(f"{path} is no UTF-8 text, but its bytes are read as characters")
-            return _TextFile(path, "utf-8-sig"), (note,)
-    encoding = detect_text_encoding(path)
-    notes = () if encoding.startswith("utf") else (f"{path}: not in UTF-8, read as {encoding}",)
-    return _TextFile(path, encoding), notes
-
-
-def _is_utf8_text(path: Path) -> bool:
-    try:
-        return detect_text_encoding(path) == "utf-8-sig"
-    except RunError:
-        return False
-
-
-def _check_characters(text: _TextFile, vocabulary: Indices, files: Mapping[str, Path]) -> None:
+def _check_characters(text: TextFile, vocabulary: Indices, files: Mapping[str, Path]) -> None:
     """Raise RunError if a text has a character that is not in the vocabulary."""
     unknown = np.setdiff1d(text.characters, vocabulary)
     if len(unknown):
@@ -145,7 +135,7 @@ def _check_characters(text: _TextFile, vocabulary: Indices, files: Mapping[str, 
         )
 
 
-def _cut_windows(text: _TextFile, span: range, vocabulary: Indices, length: int) -> TensorSamples:
+def _cut_windows(text: TextFile, span: range, vocabulary: Indices, length: int) -> TensorSamples:
     count = count_windows(text.path, len(span), length, "characters")
     ids = np.searchsorted(vocabulary, np.arange(vocabulary[-1] + 1))
     if text.path.stat().st_size > lazy_rows.MAX_HELD_BYTES:

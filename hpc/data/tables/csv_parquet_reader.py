@@ -40,7 +40,7 @@ class Frame(NamedTuple):
     hint: str = ""
     """What to add to an error in these rows: the other sheets of a workbook."""
     may_differ: bool = False
-    """Whether ``data.legacy_reader`` may matter for this file."""
+    """Whether ``TableOptions.is_literal`` may matter for this file."""
 
     def select_rows(self, rows: npt.NDArray[np.intp]) -> "Frame":
         """Return the frame with only these rows."""

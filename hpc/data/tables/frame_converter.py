@@ -39,7 +39,8 @@ class TableOptions(NamedTuple):
     """Use the inputs as numbers without any encoding, for a trained model whose columns are unknown."""
     every_row: bool = False
     """Keep empty rows and totals rows, so that each input row gets a prediction."""
-    legacy_reader: bool = False
+    is_literal: bool = False
+    """Read a workbook's first sheet, and do not look for thousands separators."""
     na_classes: frozenset[str] = frozenset()
     """Marks of a missing cell that are classes in a target of words."""
 
@@ -55,7 +56,7 @@ class TableOptions(NamedTuple):
             return cls()
         return cls(
             config.columns.ignore, config.columns.categorical, config.missing, config.decimal, config.day_first,
-            config.unlabelled, config.header, legacy_reader=config.legacy_reader,
+            config.unlabelled, config.header, is_literal=config.legacy_reader,
         )  # fmt: skip
 
 

@@ -9,7 +9,7 @@ import contextlib
 import re
 import zlib
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
@@ -47,7 +47,8 @@ class Table:
         inputs: float32 (N, C) with NaN for missing cells; or with more axes, in which case uint8 is kept.
         targets: float64 (N, D) and finite as float32 if numeric targets were requested; otherwise the classes.
         notes: what was guessed or skipped, for the user.
-        is_misread: whether it is read with ``data.legacy_reader``, and would have other samples without.
+        warnings: reasons not to trust the samples.
+        may_differ: whether ``TableOptions.is_literal`` may matter for this file.
     """
 
     path: Path
@@ -55,7 +56,8 @@ class Table:
     inputs: npt.NDArray[Any]
     targets: npt.NDArray[np.float64] | TextColumn
     notes: tuple[str, ...] = ()
-    is_misread: bool = False
+    warnings: tuple[str, ...] = ()
+    may_differ: bool = False
 
     @property
     def columns(self) -> tuple[Column, ...]:
@@ -105,24 +107,9 @@ def read_table(
         texts = {*roles.categories, *(() if numeric else roles.targets)}
         return csv_parquet_reader.CellSelection([*roles.inputs, *roles.targets], texts, options.missing_in_targets)
 
-    def read(options: TableOptions) -> tuple[Table, csv_parquet_reader.Frame]:
-        frame = _read_frame(path, select_cells, known, options, targets or ())
-        with _adding_hint(frame.hint):
-            return table_from_frame(str(path), frame, targets, numeric=numeric, known=known, options=options), frame
-
-    table, frame = read(options)
-    if options.legacy_reader and frame.may_differ:
-        with contextlib.suppress(RunError):  # then nothing shows that the run's reading is wrong
-            right = read(options._replace(legacy_reader=False))[0]
-            doubts = [note for note in right.notes if note.startswith(thousands.AMBIGUOUS)]
-            return replace(table, notes=(*table.notes, *doubts), is_misread=not _have_same_values(table, right))
-    return table
-
-
-def _have_same_values(first: Table, second: Table) -> bool:
-    if not np.array_equal(first.inputs, second.inputs, equal_nan=True):
-        return False
-    return isinstance(first.targets, TextColumn) or np.array_equal(first.targets, np.asarray(second.targets))
+    frame = _read_frame(path, select_cells, known, options, targets or ())
+    with _adding_hint(frame.hint):
+        return table_from_frame(str(path), frame, targets, numeric=numeric, known=known, options=options)
 
 
 @contextlib.contextmanager
@@ -157,7 +144,7 @@ def read_text_columns(path: Path) -> dict[str, list[str]]:
 
     if lines := _single_column(path):
         return {"0": lines}
-    frame = _read_frame(path, select_cells, None, TableOptions(header=False, decimal=".", legacy_reader=True), ())
+    frame = _read_frame(path, select_cells, None, TableOptions(header=False, decimal=".", is_literal=True), ())
     columns = {}
     for number, name in enumerate(frame.names):
         codes, uniques = as_text_column(cells_from_series(frame.cells[number], ()))
@@ -194,7 +181,7 @@ def _parse_frame(
     expected = (known or TableSchema((), units=False)) if options.every_row else None
     if xlsx_reader.is_workbook(path):
         names = [column.name for column in known.columns] if known else targets
-        grid = xlsx_reader.read_workbook(path, None if options.legacy_reader else names)
+        grid = xlsx_reader.read_workbook(path, None if options.is_literal else names)
     elif json_reader.is_json(path):
         grid = json_reader.read_json(path)
     else:
@@ -202,14 +189,14 @@ def _parse_frame(
         dialect = csv_dialect.detect_dialect(path, options.decimal, usual, header=options.header, expected=expected)
         wanted = select_cells(dialect.names)
         frame = csv_parquet_reader.read_text_table(path, dialect, wanted)
-        if dialect.guessed_decimal and not options.legacy_reader:
+        if dialect.guessed_decimal and not options.is_literal:
             return csv_parquet_reader.revise_decimal_mark(path, dialect, wanted, frame, known)
         return frame._replace(may_differ=dialect.guessed_decimal)
     with _adding_hint(grid.hint):
         top = cell_grid.find_grid_header(path, grid, has_header=options.header, expected=expected)
         wanted = select_cells(top.names)
     mark = None
-    if not options.legacy_reader:
+    if not options.is_literal:
         grid, mark = cell_grid.parse_text_numbers(grid, top, wanted, options.decimal, known)
     frame = cell_grid.grid_to_frame(grid, top, wanted, options.decimal, every_row=options.every_row)
     return frame._replace(decimal=mark or frame.decimal, may_differ=True)
@@ -244,7 +231,7 @@ def table_from_frame(
         )
     wanted = targets or known.targets if known else ()
     layout = TableSchema(columns, frame.names, wanted or [frame.names[i] for i in outs], frame.decimal, frame.units)
-    return Table(Path(path), layout, inputs, target_values, tuple(converter.notes))
+    return Table(Path(path), layout, inputs, target_values, tuple(converter.notes), may_differ=frame.may_differ)
 
 
 def _column_roles(

@@ -14,16 +14,17 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from structlearn._compat.data.tables import read_run_table
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.multilabel_targets import check_labels_vary, multilabel_targets
-from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining, legacy_reading_note
+from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.tables.cells import NA_WORDS, fold_spelling, quote_short
 from structlearn.hpc.data.tables.column_encoding import Column, encode_rows, fit_columns, group_spellings
 from structlearn.hpc.data.tables.column_roles import TableSchema, format_names
 from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError
-from structlearn.hpc.data.tables.table_file import Table, read_table
+from structlearn.hpc.data.tables.table_file import Table
 from structlearn.hpc.data.tables.target_classes import (
     check_classes,
     class_indices,
@@ -59,7 +60,7 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     known = TableSchema.from_metadata(prior.evaluated or {})
     options = TableOptions.from_config(config)._replace(plain=prior.evaluated is not None and known is None)
     if prior.evaluated is not None:  # only the run's own files keep an earlier reading
-        options = options._replace(legacy_reader=False)
+        options = options._replace(is_literal=False)
     if config.task == "classification" and config.missing is None and config.unlabelled == "refuse":
         allowed = NA_WORDS.intersection(prior.evaluated["labels"]) if prior.evaluated else NA_WORDS
         options = options._replace(na_classes=allowed)
@@ -90,13 +91,7 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
     parts = {part: TensorSamples(torch.from_numpy(inputs[part]), torch.from_numpy(targets[part])) for part in tables}
     path = main.path if first == "all" else main.path.parent
     finish = partial(_encode_parts, path, main.layout, labels, notes, learn=not inherited)
-    misread = tuple(
-        legacy_reading_note(
-            f"{table.path} is misread: its thousands are taken for fractions, or the wrong sheet is read"
-        )
-        for table in tables.values()
-        if table.is_misread
-    )
+    misread = tuple(warning for table in tables.values() for warning in table.warnings)
     doubts = (*misread, *na_class_notes(main)) if options.na_classes else misread
     return RawDataset(parts[first], parts.get("valid"), parts.get("test"), labels, config.task, doubts, finish=finish)
 
@@ -173,7 +168,7 @@ def _read_tables(
 def _read_part(config: Tabular, path: Path, known: TableSchema | None, options: TableOptions) -> Table:
     """Read one table. NA stays text only if a target has it, because the parser then keeps it in all columns."""
     targets = (config.target,) if isinstance(config.target, str) else config.target or None
-    read = partial(read_table, path, targets, numeric=config.task != "classification", known=known)
+    read = partial(read_run_table, path, targets, numeric=config.task != "classification", known=known)
     try:
         return read(options=options._replace(na_classes=frozenset()))
     except UnlabelledError:

@@ -7,6 +7,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from structlearn._compat.data.metadata import stored_spellings
 from structlearn.hpc.data.integer_targets import MAX_UNCHECKED_CLASSES, are_mostly_distinct, look_like_quantities
 from structlearn.hpc.data.tables import cells
 from structlearn.hpc.data.tables.cells import TextColumn
@@ -60,12 +61,10 @@ def na_class_notes(table: Table) -> list[str]:
 
 
 def spell_as_trained(names: Sequence[str], known: Sequence[str]) -> tuple[str, ...]:
-    """Spell classes as the trained model does, if it knows them. Earlier versions stored 01 as 1 and 0.50 as 0.5."""
-    numbers = {float(name): name for name in known if _is_float(name)}
-    return tuple(
-        known[i] if i >= 0 else numbers.get(float(name), name) if _is_float(name) else name
-        for name, i in zip(names, match_labels(names, known), strict=True)
-    )
+    """Spell classes as the trained model does, if it knows them."""
+    numbers = stored_spellings(filter(_is_float, names), filter(_is_float, known))
+    matches = zip(names, match_labels(names, known), strict=True)
+    return tuple(known[index] if index >= 0 else numbers.get(name, name) for name, index in matches)
 
 
 def class_indices(table: Table, names: Sequence[str], training: Table) -> npt.NDArray[np.int64]:

@@ -13,9 +13,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from structlearn.hpc.data.dataset import PartName
-from structlearn.hpc.data.prior_training import legacy_reading_note
-from structlearn.hpc.data.sample_hashing import CHANCE_SHARE
-from structlearn.hpc.data.trees.stream import CHUNK, StreamSamples, UserStream
+from structlearn.hpc.data.trees.stream import CHUNK, UserStream
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.data.trees.tree_samples import MAX_HASHED_SAMPLES, TreeSamples, evenly_spaced
 from structlearn.hpc.runtime.errors import ConfigError
@@ -41,13 +39,13 @@ def guard_stream(stream: UserStream, parts: HeldParts, scanned: int) -> GuardedS
     """Guard a training stream against the user's held-out parts, judging by its first `scanned` samples."""
     if not parts:
         return GuardedStream(stream)
-    held = {name: _hash_samples(part) for name, part in parts.items()}
+    held = {name: hash_part(part) for name, part in parts.items()}
     trained, notes = stream.hash_samples(scanned + 1), list[str]()
     if _epoch_moves_the_cut(stream, parts, held, trained, scanned):
         stream = replace(stream, fixed_epoch=0)
     skipped = frozenset[int]()
     for name, keys in held.items():
-        if not _identify_samples(keys):
+        if not identify_samples(keys):
             continue
         with_part = skipped.union(keys)
         if 2 * sum(key in with_part for key in trained) <= len(trained):
@@ -71,20 +69,6 @@ def guard_stream(stream: UserStream, parts: HeldParts, scanned: int) -> GuardedS
     return GuardedStream(stream, skipped, dropped, tuple(notes))
 
 
-def legacy_overlap_notes(train: StreamSamples, parts: HeldParts, scanned: int) -> tuple[str, ...]:
-    """Return a note if a stream without the guards trains on held-out samples."""
-    trained = set(map(hash_tree, train.head))
-    if parts and train.repeatable:  # another pass over any other stream would change what the run draws
-        trained.update(train.stream.hash_samples(scanned, number=1))
-    for name, part in parts.items():
-        keys = _hash_samples(part)
-        count = len(trained.intersection(keys))
-        if _identify_samples(keys) and count > CHANCE_SHARE * len(keys):
-            fault = f"the parts overlap: at least {count:,} of the {len(part):,} samples of {name!r} are trained on"
-            return (legacy_reading_note(fault),)
-    return ()
-
-
 def shuffles_and_augments(stream: UserStream, scanned: int) -> bool:
     """Return whether ``set_epoch`` only shuffles a stream whose samples also change with the random generators."""
     if not hasattr(stream.dataset, "set_epoch"):
@@ -104,7 +88,7 @@ def _hash_targets(stream: UserStream, limit: int) -> list[int]:
     )
 
 
-def _hash_samples(part: TreeSamples) -> list[int]:
+def hash_part(part: TreeSamples) -> list[int]:
     """Return the hashes of a part's samples; of some of them if there are many that must be read."""
     index = evenly_spaced(len(part), len(part) if part.in_memory else MAX_HASHED_SAMPLES)
     chunks = np.split(index, range(CHUNK, len(index), CHUNK))
@@ -113,7 +97,8 @@ def _hash_samples(part: TreeSamples) -> list[int]:
     )
 
 
-def _identify_samples(keys: list[int]) -> bool:
+def identify_samples(keys: list[int]) -> bool:
+    """Return whether hashes are distinct enough to identify samples."""
     return len(set(keys)) >= MIN_DISTINCT_SHARE * len(keys)
 
 

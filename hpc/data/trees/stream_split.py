@@ -5,11 +5,12 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from structlearn._compat.data.notes import legacy_reading_note
+from structlearn._compat.data.streams import legacy_overlap_notes
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.dataset import PartName, RawDataset, Samples
-from structlearn.hpc.data.prior_training import legacy_reading_note
 from structlearn.hpc.data.stratified_sampling import Split
 from structlearn.hpc.data.train_test_split import Partition
 from structlearn.hpc.data.trees.stream import StreamSamples, UserStream
@@ -17,7 +18,6 @@ from structlearn.hpc.data.trees.stream_cursor import PassStart, StreamCursor
 from structlearn.hpc.data.trees.stream_overlap import (
     GuardedStream,
     guard_stream,
-    legacy_overlap_notes,
     shuffles_and_augments,
 )
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree

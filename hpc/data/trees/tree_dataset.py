@@ -9,9 +9,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from structlearn._compat.data.classes import unmatched_classes
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.user_code import load_user_object
-from structlearn.hpc.data.custom.arrays import Array, check_parts_match, readable_by_numpy, to_array, to_input_tensor
+from structlearn.hpc.data.custom.arrays import check_parts_match, readable_by_numpy, to_array, to_input_tensor
 from structlearn.hpc.data.custom.class_names import encode_classes
 from structlearn.hpc.data.custom.target_encoding import (
     TargetEncoding,
@@ -25,7 +26,6 @@ from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
-from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.batcher import Batcher, given_targets, sole_input
 from structlearn.hpc.data.trees.pair_samples import PairSamples
 from structlearn.hpc.data.trees.stream import StreamSamples, StreamStart, UserStream, is_stream
@@ -121,7 +121,7 @@ def read_pairs(
         given = {part: encoding.check(all_targets(part), f"{name}: the targets of {part!r}") for part in parts}
         encoding, classes = encode_classes(encoding, datasets, given, name, prior, config)
         for part, samples in _with_encoding(parts, encoding).items():
-            unmatched = _legacy_classes(given, part, classes[part])
+            unmatched = unmatched_classes(given, part, classes[part])
             parts[part] = replace(samples, classes=classes[part].numpy(), unmatched=unmatched)
     elif task == "regression":
         checked = np.concatenate([parts["train"].checked_target(number, some[number]) for number in numbers])
@@ -140,14 +140,6 @@ def read_pairs(
 def _with_encoding(parts: Mapping[PartName, PairSamples], encoding: TargetEncoding) -> dict[PartName, PairSamples]:
     batcher = replace(parts["train"].batcher, encoding=encoding)
     return {part: replace(samples, batcher=batcher) for part, samples in parts.items()}
-
-
-def _legacy_classes(targets: Mapping[PartName, Array], part: PartName, classes: Tensor) -> Indices | None:
-    """Return the classes of a part as earlier versions numbered them, so that their runs recognize their samples."""
-    train = targets["train"]
-    if train.dtype.kind == "U" or (classes == IGNORE_INDEX).any() or (train == IGNORE_INDEX).any():
-        return None
-    return np.searchsorted(np.unique(train), targets[part]).astype(np.int64)
 
 
 def training_batches_on_host(train: TreeSamples | StreamSamples, count: int, batch_size: int) -> list[Batch]:

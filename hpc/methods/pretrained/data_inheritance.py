@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 import torch
 
+from structlearn._compat.data.metadata import fingerprints_match
 from structlearn.hpc import data
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
-from structlearn.hpc.data.dataset import fingerprints_match
 from structlearn.hpc.data.prior_training import PretrainedData
 from structlearn.hpc.data.sample_history import SampleHistory
 from structlearn.hpc.data.standardization import TargetScaler

@@ -12,11 +12,12 @@ import torch
 from torch import Tensor, nn
 
 from structlearn import methods
+from structlearn._compat.data.metadata import fingerprints_match
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.pretrained_checks import names_function
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.user_code import describe_user_error, load_user_object
-from structlearn.hpc.data.dataset import DataSet, fingerprints_match
+from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final
 
+from structlearn._compat.run_states import upgrade_search_results
 from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
@@ -61,7 +62,7 @@ class SearchState:
         unwritten: the number of final settings whose runs may not exist yet, because a job died while creating them.
         exhausted: whether the space has no further valid setting.
         error: why the last attempt to draw a setting failed; empty if it did not.
-        follows_answer: whether the results of scripts follow `monitor.answer`. An earlier version took last values.
+        follows_answer: whether the results of scripts follow `monitor.answer`.
     """
 
     folder: SweepFolder
@@ -96,9 +97,7 @@ class SearchState:
             values["objective"] = Objective(**values["objective"])
             values["settings"] = [DrawnSetting(**each) for each in values["settings"]]
             values["results"] = {run: Result(*each) for run, each in values["results"].items()}
-            if values["script"] and "follows_answer" not in values:
-                for run in (run for run, result in values["results"].items() if result.state == "done"):
-                    values["results"][run] = values["objective"].read_result(folder.run_dir(run))
+            upgrade_search_results(values, lambda run: values["objective"].read_result(folder.run_dir(run)))
             return cls(folder, **values)
         except (FileNotFoundError, NotADirectoryError):
             return None

@@ -1,1 +1,1 @@
-"""The rules by which `auto` chooses its rates. A new training takes the last one, and a begun one keeps its own."""
+"""The rule by which `auto` chooses its rates, and the interface through which its step hook asks it."""

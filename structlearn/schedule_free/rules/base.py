@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 import torch
 from torch import Tensor, nn
 
-from structlearn.schedule_free.rate_probe import NEW_LAYER_FACTOR, PROBE_STEPS, RateProbe
-from structlearn.torch_utils.averaging_rules import real_view
+from structlearn.schedule_free.rate_probe import PROBE_STEPS, RateProbe
 from structlearn.torch_utils.shards import full_tensor
 
 if TYPE_CHECKING:
@@ -48,7 +47,7 @@ class Declarations:
 
 
 class Rule(ABC):
-    """Chooses the rates, and says what is measured. Unless a subclass says otherwise, it judges the model as a whole.
+    """Chooses the rates, and says what is measured.
 
     Attributes:
         probe: What is known about the weights.
@@ -59,8 +58,6 @@ class Rule(ABC):
     """The usual norm rises by at most this factor in a measurement, so slow growth is usual and an explosion is not."""
     report_step: ClassVar[int] = PROBE_STEPS
     """The step after which the user is told the rates."""
-    ignored_options: ClassVar[tuple[str, ...]] = ()
-    """The declarations that the rule cannot follow."""
     optimizer: ScheduleFreeAdamW
 
     def __init__(self, model: nn.Module, declared: Declarations) -> None:
@@ -72,9 +69,9 @@ class Rule(ABC):
         """The device of the measurements."""
         return next(self.model.parameters()).device
 
+    @abstractmethod
     def inspect_weights(self, ranks: Collectives, *, pretrained: bool | None) -> None:
         """Take the weights of rank 0 as the initial ones. `pretrained` is what is known of the model as a whole."""
-        self.probe = RateProbe(**ranks.broadcast_value(asdict(RateProbe.from_model(self.model, pretrained=pretrained))))
 
     def bind(self, optimizer: ScheduleFreeAdamW, control: StepControl | None) -> None:
         """Receive the optimizer, and its control if it is that of `auto`."""
@@ -85,10 +82,6 @@ class Rule(ABC):
     @abstractmethod
     def rates(self, step: int) -> tuple[float, dict[Tensor, float]]:
         """Return the rate without warm-up and recoveries, and the factors of the parameters that have another."""
-
-    def _new_parameters(self) -> list[Tensor]:
-        names = set(self.probe.new_parameters)
-        return [parameter for name, parameter in self.model.named_parameters() if name in names]
 
     def assign_roles(self) -> None:
         """Choose the parameters that take matrix steps, and those with the default weight decay."""
@@ -103,17 +96,13 @@ class Rule(ABC):
         """Take note of an opponent, and return whether that changes the steps."""
         return False
 
+    @abstractmethod
     def summary(self) -> str:
         """Return the message that states the rates in use."""
-        rate, factors = self.optimizer.scale, self.optimizer.factors
-        kind = " for a pretrained model" if self.probe.pretrained else ""
-        new = f", and {rate * max(factors.values()):.2g} for its new layers" if factors else ""
-        return f"auto: chose the learning rate {rate:.2g}{kind}{new}"
 
+    @abstractmethod
     def details(self) -> list[str]:
         """Return the lines that the full account adds to :meth:`summary`."""
-        lines = [f"This training has rule {self.number}, which judges the model as a whole."]
-        return lines + [f"{name} counts as new." for name in self.probe.new_parameters]
 
     # --- measuring -------------------------------------------------------------------------------------
 
@@ -140,9 +129,9 @@ class Rule(ABC):
             norms += [self._norm_of(parameter, full_tensor(parameter.grad)).to(device) for parameter in stepping]
         return torch.stack(norms).sum()
 
+    @abstractmethod
     def _norm_of(self, parameter: Tensor, gradient: Tensor) -> Tensor:
-        norm = real_view(gradient.to_dense()).abs().sum(dtype=torch.float32)  # on a CPU, norm(1) is far slower
-        return norm * NEW_LAYER_FACTOR if parameter in self.optimizer.factors else norm
+        """Return the 1-norm of one gradient."""
 
     def before_snapshot(self, measured: Tensor, are_weights_sound: Callable[[], Tensor]) -> Tensor:
         """Return the measurement that decides whether a snapshot is taken."""
@@ -158,8 +147,6 @@ class Rule(ABC):
 
     def observe_healthy_start(self, norm: float, batch_norms: int) -> None:
         """Take note of an ordinary gradient in the first steps, and of the BatchNorms in training mode."""
-        self.probe.batch_norms = batch_norms
-        self.probe.add_norm(norm)
 
     def after_measured_step(self, step: int) -> None:
         """Act on the measurement that was read."""
@@ -174,7 +161,6 @@ class Rule(ABC):
 
     def start_again(self) -> None:
         """Forget all measurements."""
-        self.probe.norm = self.probe.peak_norm = 0.0
 
     # --- state -----------------------------------------------------------------------------------------
 
@@ -188,5 +174,3 @@ class Rule(ABC):
 
     def resume(self, state: dict[str, Any]) -> None:
         """Load the rest, once the optimizer has its rates and roles."""
-        self.optimizer.scale, factor = state["rates"]  # as of the last measurement
-        self.optimizer.factors = dict.fromkeys(self.optimizer.factors, factor)

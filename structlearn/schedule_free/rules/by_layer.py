@@ -220,9 +220,6 @@ class LayerRule(ControlledRule):
         values = gradient.coalesce().values() if gradient.is_sparse else gradient
         return real_view(values).abs().sum(dtype=torch.float32)
 
-    def observe_healthy_start(self, norm: float, batch_norms: int) -> None:
-        """Do nothing: the rates are decided before the first step."""
-
     # --- the account -----------------------------------------------------------------------------------
 
     def _decisions(self) -> list[Decision]:

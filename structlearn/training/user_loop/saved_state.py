@@ -5,12 +5,12 @@ The optimizer's also holds the state of all methods: see ``packed_state.py``. Th
 
 from __future__ import annotations
 
-from math import inf
 from typing import TYPE_CHECKING, Any
 
+from structlearn._compat.earlier_layers import methods_with_attention, restore_init_std
+from structlearn._compat.method_states import add_default_auto, lacks_default_auto, upgrade_loop_state
 from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.shards import copy_if_sharded
-from structlearn.training.earlier_layers import methods_with_attention, restore_init_std
 from structlearn.training.state_check import check_state_fits
 from structlearn.training.user_loop.loop import METHODS_KEY, UserLoop
 from structlearn.training.user_loop.packed_state import pack_methods_state, unpack_methods_state
@@ -30,7 +30,7 @@ class SavedState:
         self._loading: dict[str, Any] | None = None
         """The methods' state, while the optimizer loads its own."""
         self.has_default_auto = False
-        """Whether the first method is an `auto` that the user has not named. Earlier releases took SGD then."""
+        """Whether the first method is an `auto` that the user has not named."""
 
     @property
     def _method_names(self) -> list[str]:
@@ -79,7 +79,7 @@ class SavedState:
     def load_state_dict(self, state: dict[str, Any], *, partial: bool) -> None:
         """Load the result of :meth:`state_dict`. A `partial` one lacks the optimizer, and tensors of the model."""
         loop, optimizer = self._loop, self._core.active_optimizer
-        is_from_sgd = self.has_default_auto and state["methods"] == self._method_names[1:]
+        is_from_sgd = self.has_default_auto and lacks_default_auto(state, self._method_names)
         if is_from_sgd:
             state = {**state, "methods": self._method_names}
         self.check_fits(state, partial=partial)
@@ -89,22 +89,14 @@ class SavedState:
             loop.model.load_state_dict(state["model"], strict=not partial)
             restore_init_std(loop.model)
             if is_from_sgd:
-                state["acting"] = self._add_fresh_auto(state["acting"])
+                of_auto = (self._core.rate_control, loop.evaluation)
+                state["acting"] = add_default_auto(state["acting"], self._core.acting, of_auto, self._core.warn)
             elif not partial and optimizer is not None:
                 loop.arrange_parameters(state)
                 with override_attribute(self, "_is_optimizer_plain", value=True):
                     optimizer.load_state_dict(state["optimizer"])
             self._load_methods(state)
             loop.loads.resume({} if partial else None)
-
-    def _add_fresh_auto(self, saved: list[Any]) -> list[Any]:
-        """Return the states of all step hooks, given those of a training without `auto`."""
-        self._core.warn(
-            "this state was trained without auto, which is the default optimizer now and continues from its weights; "
-            "to continue as before, call run.optimizer(torch.optim.SGD, lr=1)"
-        )
-        fresh, states = (self._core.rate_control, self._loop.evaluation), iter(saved)
-        return [hook.state_dict() if hook in fresh else next(states) for hook in self._core.acting]
 
     def _load_shape(self, state: dict[str, Any]) -> None:
         """Cut the model as the saved one was."""
@@ -124,15 +116,15 @@ class SavedState:
 
     def _load_methods(self, state: dict[str, Any]) -> None:
         """Load the methods' state, once the model has its shape and the optimizer its state."""
-        loop = self._loop
+        loop, state = self._loop, upgrade_loop_state(state)
         self._core.cuts.load_state_dict(state)
         for hook, hook_state in zip(self._core.acting, state["acting"], strict=True):
             hook.load_state_dict(hook_state)
         if loop.recorder is not None and "step_cuts" in state:
             loop.recorder.load_state_dict(state["step_cuts"])
         loop.record_inputs()
-        loop.epochs, loop.best_score = int(state["epochs"]), float(state.get("best", -inf))
-        loop.loads.has_stepped = bool(state.get("has_stepped", True))
+        loop.epochs, loop.best_score = int(state["epochs"]), float(state["best"])
+        loop.loads.has_stepped = bool(state["has_stepped"])
         loop.lacks_state = False
         loop.takes_turns = state.get("takes_turns", False)
 

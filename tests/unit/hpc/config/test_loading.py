@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from structlearn import methods
+from structlearn._compat.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import NON_IDENTITY_KEYS, compute_run_id, identity_differences, run_identity
-from structlearn.hpc.config.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.loading import (
     config_from_stored,
     config_json_schema,

@@ -9,8 +9,10 @@ import numpy as np
 import pytest
 import torch
 
+from structlearn._compat.run_states import ADDED_EPOCH_COLUMNS
 from structlearn.hpc.files import record as module
-from structlearn.hpc.files.record import ADDED_COLUMNS, COLUMNS, OPTIONAL_TABLES, Record, Table
+from structlearn.hpc.files.record import COLUMNS, OPTIONAL_TABLES, Record, Table
+from structlearn.hpc.files.record_file import OPTIONAL_COLUMNS
 
 ATTRIBUTES = {
     "run_id": "abc", "config": "epochs: 3\n", "versions": "{}", "world_size": 2, "state": "running", "ended_by": "",
@@ -117,14 +119,16 @@ def test_the_state_brings_back_every_row_exactly(rows):
 
 def test_a_state_of_an_earlier_version_lacks_columns_and_its_rows_have_nan_there():
     state = filled(2).state_dict()
-    for name in ADDED_COLUMNS:
+    for name in (*OPTIONAL_COLUMNS, *ADDED_EPOCH_COLUMNS):
         del state["epochs"][name]
     record = Record()
     record.load_state_dict(state)
     record["epochs"].append(**row("epochs", 2))
     columns = record["epochs"].columns
     assert {len(values) for values in columns.values()} == {3}
-    assert all(np.isnan(columns[name]).tolist() == [True, True, False] for name in ADDED_COLUMNS)
+    assert all(
+        np.isnan(columns[name]).tolist() == [True, True, False] for name in (*OPTIONAL_COLUMNS, *ADDED_EPOCH_COLUMNS)
+    )
     del state["epochs"]["lr"]
     with pytest.raises(KeyError, match="lr"):
         record.load_state_dict(state)

@@ -14,6 +14,7 @@ import torch
 from PIL import Image
 from torch import Tensor
 
+from structlearn._compat.data.text import open_as_utf8
 from structlearn.hpc.config.sections.data import TextFiles
 from structlearn.hpc.data import load_dataset
 from structlearn.hpc.data.published import character_text
@@ -151,10 +152,10 @@ def test_a_text_may_have_some_control_characters(tmp_path: Path) -> None:
 
 def test_a_begun_run_keeps_its_misreading_and_says_so(tmp_path: Path, files: dict[str, Path]) -> None:
     (tmp_path / "a.bin").write_bytes(b"\1\0\2\0" * 200)
-    source = character_text.read_character_text({"all": tmp_path / "a.bin"}, length=5, legacy=True)
+    source = character_text.read_character_text({"all": tmp_path / "a.bin"}, length=5, opener=open_as_utf8)
     assert source.labels == ("\0", "\1", "\2")
     assert "a.bin is no UTF-8 text" in source.notes[0]
-    assert character_text.read_character_text(files, length=5, legacy=True).notes == ()
+    assert character_text.read_character_text(files, length=5, opener=open_as_utf8).notes == ()
 
 
 def test_an_empty_file(files: dict[str, Path]) -> None:

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from structlearn._compat.auto.whole_model import WholeModelRule
 from structlearn.schedule_free.rate_rule import choose_rates, choose_warmup
-from structlearn.schedule_free.rules.base import Rule
 from structlearn.schedule_free.rules.controlled import ControlledRule
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
-class ModelRule(ControlledRule):
+class ModelRule(WholeModelRule, ControlledRule):
     """The rule of trainings that began with it."""
 
     number = 2
-    ignored_options = ("pretrained",)
 
     def rates(self, step: int) -> tuple[float, dict[Tensor, float]]:
         """Return the rate, and the factor of a pretrained model's new linear layers."""
@@ -30,8 +29,3 @@ class ModelRule(ControlledRule):
     def assign_roles(self) -> None:
         """Give a pretrained model neither matrix steps nor the default weight decay."""
         self.control.assign_roles(pretrained=self.probe.pretrained)
-
-    def resume(self, state: dict[str, Any]) -> None:
-        """Load the rates as of the last measurement, and the control's state."""
-        Rule.resume(self, state)
-        super().resume(state)

@@ -1,4 +1,4 @@
-"""Rule 1: Adam's direction, at a rate from the first losses and gradients. `rate_probe.py` has the formula."""
+"""Rule 1: Adam's direction, at a rate from the first losses and gradients. `probe.py` has the formula."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from structlearn._compat.auto.probe import rate_from_loss
+from structlearn._compat.auto.whole_model import WholeModelRule
 from structlearn.schedule_free.rate_probe import MAX_RATE, NEW_LAYER_FACTOR
-from structlearn.schedule_free.rules.base import PROBE_EVERY, Declarations, Rule, is_measured
+from structlearn.schedule_free.rules.base import PROBE_EVERY, Declarations, is_measured
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -18,12 +20,11 @@ if TYPE_CHECKING:
     from structlearn.schedule_free.step_control import StepControl
 
 
-class LossRule(Rule):
+class LossRule(WholeModelRule):
     """The rule of trainings that began with it, and of a plain :class:`ScheduleFreeAdamW`."""
 
     number = 1
     max_rise = 1.2
-    ignored_options = ("pretrained", "adversarial")
 
     def __init__(self, model: nn.Module, declared: Declarations) -> None:
         super().__init__(model, declared)
@@ -38,7 +39,7 @@ class LossRule(Rule):
 
     def rates(self, step: int) -> tuple[float, dict[Tensor, float]]:
         """Return the rate, and the factor of a pretrained model's new layers."""
-        rate = self.probe.rate(step)
+        rate = rate_from_loss(self.probe, step)
         return rate, dict.fromkeys(self._new_parameters(), min(NEW_LAYER_FACTOR, MAX_RATE / rate))
 
     def observe_loss(self, loss: Tensor, step: int) -> None:
@@ -66,7 +67,7 @@ class LossRule(Rule):
 
     def usual_norm(self, seen: float) -> float:
         """Return at least the norm at which the rate is right."""
-        return max(seen, self.probe.loss / self.probe.rate(0))
+        return max(seen, self.probe.loss / rate_from_loss(self.probe, 0))
 
     def start_again(self) -> None:
         """Forget the first losses too."""

@@ -1,0 +1,30 @@
+"""What each rule of `auto` lacks, and which one a stored state has. This module needs no torch."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+PLAIN_RULE: Final = 1
+"""The rule that takes the steps of `ScheduleFreeAdamW`, and so the rule for an optimizer of that class."""
+_FIRST_RULE_WITH: Final = {"pretrained": 3, "adversarial": 2}
+
+
+def unsupported_options(rule: int, options: object) -> list[str]:
+    """Return the names of the user's declarations that a rule cannot follow."""
+    return [name for name, first in _FIRST_RULE_WITH.items() if rule < first and getattr(options, name) is not None]
+
+
+def has_special_steps(rule: int) -> bool:
+    """Return whether a rule has steps of their own for 16-bit weights and for sparse gradients."""
+    return rule >= 3
+
+
+def upgrade_optimizer(attributes: dict[str, Any]) -> None:
+    """Complete the attributes of an optimizer that was unpickled or has loaded a state. Its groups show only rule 1."""
+    attributes.setdefault("decayed_tables", set())
+    is_plain = "lead_share" not in attributes["param_groups"][0]
+    attributes["rule"] = PLAIN_RULE if is_plain else max(attributes.get("rule", 2), 2)
+
+
+def rule_of_state(hook_state: Mapping[str, Any], optimizer_rule: int) -> int:
+    """Return the rule of a saved training, whose optimizer has been loaded. Rule 2 does not store its number."""
+    return PLAIN_RULE if optimizer_rule == PLAIN_RULE else int(hook_state.get("rule", 2))

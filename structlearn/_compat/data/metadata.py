@@ -1,0 +1,26 @@
+"""What runs and exports of earlier releases have stored about their data."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+
+def fingerprints_match(first: str, second: str) -> bool:
+    """Return whether two fingerprints agree. Those of earlier versions lack the content of image files."""
+    return all(ours == theirs for ours, theirs in zip(first.split("-"), second.split("-"), strict=False))
+
+
+def stored_input_type(metadata: Mapping[str, Any]) -> str:
+    """Return the dtype of a model's inputs. Where it was not stored, only sequences had integers."""
+    return str(metadata.get("input_type", "int64" if metadata["task"] == "sequence" else "float32"))
+
+
+def stored_input_range(metadata: Mapping[str, Any], *, are_images: bool) -> str | None:
+    """Return the range of the training inputs. Where it was not stored, a division by 255 shows bytes."""
+    stored: str | None = metadata.get("input_range", "bytes" if are_images or metadata["std"] == 255 else None)
+    return stored
+
+
+def stored_spellings(numbers: Iterable[str], known: Iterable[str]) -> dict[str, str]:
+    """Return a model's spelling of each numeric class. It may have stored 01 as 1, and 0.50 as 0.5."""
+    by_value = {float(name): name for name in known}
+    return {name: by_value.get(float(name), name) for name in numbers}
