@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from structlearn._compat.run_states import upgrade_masses
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.exchange import Gossip as GossipConfig
 from structlearn.hpc.exchange import push_sum
@@ -247,7 +248,7 @@ class GossipStrategy(AsynchronousExchange):
         """Return messages for the current model, of which at most ``pinned`` have device memory of their own."""
         slices, untrained = self._slice_views(), self._untrained_tensors()
         if max(sum(map(len, part)) for part in self.slices(weights_and_buffers(self.model))) > self._max_numel:
-            pinned = 0  # a large tensor of a model that is pruned, or the slices of an older checkpoint
+            pinned = 0  # a large tensor of a model that is pruned, or large slices from a checkpoint
         return [
             Message(slices, self._payload, untrained, None if index < pinned else self._workspace)
             for index in range(count)
@@ -299,9 +300,7 @@ class GossipStrategy(AsynchronousExchange):
 
     def consensus_weights(self, state: dict[str, Any], rank: int, ranks: int) -> list[float]:
         """Return the rank's push-sum weights as fractions of the total."""
-        masses = state["masses"]
-        if len(masses) < len(self.push_sum_weights):  # an older checkpoint, whose slices were not split
-            masses = [masses[origin] for origin in self._origins]
+        masses = upgrade_masses(state["masses"], self._origins, len(self.push_sum_weights))
         return [units / (push_sum.INITIAL_WEIGHT * ranks) for units in masses]
 
     def state_after_rank_loss(

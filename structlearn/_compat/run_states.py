@@ -36,6 +36,11 @@ def upgrade_widths(rows: list[list[int]], layers: Sequence[str], widths: Mapping
     return [[row[name] for name in widths] for row in by_name]
 
 
+def upgrade_masses(masses: list[int], origins: Sequence[int], slices: int) -> list[int]:
+    """Return gossip's saved push-sum weights for each slice. If large ones were not yet split, their parts share it."""
+    return [masses[origin] for origin in origins] if len(masses) < slices else masses
+
+
 def upgrade_outcome(values: dict[str, Any]) -> dict[str, Any]:
     """Return a status, or a record's attributes, with `failed`. Only `ended_by` used to show a divergence."""
     if values.get("ended_by") == "diverged" and not values.get("failed"):

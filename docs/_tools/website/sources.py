@@ -22,7 +22,7 @@ NAVIGATION = {
     "Concepts": ("concepts/run", "concepts/learning-rate", "concepts/pruning", "concepts/exchange"),
     "Results": ("results", "Experiments <experiments/README>", "Benchmarks <benchmarks/README>", "references"),
     "Reference": tuple(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),
-    "Project": ("CHANGELOG", "upgrading", "ARCHITECTURE", "CONTRIBUTING", "assumptions"),
+    "Project": ("CHANGELOG", "upgrading", "compatibility", "ARCHITECTURE", "CONTRIBUTING", "assumptions"),
 }
 """The sidebar. A page of ``docs/`` that is not in it fails the build."""
 LANGUAGES = {".py": "python", ".yaml": "yaml", ".sh": "bash", ".toml": "toml", ".cff": "yaml", "": "text"}

@@ -1,7 +1,7 @@
 """What runs and exports of earlier releases have stored about their data."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, Literal
 
 
 def fingerprints_match(first: str, second: str) -> bool:
@@ -9,9 +9,10 @@ def fingerprints_match(first: str, second: str) -> bool:
     return all(ours == theirs for ours, theirs in zip(first.split("-"), second.split("-"), strict=False))
 
 
-def stored_input_type(metadata: Mapping[str, Any]) -> str:
+def stored_input_type(metadata: Mapping[str, Any]) -> Literal["float32", "int64"]:
     """Return the dtype of a model's inputs. Where it was not stored, only sequences had integers."""
-    return str(metadata.get("input_type", "int64" if metadata["task"] == "sequence" else "float32"))
+    stored: Literal["float32", "int64"] | None = metadata.get("input_type")
+    return stored or ("int64" if metadata["task"] == "sequence" else "float32")
 
 
 def stored_input_range(metadata: Mapping[str, Any], *, are_images: bool) -> str | None:
