@@ -11,9 +11,8 @@ A record or a collected file may end with a copy of its content, which `structle
 as fast. HDF5 and its tools ignore it. If any byte of the file has changed, `load` reads the HDF5 part instead. A file
 that ends inside the copy is rejected as truncated.
 
-The copy is optional. Edited records, and those with more than 1 MiB of numbers, have no usable one.
-`structlearn collect` packs
-the first two kinds, so collect such a sweep once and load the file.
+The copy is optional, and editing a record makes it unusable. Records with more than 1 MiB of numbers never have one.
+`structlearn collect` packs all others, so collect such a sweep once and load the file.
 
 | bytes after HDF5's end-of-file address | content (little-endian) |
 |---|---|
