@@ -12,7 +12,7 @@ from structlearn._compat.run_states import ADDED_EPOCH_COLUMNS
 from structlearn.analysis import load
 from structlearn.analysis.grouping import differing_columns
 from structlearn.analysis.records import record_schema
-from structlearn.analysis.records.config_columns import _as_before, config_columns
+from structlearn.analysis.records.config_columns import config_columns
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import added_key_defaults, run_identity
@@ -84,7 +84,7 @@ def test_reports_compare_sections_in_lists_as_identities_do():
     for shade in values["regularizers"][:2]:
         del shade["factors"]  # a later key, which `added_keys` covers
     for key in sections:
-        assert _as_before(values[key]) == run_identity(config)[key]
+        assert record_settings._as_before(values[key]) == run_identity(config)[key]
 
 
 @pytest.mark.parametrize("lacking", [["factors"], ["factors", "logits"]])
