@@ -169,3 +169,14 @@ def test_a_forced_cut_of_a_pretrained_model_keeps_the_units_that_the_loss_needs(
     run.load_state_dict(copy.deepcopy(run.state_dict()))
     train(run, range(3, 12))
     assert {unit < 16 for unit in run.structure.plan.keep["0"]} == {keeps_active}
+
+
+def test_a_stored_reading_of_fewer_sets_is_dropped_at_loading():
+    saved, resumed = (start(m.norm(target=TARGET)) for _ in range(2))
+    train(saved, range(35))
+    state = copy.deepcopy(saved.state_dict())
+    resumed.load_state_dict(state)
+    assert resumed.pruner.reading == saved.pruner.reading is not None
+    state["pruner"]["reading"][-1].pop()
+    resumed.load_state_dict(state)
+    assert resumed.pruner.reading is None
