@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.run_folder import CONFIG_COPY, MESSAGES_DIR, STOP_FILE
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
+from structlearn.hpc.script.loader_workers import protect_loader_workers
 from structlearn.hpc.script.protocol import ATTEMPT_VARIABLE, ENDED_BY_SIGNAL, RUN_DIR_VARIABLE
 from structlearn.hpc.script.ranks import ScriptRanks
 from structlearn.hpc.script.row_writer import RowWriter, check_position, check_values
@@ -69,6 +70,10 @@ class Job:
       change the last bits.
     - A script has one resumable loop. Sharded tensors (FSDP) cannot be saved.
 
+    In a sweep, the workers of a DataLoader survive a SIGTERM that reaches all processes. Those that began before
+    :func:`job` was called, or by the start method `forkserver` (the default of Python 3.14), do not. The script can
+    then still save after its current step, but cannot finish its epoch.
+
     Attributes:
         run_dir: the run's folder, also for the script's own files; None outside a sweep.
         config: the run's values from the sweep file, such as `lr` and `seed`; empty outside a sweep.
@@ -86,6 +91,7 @@ class Job:
             rung, epochs = requested_rung(), self.config.get("epochs")
             self._rung = 0 if isinstance(epochs, int) and rung >= epochs else rung
             self._handle_signals(_WARNING_SIGNALS)  # by default they would end the script
+            protect_loader_workers(lambda: self._signalled)
             atexit.register(self._rows.flush)
 
     @property
@@ -287,6 +293,7 @@ class Job:
 
     def _listen(self) -> None:
         """Make SIGTERM a request to stop, too. A script that never asks must still be ended by it."""
+        protect_loader_workers(lambda: self._signalled)  # the script may have imported torch since
         if not self._listening:
             self._listening = True
             self._handle_signals([signal.SIGTERM])

@@ -1,0 +1,49 @@
+"""SIGTERM for all processes of a script leaves it the time to save."""
+
+import subprocess
+import sys
+
+import pytest
+
+from structlearn.hpc.run_folder import CONFIG_COPY, last_saved_epoch
+from structlearn.hpc.script.protocol import RUN_DIR_VARIABLE
+
+SCRIPT = """
+import multiprocessing, os, sys, torch, structlearn
+
+def init(worker_id):
+    open("initialized", "w").close()
+
+def preempt():
+    for pid in [*(child.pid for child in multiprocessing.active_children()), os.getpid()]:
+        os.system(f"kill -TERM {pid}")  # from another process: workers treat their parent's signal differently
+
+if __name__ == "__main__":
+    early = iter(torch.utils.data.DataLoader(range(9), num_workers=1, multiprocessing_context="fork"))
+    next(early)
+    job = structlearn.job()
+    loader = torch.utils.data.DataLoader(
+        range(9), num_workers=1, worker_init_fn=init, persistent_workers=True, multiprocessing_context=sys.argv[1]
+    )
+    for epoch in job.epochs(3):
+        for batch in loader:
+            if epoch == 1 and batch == 2:
+                preempt()
+    sys.exit("it was not stopped")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start_method", ["fork", pytest.param("spawn", marks=pytest.mark.extended)])
+def test_workers_serve_the_rest_of_the_epoch_and_end_with_the_script(tmp_path, environment, start_method):
+    (tmp_path / "logs").mkdir()
+    (tmp_path / CONFIG_COPY).write_text("{}")
+    (tmp_path / "script.py").write_text(SCRIPT)
+    done = subprocess.run(
+        [sys.executable, str(tmp_path / "script.py"), start_method], cwd=tmp_path,
+        env=environment | {RUN_DIR_VARIABLE: str(tmp_path)},
+        capture_output=True, text=True, timeout=300, check=False,
+    )  # fmt: skip
+    assert (done.returncode, last_saved_epoch(tmp_path)) == (75, 2), done.stderr
+    assert "Traceback" not in done.stderr
+    assert (tmp_path / "initialized").exists()
