@@ -22,10 +22,17 @@ from structlearn.hpc.comm.shard_groups import ShardGroups, open_shard_groups, re
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.default_optimizer import describe_optimizer
 from structlearn.hpc.config.dotted_keys import flatten_keys
-from structlearn.hpc.config.frozen_config import check_can_resume, check_same_experiment, freeze_config
+from structlearn.hpc.config.frozen_config import (
+    check_can_resume,
+    check_no_complete_record,
+    check_same_experiment,
+    freeze_config,
+)
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.config.identity import added_key_defaults, compute_run_id
+from structlearn.hpc.config.input_paths import save_input_checksums, with_original_paths
 from structlearn.hpc.config.loading import config_to_dict, config_to_yaml
+from structlearn.hpc.config.moved_inputs import describe_moves
 from structlearn.hpc.config.rehearsal_log import is_rehearsal
 from structlearn.hpc.config.resume_rules import ConfigChange, describe_changes
 from structlearn.hpc.config.run_config import Config
@@ -126,6 +133,8 @@ def _start_engine(
         if has_results(Path(config.run_dir)):  # checked again under the lock: another process may have come first
             check_same_experiment(config)
             check_can_resume(config)
+        if not is_resumable(Path(config.run_dir)):
+            check_no_complete_record(Path(config.run_dir))
         freeze_config(config)
     comm.barrier("make the run folder")
 
@@ -283,7 +292,10 @@ def _load_data_and_weights(
     dataset = data.load_dataset(
         staged, config.seed, prior, check_files=comm.rank == 0, comm=comm, report=notify, limits=limits
     )
+    for text in describe_moves(config):
+        notify(text)
     if comm.rank == 0 and not resumes:
+        save_input_checksums(config)
         history = None
         if not isinstance(config.data, SequenceFiles) or len(dataset.train) <= MAX_RECORDED_WINDOWS:
             history = SampleHistory.from_dataset(dataset, inherited.history if inherited else None)
@@ -340,7 +352,7 @@ def _build_rank_components(
     def constant() -> dict[str, Any]:
         return {
             "run_id": identity,
-            "config": config_to_yaml(given),
+            "config": config_to_yaml(with_original_paths(given)),
             "added_keys": json.dumps(added_key_defaults(given), separators=(",", ":")),
             "versions": _versions_json(comm.vendor, comm.transport),
         }

@@ -13,6 +13,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `inference.json` | [the model's latency](#latency), after `export` or `evaluate` |
 | `samples.npz` | a hash and the split of each sample, for runs that start from these weights |
 | `inherited.npz` | with `model.weights`: their split, scaling, columns and classes; needed to resume and evaluate |
+| `inputs.json` | checksums of the weights, teachers and masks that it began with, to recognize them after a move |
 | `widths.json` | if `model.weights` were pruned to a size: their widths; needed to resume |
 | `initial_model.safetensors` | of a model given as an object: its first tensors and layers; needed to resume and load |
 | `analysis.safetensors` | with `compute.shard`: the results of trial passes on the host; safe to delete |
@@ -40,9 +41,11 @@ from pathlib import Path
 from typing import Any, Final, Literal, TextIO, cast
 
 from structlearn._compat.run_states import upgrade_outcome
+from structlearn.hpc.finished_record import read_finished_record
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.locks.lease import Lease, has_live_owner, watch_owner
+from structlearn.hpc.runtime.io_retry import UnreadableFileError
 
 CONFIG_FILE: Final = "config.yaml"
 CHECKPOINTS_DIR: Final = "checkpoints"
@@ -57,6 +60,7 @@ INHERITED_FILE: Final = "inherited.npz"
 WIDTHS_FILE: Final = "widths.json"
 MODEL_OBJECT_FILE: Final = "initial_model.safetensors"
 ANALYSIS_FILE: Final = "analysis.safetensors"
+INPUTS_FILE: Final = "inputs.json"
 EXCHANGE_FILE: Final = "exchange.json"
 REHEARSAL_LOG: Final = "rehearsal.jsonl"
 MASKS_DIR: Final = "masks"
@@ -76,6 +80,7 @@ SWEEP_DIR: Final = "sweep"
 """The folder of a sweep's own files, beside the folders of its runs."""
 CAPTURED_VARIABLE: Final = "STRUCTLEARN_CAPTURED_RUN"
 """Environment variable with the name of the run folder into whose output log a job redirects this process's output."""
+RECORD_LOST: Final = f"it was done, but its {RECORD_FILE} is missing"
 
 
 def has_results(run_dir: Path) -> bool:
@@ -144,12 +149,36 @@ def process_state(run_dir: Path) -> Literal["", "starting", "running"]:
 
 
 def read_status(run_dir: Path) -> dict[str, Any]:
-    """Return the content of ``status.json``; empty where there is none or it cannot be read."""
+    """Return the content of ``status.json``, checked against the record: scratch disks delete files one by one.
+
+    Without a readable status, a complete record stands in, or else the result is empty. A run that has ended and then
+    lost its record has the state "lost".
+    """
     try:
         status = json.loads((run_dir / STATUS_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
+        status = None
+    if not isinstance(status, dict):
+        return _status_from_record(run_dir)
+    if status.get("state") == "done" and "ended_by" in status:
+        with suppress(OSError):  # a failing file system is no evidence
+            if not (run_dir / RECORD_FILE).exists():
+                return status | {"state": "lost", "error": RECORD_LOST}
+    return upgrade_outcome(status)
+
+
+def _status_from_record(run_dir: Path) -> dict[str, Any]:
+    try:
+        finished = read_finished_record(run_dir / RECORD_FILE)
+    except UnreadableFileError:  # a start checks again, before it writes anything
         return {}
-    return upgrade_outcome(status) if isinstance(status, dict) else {}
+    return {} if finished is None else upgrade_outcome(finished.status)
+
+
+def has_finished(run_dir: Path) -> bool:
+    """Return whether a run has trained to its end, even if its record is gone."""
+    status = read_status(run_dir)
+    return status.get("state") == "done" or status.get("error") == RECORD_LOST
 
 
 def write_final_status(run_dir: Path, state: str, error: str, exit_code: int) -> None:

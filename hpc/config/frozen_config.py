@@ -9,14 +9,17 @@ from typing import Any
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.identity import compute_run_id, identity_differences
 from structlearn.hpc.config.loading import config_from_stored, config_to_yaml, resolve_config, resolve_for_resume
+from structlearn.hpc.config.moved_inputs import find_original_path, follow_moved_inputs
 from structlearn.hpc.config.resume_rules import config_changes, describe_changes, is_changeable, resume_objection
 from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.finished_record import read_finished_record
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import (
     CHECKPOINTS_DIR,
     CONFIG_FILE,
     LOGS_DIR,
     MANIFEST_FILE,
+    RECORD_FILE,
     complete_checkpoints,
     has_results,
     is_locked,
@@ -27,8 +30,11 @@ from structlearn.hpc.runtime.errors import DISK_FULL_ERRNOS, ConfigError, RunErr
 
 
 def load_frozen_config(run_dir: Path) -> Config | None:
-    """Load the configuration frozen in a run folder; None if there is none."""
-    return _load_stored_config(run_dir / CONFIG_FILE)
+    """Load the configuration frozen in a run folder, or else that of its complete record; None if there is neither."""
+    config = _load_stored_config(run_dir / CONFIG_FILE)
+    if config is None and (finished := read_finished_record(run_dir / RECORD_FILE)) is not None:
+        return _load_stored_config(run_dir / RECORD_FILE, finished.config)
+    return config
 
 
 def load_previous_config(run_dir: Path, identifier: str) -> Config | None:
@@ -36,11 +42,11 @@ def load_previous_config(run_dir: Path, identifier: str) -> Config | None:
     return _load_stored_config(run_dir / CHECKPOINTS_DIR / f"{identifier}.yaml")
 
 
-def _load_stored_config(path: Path) -> Config | None:
+def _load_stored_config(path: Path, text: str | None = None) -> Config | None:
     if not path.exists():
         return None
     try:
-        values = yaml_io.load_yaml(path)
+        values = yaml_io.load_yaml(path) if text is None else yaml_io.parse_yaml(text, str(path))
         if not (isinstance(values, Mapping) and "command" in values):
             return config_from_stored(values)
     except (ConfigError, OSError, UnicodeDecodeError) as error:
@@ -61,7 +67,11 @@ def resolve_run_config(values: Mapping[str, Any]) -> Config:
         begun = load_frozen_config(run_dir) if has_results(run_dir) else None
     except OSError:  # a name that no file system takes: check_folder says so
         begun = None
-    return config if begun is None else resolve_for_resume(values, begun)
+    if begun is None:
+        return config
+    return follow_moved_inputs(
+        resolve_for_resume(values, begun), lambda path: find_original_path(path, [(run_dir, begun)])
+    )
 
 
 def check_run_folder(config: Config) -> None:
@@ -100,6 +110,15 @@ def check_same_experiment(config: Config) -> None:
         raise ConfigError(
             f"run_dir: {run_dir} holds a run of another configuration; choose another run_dir, "
             f"or give the same values:\n  {listed}"
+        )
+
+
+def check_no_complete_record(run_dir: Path) -> None:
+    """Raise ConfigError if a training from the beginning would overwrite the record of a finished one."""
+    if read_finished_record(run_dir / RECORD_FILE) is not None:
+        raise ConfigError(
+            f"run_dir: {run_dir} has the complete record of a run, and no checkpoint; to train again, give another "
+            f"run_dir, or remove {RECORD_FILE}"
         )
 
 
@@ -157,7 +176,7 @@ def freeze_config(config: Config) -> Path:
     try:
         for folder in (run_dir, run_dir / CHECKPOINTS_DIR, run_dir / LOGS_DIR):
             folder.mkdir(parents=True, exist_ok=True)
-        if (before := load_frozen_config(run_dir)) != config:
+        if (before := load_frozen_config(run_dir)) != config or not (run_dir / CONFIG_FILE).exists():
             if (
                 before is not None
                 and is_resumable(run_dir)

@@ -16,6 +16,7 @@ from typing import Any, Final
 from structlearn._compat.identity_keys import ALWAYS_HASHED
 from structlearn.hpc.config.default_sets import VERSION_KEY, first_change
 from structlearn.hpc.config.dotted_keys import FoundSection, flatten_keys, iter_sections
+from structlearn.hpc.config.input_paths import with_original_paths
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import SequenceFiles, Tabular
 from structlearn.hpc.config.sections.data_images import CustomImages
@@ -25,6 +26,8 @@ from structlearn.hpc.config.sections.model import BuiltinModel, default_norm
 NON_IDENTITY_KEYS: Final = frozenset(
     {
         "run_dir",
+        # The original paths are hashed in place of the present ones.
+        "original_paths",
         # Where the values of the other keys came from. The values themselves are hashed.
         VERSION_KEY,
         # Which model is selected at the end: training is the same.
@@ -69,7 +72,7 @@ _IGNORED_BESIDE: Final = {
 
 def run_identity(config: Config) -> dict[str, Any]:
     """Return the values that decide the result of a run, by dotted key."""
-    values = flatten_keys(_section_identity(FoundSection(config)))
+    values = flatten_keys(_section_identity(FoundSection(with_original_paths(config))))
     if isinstance(config.model, BuiltinModel) and config.model.norm == default_norm(config.model):
         del values["model.norm"]
     if isinstance(config.exchange, Sync) and config.exchange.bucket_mb is None:

@@ -6,6 +6,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
+from structlearn.hpc.config.input_paths import with_original_paths
 from structlearn.hpc.config.loading import config_to_dict
 from structlearn.hpc.config.run_config import Config
 from structlearn.methods.unit_pruning import prunes_by_epochs
@@ -50,7 +51,7 @@ def is_changeable(key: str) -> bool:
 
 def config_changes(before: Config, now: Config) -> list[ConfigChange]:
     """Return the changes among the changeable keys that are part of the run's identity."""
-    old, new = flatten_keys(config_to_dict(before)), flatten_keys(config_to_dict(now))
+    old, new = (flatten_keys(config_to_dict(with_original_paths(config))) for config in (before, now))
     if before.steps and now.steps:  # `epochs` follows from the steps
         del old["epochs"], new["epochs"]
     return [

@@ -148,6 +148,10 @@ class Config:
     defaults_version: Annotated[Count, AfterValidator(check_defaults_version)] = latest_defaults_version()
     """The numbered set of defaults for all keys that are omitted. A new run takes the latest set. A resumed run and a
     sweep keep the one that they began with. Give an earlier number to repeat an earlier version's experiment."""
+    original_paths: tuple[tuple[PathText, PathText], ...] = ()
+    """Pairs `[present path, path when the run began]` for weights, teachers, masks or a gossip matrix that have moved.
+    The run's identity and its record keep the second path. `train` and `submit` fill this in for an input with the same
+    checksum or, where none is known, in the same place relative to `run_dir`. Give a pair if they do not."""
 
     def __post_init__(self) -> None:
         """Divide a budget in steps into epochs."""

@@ -25,6 +25,7 @@ import numpy as np
 from structlearn.hpc.images.packed_file import PackedFile, is_same_file, read_at, write_at
 from structlearn.hpc.images.thread_map import map_in_threads
 from structlearn.hpc.locks.flock import acquire_flock
+from structlearn.hpc.machine.job_memory import is_in_memory, job_memory_bytes
 from structlearn.hpc.runtime.console import format_bytes, format_count
 from structlearn.hpc.runtime.errors import RunError
 
@@ -36,6 +37,8 @@ STALL_S: Final = 300.0
 BLOCK_BYTES: Final = 1 << 22
 CHECKED_IMAGES: Final = 100
 """Images of a copy whose checksums are compared."""
+MAX_MEMORY_SHARE: Final = 0.5
+"""Fraction of the job's memory that a copy in RAM may take."""
 
 
 def stage_on_nodes(
@@ -76,7 +79,11 @@ def stage_on_nodes(
         if report["state"] == "failed":
             log(f"data.stage: {report['host']} reads {source} itself: {report['reason']}")
     here = [Path(report["path"]) for report in reports if report["host"] == host and report["state"] == "done"]
-    return next((path for path in here if path.is_file()), source)
+    staged = next((path for path in here if path.is_file()), source)
+    if staged != source and is_in_memory(staged.parent):
+        size = format_bytes(staged.stat().st_size)
+        log(f"data.stage: {staged.parent} is in RAM, so the copy's {size} count against the job's memory")
+    return staged
 
 
 class _BackgroundCopy:
@@ -125,7 +132,7 @@ def ensure_copy(source: Path, folder: str, on_progress: Callable[[float], None])
         on_progress: called with the fraction that has been copied.
 
     Raises:
-        RunError: there is not enough space, or the copy differs from the original.
+        RunError: there is not enough space or memory, or the copy differs from the original.
         OSError: the folder cannot be written.
     """
     packed = PackedFile(source)
@@ -171,6 +178,11 @@ def _write_copy(packed: PackedFile, path: Path, descriptor: int, on_progress: Ca
     size, free = packed.path.stat().st_size, shutil.disk_usage(path.parent).free
     if free < size:
         raise RunError(f"{path.parent} has {format_bytes(free)} free, and {format_bytes(size)} are needed")
+    if is_in_memory(path.parent) and size > MAX_MEMORY_SHARE * (memory := job_memory_bytes()):
+        raise RunError(
+            f"{path.parent} is in RAM, where the copy would take {format_bytes(size)} of the job's "
+            f"{format_bytes(memory)}; name a folder on a disk, or ask for {format_bytes(int(size / MAX_MEMORY_SHARE))}"
+        )
     with packed.path.open("rb", buffering=0) as file:
         for begin, _ in map_in_threads(partial(_copy_block, file.fileno(), descriptor), range(0, size, BLOCK_BYTES)):
             on_progress(begin / size)

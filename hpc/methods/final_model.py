@@ -25,7 +25,7 @@ from structlearn.hpc.methods.build_training import build_training, configured_me
 from structlearn.hpc.methods.code_change_probe import is_short_probe, probe_model, probes_differ
 from structlearn.hpc.methods.model_object import check_model_object, model_builder, needs_model_error
 from structlearn.hpc.methods.torch_state import load_model_state
-from structlearn.hpc.run_folder import CHECKPOINTS_DIR, read_status
+from structlearn.hpc.run_folder import CHECKPOINTS_DIR, has_finished
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.object_names import OBJECT_PREFIX, remember_objects, remembered_objects, using_objects
 from structlearn.hpc.task.task_setup import needs_trial_batch
@@ -115,7 +115,7 @@ def load_finished_run(
     )
     found = checkpoints.read_shared(lazy=("network", "average", "regularizers", "answer"))
     if found is None:
-        if read_status(run_dir).get("state") == "done":
+        if has_finished(run_dir):
             raise RunError(
                 f"{run_dir}: the run is done, but its last checkpoint was removed, and the network with it; train it "
                 f"again in another run_dir"

@@ -26,7 +26,7 @@ from structlearn.hpc.config.user_paths import expand_user_path
 from structlearn.hpc.data.dataset import PartName, TensorSamples
 from structlearn.hpc.data.sample_history import SampleRole, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
-from structlearn.hpc.run_folder import CONFIG_FILE, SWEEP_DIR, read_status
+from structlearn.hpc.run_folder import CONFIG_FILE, SWEEP_DIR, has_finished
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.trained.output_mean import OutputMean
@@ -48,7 +48,7 @@ class Setting(NamedTuple):
 
     def members(self) -> list[Path]:
         """Return the runs that are done. Raises ConfigError if they are fewer than two."""
-        done = [run for run in self.runs if read_status(run).get("state") == "done"]
+        done = [run for run in self.runs if has_finished(run)]
         if len(done) < 2:
             raise ConfigError(
                 f"{self.runs[0]}: its setting has finished {len(done)} of {format_count(len(self.runs), 'seed')}, "

@@ -12,7 +12,7 @@ from rich.table import Table
 
 from structlearn.hpc.config.overrides import parse_overrides
 from structlearn.hpc.config.sections.metrics import metric_scores
-from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.run_folder import has_finished
 from structlearn.hpc.runtime.console import (
     SafeOutput,
     format_count,
@@ -111,7 +111,7 @@ def _evaluate_run(run_dir: Path, data: dict[str, Any], size: str | None, metrics
 def _evaluate_sweep(folder: SweepFolder, data: dict[str, Any], size: str | None, metrics: Any, *, as_json: bool) -> int:
     """Evaluate the finished runs sequentially, so that their inference times are comparable."""
     runs, scored, errors = folder.runs(), {}, {}
-    done = [run for run in runs.values() if read_status(folder.run_dir(run.id)).get("state") == "done"]
+    done = [run for run in runs.values() if has_finished(folder.run_dir(run.id))]
     if not done:
         raise RunError(f"{folder.path}: none of its runs is done; see structlearn status")
     for run in done:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
+from structlearn.hpc.run_folder import RECORD_LOST
 from structlearn.hpc.runtime.console import format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states, runs_per_job
@@ -255,6 +256,11 @@ def _plan_submission(
     """Return (the halving state after the submission, the runs to submit, the states of the sweep file's runs)."""
     runs, states = expanded.runs, {state.id: state for state in query_run_states(folder)}
     file_states = [states.get(run.id) or RunStatus(run.id, run.label, "new") for run in runs]
+    if lost := sum(state.error == RECORD_LOST for state in file_states):
+        print_notice(
+            f"the record of {format_count(lost, 'finished run')} is missing. Submitting restores it from the last "
+            f"checkpoint, or else trains the run again"
+        )
     idle = [state.id for state in file_states if _is_idle(state)]
     losses = expanded.kind.loss_columns(runs) if expanded.halving else None
     growing = bool(search and search.remaining)

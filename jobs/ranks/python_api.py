@@ -118,6 +118,9 @@ def train(
     if not is_done_without_checkpoint(Path(settled.run_dir)):
         check_can_resume(settled)
         freeze_config(settled)
+    elif not Path(settled.run_dir, CONFIG_FILE).exists():  # only its record is left
+        check_unchanged(settled)
+        freeze_config(settled)
     return _train_in_subprocess(Path(settled.run_dir), ranks, progress)
 
 

@@ -59,7 +59,7 @@ def keep_begun_defaults(config: Config, values: Mapping[str, Any], run_dir: Path
     """
     if not has_results(run_dir) or (begun := load_frozen_config(run_dir)) is None:
         return config
-    resumed = replace(resolve_for_resume(values, begun), run_dir=config.run_dir)
+    resumed = replace(resolve_for_resume(values, begun), run_dir=config.run_dir, original_paths=config.original_paths)
     return resumed if compute_run_id(resumed) == compute_run_id(config) else config
 
 

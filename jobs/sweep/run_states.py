@@ -37,8 +37,8 @@ class RunStatus:
         label: the run's values of the keys that vary over the sweep.
         kind: "new": never submitted, or its jobs ended before it began. "pending": its job has not launched it yet.
             "running": its ranks are starting or training. "stopped": stopped on request; a pending job or `structlearn
-            retry` resumes it. "lost": it was running, and its processes are gone. "failed". "paused": halving has left
-            it at a rung. "done".
+            retry` resumes it. "lost": it was running, and its processes are gone; or it was done, and its record is
+            gone. "failed". "paused": halving has left it at a rung. "done".
         job: the name of its most recent job in the scheduler; empty if there is none.
         epoch: the number of epochs trained.
         epochs: the number of epochs planned; 0 if not known yet.
@@ -244,5 +244,5 @@ def _state_kind(
         return "failed"
     if job_state is not None or (job and not known and reported is None):
         return "pending"  # its job will launch or restart it, possibly after other runs
-    kinds: dict[Any, StateKind] = {"failed": "failed", "stopped": "stopped", "running": "lost"}
+    kinds: dict[Any, StateKind] = {"failed": "failed", "stopped": "stopped", "running": "lost", "lost": "lost"}
     return kinds.get(reported, "new")

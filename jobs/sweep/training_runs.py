@@ -1,18 +1,21 @@
 """The runs of a sweep that structlearn trains itself, from a configuration."""
 
 import difflib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, fields, replace
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Self
 
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.data_files.copies import are_copies
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
-from structlearn.hpc.config.frozen_config import freeze_config
+from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config
 from structlearn.hpc.config.identity import hash_identity, run_identity
 from structlearn.hpc.config.loading import load_raw_values, resolve_config
+from structlearn.hpc.config.moved_inputs import describe_moves, find_original_path, follow_moved_inputs
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.source_checksums import custom_source_checksums
@@ -81,6 +84,7 @@ class TrainingKind:
     def __init__(self) -> None:
         self._are_copies: dict[tuple[str | None, str | None], bool] = {}
         """For each two values of `data.root` whose runs coincide, whether their files are equal."""
+        self._find_original = cache(_find_original_in_sweep)
 
     def load_values(self, path: Path, overrides: Sequence[str]) -> tuple[Path | None, dict[str, Any]]:
         """Return the values as typed, so that `optimizer.name: [adam]` undoes all that the file's `adamw` implies."""
@@ -108,6 +112,7 @@ class TrainingKind:
             if value is not None:
                 set_dotted_key(run_values, key, value)
         config = resolve_config(run_values, defaults)
+        config = follow_moved_inputs(config, partial(self._find_original, Path(config.run_dir)))
         identifier = hash_identity(run_identity(config) | {"ranks": resources.ranks})
         config = replace(config, run_dir=str(Path(config.run_dir) / identifier))
         installed_here = resources.python is None
@@ -160,8 +165,21 @@ class TrainingKind:
             f"train on both, make a sweep with a run_dir of its own for each"
             for root, copy in self._are_copies
         ]
-        return copies + mixed_optimizer_warnings((run.config, run.values) for run in runs)
+        moves = list(dict.fromkeys(text for run in runs for text in describe_moves(run.config)))
+        return moves + copies + mixed_optimizer_warnings((run.config, run.values) for run in runs)
 
     def source_checksums(self, runs: Sequence[SweepRun]) -> dict[str, str]:
         """Return the checksums of the custom modules."""
         return custom_source_checksums(run.config for run in runs)
+
+
+def _find_original_in_sweep(folder: Path, path: str) -> str:
+    return find_original_path(path, _frozen_runs(folder))
+
+
+def _frozen_runs(folder: Path) -> Iterator[tuple[Path, Config]]:
+    with suppress(OSError):  # a name that no file system accepts: submitting reports it
+        for run_dir in sorted(folder.glob("[0-9a-f]" * 12)):
+            with suppress(ConfigError):  # a damaged folder must not hold up the others
+                if (config := load_frozen_config(run_dir)) is not None:
+                    yield run_dir, config

@@ -119,6 +119,7 @@ def not_begun() -> None:
     """The run has been frozen, and no more."""
     no_checkpoint(2)()
     Path("run/status.json").unlink()
+    Path("run/record.h5").unlink()
 
 
 def no_checkpoint(newest: int) -> Callable[[], None]:

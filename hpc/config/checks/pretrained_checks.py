@@ -13,7 +13,7 @@ from structlearn.hpc.config.sections.custom_code import IMPORT_PATH, missing_mod
 from structlearn.hpc.config.sections.model import (
     CustomModel,
 )
-from structlearn.hpc.run_folder import is_resumable, read_status
+from structlearn.hpc.run_folder import has_finished, is_resumable, read_status
 from structlearn.hpc.runtime.errors import ConfigError, collect_problems
 
 SAFETENSORS: Final = ".safetensors"
@@ -42,9 +42,10 @@ def check_pretrained_weights(given: str) -> None:
 
 
 def pretrained_problems(config: Config) -> Iterator[str]:
-    """Check the pretrained weights, unless the run is resumed and no longer needs them."""
+    """Check the pretrained weights, unless the run is resumed or done, and no longer needs them."""
     given = None if isinstance(config.model, CustomModel) else config.model.weights  # a function may load them itself
-    if given is not None and not is_resumable(Path(config.run_dir)):
+    run_dir = Path(config.run_dir)
+    if given is not None and not is_resumable(run_dir) and read_status(run_dir).get("state") != "done":
         yield from collect_problems(lambda: check_pretrained_weights(given))
 
 
@@ -72,7 +73,7 @@ def _check_finished_run(key: str, given: str, allowed: str) -> None:
     if load_frozen_config(Path(given)) is None:
         raise ConfigError(f"{key}: {given} holds no run (no config.yaml); {allowed}")
     state = read_status(Path(given)).get("state", "not known")
-    if state != "done":
+    if not has_finished(Path(given)):
         raise ConfigError(
             f"{key}: the run in {given} has not ended (its state is {state}); let it end first: the same structlearn "
             f"train resumes it"

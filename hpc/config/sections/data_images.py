@@ -68,7 +68,8 @@ class ImageFolders(DataSection):
     """Number of threads of each rank that read and decode images; null: its share of the cores."""
     stage: Text | None = None
     """A folder on each node's local disk, such as `$TMPDIR`. A packed file is copied there before the run, once per
-    node. A node without enough space reads from `root`, and the run reports it. null: no copy."""
+    node. A node without enough space reads from `root`, and the run reports it. A folder in RAM counts against
+    the job's memory, of which the copy may take half. null: no copy."""
     legacy_reader: Flag = False
     """Read images as earlier versions did: only the usual extensions and split names, and only the upper 8 of 16 bits.
     Their runs set this by themselves when they resume. Until its next checkpoint, such a run has a checksum of the file

@@ -46,6 +46,7 @@ from structlearn.hpc.locks.atomic_write import replacing_atomically, sync_folder
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.run_folder import CHECKPOINT_NAME, MANIFEST_FILE
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.hpc.runtime.io_retry import UnreadableFileError, is_file_system_error, retry_reads
 
 SHARED_FILE: Final = "shared.h5"
 MAX_COPIED_BYTES: Final = 64 << 20
@@ -339,7 +340,7 @@ class CheckpointManager:
         """Link the newest checkpoint's frozen file, if it has these tensors intact. Return its entry, or nothing."""
         confirm_ownership()
         name = frozen_file(self._comm.rank)
-        with suppress(OSError, LookupError, DamagedFileError):
+        with suppress(OSError, LookupError, DamagedFileError, UnreadableFileError):
             newest = self._manifests()[-1]
             entry = _read_manifest(newest)["files"][name]
             if entry["tensors"].keys() == digests:
@@ -413,8 +414,7 @@ class CheckpointManager:
     # --- the folder ------------------------------------------------------------------------------------
 
     def _manifests(self) -> list[Path]:
-        found = self._folder.glob(f"step-*/{MANIFEST_FILE}")
-        return sorted(path for path in found if CHECKPOINT_NAME.fullmatch(path.parent.name))
+        return _list_manifests(self._folder)
 
     def _remove_old(self) -> None:
         """Remove all but the newest checkpoints, each manifest first: a half-removed one then counts as incomplete."""
@@ -456,10 +456,24 @@ class CheckpointManager:
         )
 
 
+@retry_reads
+def _list_manifests(folder: Path) -> list[Path]:
+    """List the complete checkpoints. `glob` may hide an error, and a checkpoint without a manifest is removed."""
+    found = []
+    with suppress(FileNotFoundError, NotADirectoryError):
+        for path in sorted(folder.iterdir()):
+            if path.name.startswith("step-") and CHECKPOINT_NAME.fullmatch(path.name):
+                with suppress(FileNotFoundError, NotADirectoryError):
+                    (path / MANIFEST_FILE).stat()
+                    found.append(path / MANIFEST_FILE)
+    return found
+
+
 def _rank_file(rank: int) -> str:
     return f"rank-{rank:04d}.h5"
 
 
+@retry_reads
 def _read_manifest(path: Path) -> dict[str, Any]:
     try:
         whole = json.loads(path.read_text(encoding="utf-8"))
@@ -473,6 +487,8 @@ def _read_manifest(path: Path) -> dict[str, Any]:
                 f"this structlearn reads {FORMAT!r}, versions 1 to {VERSION}"
             )
     except (OSError, ValueError, KeyError, TypeError) as error:
+        if is_file_system_error(error):
+            raise
         raise DamagedFileError(f"{path.name}: not a manifest ({error})") from error
     return dict(manifest)
 

@@ -24,6 +24,7 @@ import torch
 from structlearn.hpc.files.checkpoints.hdf5_headers import ARRAYS_OFFSET, build_frame
 from structlearn.hpc.files.checkpoints.snapshot import DTYPE_NAMES, STORAGE_DTYPES, Snapshot, view_state
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
+from structlearn.hpc.runtime.io_retry import is_file_system_error, retry_reads
 from structlearn.torch_utils.state_tree import LazyState, materialize, unflatten_state
 
 FORMAT: Final = "structlearn checkpoint"
@@ -90,6 +91,7 @@ def read_state(path: Path, entry: dict[str, Any], lazy: Collection[str] = ()) ->
 
     Raises:
         DamagedFileError: says what is wrong.
+        UnreadableFileError: the file system keeps failing.
     """
     if lazy:
         with _reporting_damage(path):
@@ -129,6 +131,7 @@ def verify_file(path: Path, entry: dict[str, Any]) -> None:
         _verify_tensors(path, entry, [name for name, stored in entry["tensors"].items() if "file" not in stored])
 
 
+@retry_reads
 def _verify_tensors(path: Path, entry: dict[str, Any], names: list[str]) -> None:
     for name in names:
         stored = entry["tensors"][name]
@@ -145,9 +148,12 @@ def _reporting_damage(path: Path) -> Iterator[None]:
     except FileNotFoundError:
         raise DamagedFileError(f"{path.name}: missing") from None
     except (OSError, RuntimeError, KeyError, ValueError, TypeError) as error:
+        if is_file_system_error(error):
+            raise
         raise DamagedFileError(f"{path.name}: not a checkpoint file ({error})") from error
 
 
+@retry_reads
 def _verify_structure(path: Path, entry: dict[str, Any]) -> None:
     size = path.stat().st_size
     if size != entry["size"]:
@@ -171,6 +177,7 @@ def _start_crc32(content: memoryview, pool: ThreadPoolExecutor) -> Callable[[], 
     return pool.submit(zlib.crc32, content).result
 
 
+@retry_reads
 def _read_skeleton(path: Path) -> Any:
     with open_unlocked(path) as file:
         found = (file.attrs.get("format"), file.attrs.get("version"))
@@ -179,6 +186,7 @@ def _read_skeleton(path: Path) -> Any:
         return json.loads(file["skeleton"][()].tobytes())
 
 
+@retry_reads
 def _read_tensor(path: Path, name: str, stored: dict[str, Any]) -> tuple[torch.Tensor, memoryview]:
     """Return a tensor and its bytes. It is read by its offset: h5py takes 0.3 ms for a dataset, however small."""
     path, kind = path.with_name(stored.get("file", path.name)), _DTYPES_BY_NAME[stored["dtype"]]

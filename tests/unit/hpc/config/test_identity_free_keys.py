@@ -19,6 +19,7 @@ ROOT = Path(__file__).parents[4]
 FREE = {
     "run_dir": "two",
     "data.root": "moved",
+    "original_paths": [["new", "old"]],
     "data.placement": "host",
     "data.prefetch": 5,
     "checkpoint.every_epochs": 3,

@@ -182,6 +182,7 @@ FREE = {
     "run_dir": "elsewhere",
     "answer": "last",
     "data.root": "moved",
+    "original_paths": [["new", "old"]],
     "data.placement": "host",
     "data.prefetch": 5,
     "checkpoint.every_epochs": 3,

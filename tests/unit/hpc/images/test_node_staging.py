@@ -160,3 +160,14 @@ def test_a_copy_that_is_interrupted_leaves_nothing(file: Path, tmp_path: Path) -
     with pytest.raises(Interrupted):
         ensure_copy(file, str(tmp_path / "disk"), watch)
     assert not list((tmp_path / "disk").iterdir())
+
+
+@pytest.mark.parametrize(("factor", "is_copied"), [(1.9, False), (2, True)])
+def test_a_copy_in_ram_takes_at_most_half_of_the_memory(
+    file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, factor: float, is_copied: bool
+) -> None:
+    monkeypatch.setattr(module, "is_in_memory", lambda _: True)
+    monkeypatch.setattr(module, "job_memory_bytes", lambda: int(factor * file.stat().st_size))
+    found = ranks(file, str(tmp_path / "ram"))
+    assert (found.paths[0] != file) == is_copied
+    assert "is in RAM" in found.messages[0]

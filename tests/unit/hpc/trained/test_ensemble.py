@@ -211,6 +211,6 @@ def test_the_commands_average_the_seeds_of_each_setting(capsys):
     with pytest.raises(ConfigError, match="only one of the two"):
         command("evaluate", first, "--ensemble", "--with", second)
 
-    Path(second, "status.json").unlink()
+    Path(second, "status.json").write_text('{"state": "stopped"}')
     code, out, err = command("evaluate", "s", "--ensemble")
     assert (code, "finished 1 of 2 seeds" in err, "ensemble of 2 runs: data.batch_size=64" in out) == (1, True, True)

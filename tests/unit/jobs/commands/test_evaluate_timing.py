@@ -55,7 +55,7 @@ def runs(tmp_path, monkeypatch, capsys):
 def test_of_a_sweep_all_is_evaluated_that_can_be(runs, capsys):
     whole, cleaned, new = runs
     shutil.rmtree(cleaned / "checkpoints")
-    (new / "status.json").unlink()
+    (new / "status.json").write_text("{}")
     assert evaluate_command(whole.parent, [], as_json=True) == 1
     said = json.loads(capsys.readouterr().out)
     assert (list(said["runs"]), list(said["errors"])) == ([whole.name], [cleaned.name])
@@ -63,7 +63,7 @@ def test_of_a_sweep_all_is_evaluated_that_can_be(runs, capsys):
     assert scored["test_accuracy"] == json.loads((whole / "status.json").read_text())["test_accuracy"]
     assert json.loads((whole / "inference.json").read_text()) == {"epochs": 1, "answer_epoch": 1, **scored["inference"]}
     for run in (whole, cleaned):
-        (run / "status.json").unlink()
+        (run / "status.json").write_text("{}")
     with pytest.raises(RunError, match="none of its runs is done"):
         evaluate_command(whole.parent, [], as_json=False)
 

@@ -18,6 +18,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.files.checkpoints import manager, tensorfile
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.run_folder import MANIFEST_FILE
+from structlearn.hpc.runtime import io_retry
 from structlearn.hpc.runtime.errors import RunError
 
 
@@ -494,3 +495,22 @@ def test_a_full_disk_is_refused_and_the_older_one_stays(environment, tiny_disk, 
         (tiny_disk / "others").write_bytes(bytes(50_000))
     said = fill(environment, tiny_disk / "checkpoints", numbers)
     assert_refused_and_unharmed(said, "no space left on the disk")
+
+
+@pytest.mark.parametrize("call", ["open", "stat"])
+@pytest.mark.parametrize("file", [MANIFEST_FILE, "shared.h5", "rank-0000.h5"])
+def test_an_io_error_is_retried_and_never_sets_a_checkpoint_aside(folder, monkeypatch, file, call):
+    save(at(folder), 10, 20)
+    real, errors = getattr(Path, call), [errno.EIO, errno.ESTALE, errno.EIO]
+
+    def failing(path, *args, **kwargs):
+        if path == folder / name(20) / file and errors:
+            raise OSError(errors.pop(), "failed")
+        return real(path, *args, **kwargs)
+
+    monkeypatch.setattr(io_retry, "RETRY_DELAYS_S", (0,))
+    monkeypatch.setattr(Path, call, failing)
+    with pytest.raises(RunError, match=r"cannot be read.*Nothing was changed"):
+        at(folder).load()
+    assert at(folder).load().step == 20
+    assert (errors, names(folder)) == ([], [name(10), name(20)])
