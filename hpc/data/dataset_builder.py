@@ -23,8 +23,9 @@ import torch
 from torch import Tensor
 
 from structlearn.hpc.comm.communicator import Communicator
-from structlearn.hpc.config.data_files.locate import locate_data_files
+from structlearn.hpc.config.data_files.locate import is_table, locate_data_files
 from structlearn.hpc.config.data_files.split_sizes import check_padding
+from structlearn.hpc.config.data_files.unread_files import unread_files_note
 from structlearn.hpc.config.sections.data import (
     CustomData,
     DataConfig,
@@ -221,6 +222,9 @@ def read_dataset(  # noqa: PLR0911 - one for each kind of data
     Each reader is imported on demand, together with the libraries that it needs.
     """
     files = locate_data_files(config)
+    if isinstance(config, TextFiles | Tabular) and "all" not in files:  # a folder
+        for note in unread_files_note(Path(config.root).expanduser(), files.values(), is_table):
+            report(note)
     match config:
         case Digits():
             from structlearn.hpc.data.published import digits

@@ -78,6 +78,7 @@ class FolderNode:
     folders: list[str] = field(default_factory=list)
     images: int = 0
     policy: ScanPolicy = DEFAULT_POLICY
+    other_files: Counter[str] = field(default_factory=Counter)
     _children: dict[str, "FolderNode"] = field(default_factory=dict, repr=False, compare=False)
 
     @classmethod
@@ -91,7 +92,10 @@ class FolderNode:
         for entry, kind in _classify_entries(os.fsencode(path), policy=policy, system_folders=False):
             if kind == "folder":
                 top.folders.append(os.fsdecode(entry.name))
-            top.images += kind == "image"
+            elif kind == "image":
+                top.images += 1
+            else:
+                top.other_files[kind] += 1
         top.folders.sort()  # as torchvision's ImageFolder sorts classes
         return top
 
@@ -165,6 +169,17 @@ def skipped_note(root: Path, skipped: Mapping[str, int]) -> list[str]:
         return []
     counts = format_some([f"{count:,} {ending}" for ending, count in Counter(skipped).most_common()])
     return [f"{root}: left out {format_count(sum(skipped.values()), 'file')}, not read as images: {counts}"]
+
+
+def loose_file_notes(top: FolderNode, folders: str = "class") -> list[str]:
+    """Return notes about the images and the other files that lie beside the folders of classes or splits."""
+    images = f"{top.path}: left out {format_count(top.images, 'image')} beside the {folders} folders"
+    return ([images] if top.images else []) + skipped_note(top.path, top.other_files)
+
+
+def describe_file_count(folders: Sequence[Path]) -> str:
+    """Return the number of files below some folders, as in "3 files"."""
+    return format_count(sum(len(names) for folder in folders for _, _, names in os.walk(folder)), "file")
 
 
 def format_some(names: Sequence[str]) -> str:

@@ -6,7 +6,6 @@ sort them into class folders. The labels of the test images were never published
 images: here they are the part "test".
 """
 
-import csv
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,7 +14,15 @@ from typing import Any, Final
 
 import numpy as np
 
-from structlearn.hpc.images.file_scan import DEFAULT_POLICY, FolderNode, ScanPolicy, format_some, scan_images
+from structlearn.hpc.config.data_files.text_decoding import detect_wide_encoding
+from structlearn.hpc.images.file_scan import (
+    DEFAULT_POLICY,
+    FolderNode,
+    ScanPolicy,
+    format_some,
+    loose_file_notes,
+    scan_images,
+)
 from structlearn.hpc.images.image_folder import ClassGroup, ImageFolder, build_listing, list_classes
 from structlearn.hpc.images.image_source import ImageListing, NameArray
 from structlearn.hpc.runtime.console import format_count
@@ -65,7 +72,8 @@ def open_imagenet(root: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> ImageFo
         raise _missing_folder_error("ImageNet's validation images", base, VALIDATION, "ILSVRC2012_img_val.tar")
     top = FolderNode.scan(validation)
     if top.folders:
-        return ImageFolder(base, list_classes(base, {"train": train, "test": top}))
+        notes = [*loose_file_notes(train), *loose_file_notes(top)]
+        return ImageFolder(base, list_classes(base, {"train": train, "test": top}, notes))
     if not top.images:
         raise ConfigError(f"{validation}: has no images; it needs those of ILSVRC2012_img_val.tar")
     return ImageFolder(base, _list_with_flat_validation(root, base, train, validation))
@@ -127,6 +135,7 @@ def _list_with_flat_validation(root: Path, base: Path, train: FolderNode, valida
     notes = (
         [f"{validation}: left out {format_count(others, 'image')} of classes without training images"] if others else []
     )
+    notes += loose_file_notes(train)
     trained = list_classes(base, {"train": train})
     counts = np.bincount(trained.labels, minlength=len(classes))
     ends = np.concatenate([[0], np.cumsum(counts)])
@@ -176,15 +185,30 @@ def _find_file(folders: Sequence[Path], name: str) -> Path | None:
     return next((folder / name for folder in folders if (folder / name).is_file()), None)
 
 
+def _read_text(path: Path) -> str:
+    content = path.read_bytes()
+    return content.decode(detect_wide_encoding(content[:4096]) or "utf-8-sig", errors="replace")
+
+
 def _read_kaggle_labels(path: Path) -> dict[int, str]:
-    """Read rows such as `ILSVRC2012_val_00048981,n03995372 85 1 499 272`."""
-    labels = {}
+    """Read rows such as `ILSVRC2012_val_00048981,n03995372 85 1 499 272`.
+
+    Both names are unmistakable, so separators, quotes, headers and other columns do not matter.
+    """
     try:
-        with path.open(newline="", encoding="utf-8") as file:
-            for row in list(csv.reader(file))[1:]:
-                labels[int(row[0].rpartition("_")[2])] = row[1].split()[0]
-    except (OSError, ValueError, IndexError, csv.Error) as error:
-        raise ConfigError(f"{path}: is not Kaggle's table of labels ({error}); download it again") from None
+        lines = _read_text(path).lower().splitlines()
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be read ({error.strerror}); see that you may read it") from None
+    labels: dict[int, str] = {}
+    for number, line in enumerate(lines, 1):
+        if (image := re.search(r"val_(\d{1,18})", line)) is None:
+            continue
+        label = _WORDNET.search(line)
+        if label is None or labels.setdefault(int(image[1]), label[0]) != label[0]:
+            problem = "no WordNet id such as n01440764" if label is None else "another class than in an earlier line"
+            raise ConfigError(f"{path}: line {number}: the image {image[0]} has {problem}; download the file again")
+    if not labels:
+        raise ConfigError(f"{path}: is not Kaggle's table of labels (no line names an image); download it again")
     return labels
 
 
@@ -192,7 +216,7 @@ def _read_devkit_labels(truth: Path, meta: Path) -> dict[int, str]:
     """Read a class's number for each image, and the WordNet id for each number."""
     ids = _wordnet_ids(meta)
     try:
-        numbers = [int(line) for line in truth.read_text(encoding="ascii").split()]
+        numbers = [int(line) for line in _read_text(truth).split()]
         return {image: ids[number] for image, number in enumerate(numbers, 1)}
     except (OSError, ValueError, KeyError) as error:
         raise ConfigError(

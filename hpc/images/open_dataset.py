@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern, is_shard
+from structlearn.hpc.config.data_files.unread_files import unread_files_note
 from structlearn.hpc.config.sections.data_images import NO_COLUMNS, ImageColumns
 from structlearn.hpc.images.file_scan import DEFAULT_POLICY, FolderNode, ScanPolicy, format_some
 from structlearn.hpc.images.image_folder import ImageFolder, open_folder
@@ -89,7 +90,11 @@ def _named_files(root: Path) -> tuple[list[Path], list[Path]]:
 def _open_shards(root: Path, shards: list[Path], columns: ImageColumns) -> TarShards:
     if columns.path or columns.split:
         raise ConfigError(f"data.columns: path and split are for a table, but {root} has tar files; set them to null")
-    return TarShards(root, shards, columns.label)
+    source = TarShards(root, shards, columns.label)
+    if not root.is_file():
+        for note in unread_files_note(root, shards):
+            _add_note(source, note)
+    return source
 
 
 def _open_any_folder(
@@ -128,7 +133,7 @@ def _with_unused_columns(root: Path, source: Source, columns: ImageColumns) -> S
     return source
 
 
-def _add_note(source: ImageFolder | PackedFile, note: str) -> None:
+def _add_note(source: ImageFolder | PackedFile | TarShards, note: str) -> None:
     source.listing = replace(source.listing, notes=(*source.listing.notes, note))
 
 

@@ -3,7 +3,8 @@
 import os
 import unicodedata
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -110,11 +111,22 @@ def open_path_tables(root: Path, files: Sequence[Path], wanted: ImageColumns, re
                     f"one split"
                 )
     notes += [f"{root}: left out {format_count(repeated, 'repeated row')}"] * bool(repeated)
+    if unlisted := _count_unlisted_images(base, rows):
+        notes.append(f"{root}: left out {format_count(unlisted, 'image')} in the same folders, which no row names")
     single = len({part for _, part in rows.values()}) == 1
     images = LabelledImages(
         list(rows), [label for label, _ in rows.values()], ["train" if single else part for _, part in rows.values()]
     )
     return ImageFolder(base, list_labelled(root, images, notes, {})[0])
+
+
+def _count_unlisted_images(base: Path, names: Collection[bytes]) -> int:
+    count = 0
+    for prefix in {name[: name.rfind(b"/") + 1] for name in names}:
+        with suppress(OSError), os.scandir(base / os.fsdecode(prefix)) as entries:
+            images = (entry.name for entry in entries if has_image_suffix(entry.name))
+            count += sum(prefix + os.fsencode(name) not in names and not is_system_name(name) for name in images)
+    return count
 
 
 def open_unlabelled_tables(files: Sequence[Path], wanted: ImageColumns, read: TableReader) -> ImageFolder:

@@ -6,9 +6,17 @@ folders' content. Anything that is skipped or remains ambiguous gets a note.
 
 import re
 import unicodedata
+from pathlib import Path
 from typing import Final, NamedTuple
 
-from structlearn.hpc.images.file_scan import LAYOUT_ADVICE, FolderNode, format_some, scan_images
+from structlearn.hpc.images.file_scan import (
+    LAYOUT_ADVICE,
+    FolderNode,
+    describe_file_count,
+    format_some,
+    loose_file_notes,
+    scan_images,
+)
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -52,11 +60,7 @@ def find_layout(given: FolderNode) -> FolderLayout:
     names = _split_folders(top)
     if not names and not top.folders:
         raise ConfigError(_no_classes_message(top))
-    if top.images:
-        notes.append(
-            f"{top.path}: left out {format_count(top.images, 'image')} beside the {'split' if names else 'class'} "
-            f"folders"
-        )
+    notes += loose_file_notes(top, "split" if names else "class")
     if not names:
         return FolderLayout(top, {"train": top}, notes + (_check_classes(top) if top.policy.guesses_splits else []))
     splits = {"train": _unwrap_split(top.child(names["train"]), set())}
@@ -67,16 +71,16 @@ def find_layout(given: FolderNode) -> FolderLayout:
             notes.append(f"{inner.path}: left out {format_count(count, 'image')} in no class folder: no labels")
         elif inner.folders:
             splits[split] = inner
-            if inner.images:
-                notes.append(f"{inner.path}: left out {format_count(inner.images, 'image')} beside the class folders")
+            notes += loose_file_notes(inner)
         elif inner.images or split == "train":
             raise ConfigError(_no_classes_message(inner))
         else:
             notes.append(f"{inner.path}: is empty, and left out")
     if others := [f"{name}/" for name in top.folders if name not in names.values()]:
+        files = describe_file_count([top.path / name for name in others])
         notes.append(
             f"{top.path}: left out, since the splits are {', '.join(f'{name}/' for name in names.values())}: "
-            f"{format_some(others)}; to use a folder as a split, call it train, val or test"
+            f"{format_some(others)} ({files}); to use a folder as a split, call it train, val or test"
         )
     return FolderLayout(top, splits, notes)
 
@@ -188,7 +192,7 @@ def _check_classes(top: FolderNode) -> list[str]:
 
 def _unwrap_root(given: FolderNode) -> tuple[FolderNode, list[str]]:
     """Return the folder that holds the data set: the given one, or the only one in it that is laid out as one."""
-    top, left_out = given, list[str]()
+    top, left_out = given, list[Path]()
     for _ in range(MAX_WRAPPERS):
         if _split_folders(top) or top.images:
             break
@@ -199,9 +203,10 @@ def _unwrap_root(given: FolderNode) -> tuple[FolderNode, list[str]]:
             sets = [] if top.child(top.folders[0]).images else top.folders
         if not sets:
             break
-        left_out += [f"{name}/" for name in top.folders if name not in sets]
+        left_out += [top.path / name for name in top.folders if name not in sets]
         top = top.child(sets[0])
-    beside = f"; left out beside it: {format_some(left_out)}" if left_out else ""
+    names = format_some([f"{folder.name}/" for folder in left_out])
+    beside = f"; left out beside it: {names} ({describe_file_count(left_out)})" if left_out else ""
     return top, [] if top is given else [f"{given.path}: the images of {top.path} are taken{beside}"]
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.data_files.text_decoding import detect_text_encoding
+from structlearn.hpc.config.data_files.token_shards import shards_by_split
 from structlearn.hpc.config.sections.data import (
     CustomData,
     DataConfig,
@@ -89,7 +90,8 @@ def _window_metadata(config: TextFiles | TokenFiles, files: Mapping[str, Path]) 
     if isinstance(config, TokenFiles):
         from structlearn.hpc.config.data_files.token_files import open_tokens
 
-        sizes = {name: len(open_tokens(path, config.dtype)) for name, path in files.items()}
+        shards = shards_by_split(files)
+        sizes = {name: sum(len(open_tokens(path, config.dtype)) for path in shards[name]) for name in shards}
     else:
         sizes = {name: _count_characters(path) for name, path in files.items()}
     counts = {part: (len(span) - 1) // config.length for part, (_, span) in split_sequences(sizes).items()}

@@ -3,11 +3,13 @@
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.config.data_files.image_roots import expand_pattern, is_pattern
+from structlearn.hpc.config.data_files.token_shards import TOKEN_SUFFIXES, assign_shards, is_token_file
 from structlearn.hpc.config.sections.data import (
     CustomData,
     DataConfig,
@@ -125,7 +127,7 @@ def locate_data_files(config: DataConfig) -> dict[str, Path]:  # noqa: PLR0911 -
       else the first of ``$STRUCTLEARN_DATA/NAME``, ``~/.cache/structlearn/NAME``, ``./data/NAME`` and Debian's
       folder that holds all files. ``labels`` is included if the file with the names of the classes is there.
     - ``text``: ``all`` for a single file, else ``train``, ``valid``, ``test``, each with that word in its name.
-    - ``tokens``: ``train`` and, where they exist, ``valid`` and ``test``.
+    - ``tokens``: ``train`` and, where they exist, ``valid`` and ``test``. Further shards are ``train.1`` and so on.
     - ``tabular``: ``all`` for a single file, else ``train``, ``test`` and, where there is one, ``valid``.
 
     Raises:
@@ -201,12 +203,39 @@ def _first_existing(paths: Iterable[Path]) -> Path | None:
     return next((path for path in paths if path.is_file()), None)
 
 
+def _locate_token_pattern(pattern: Path) -> dict[str, Path]:
+    """Return the shards that a pattern matches, also with another split's word in the place of `train`."""
+    files = set(filter(is_token_file, expand_pattern(pattern)))
+    if not files:
+        raise ConfigError(f"data.root: {pattern} matches no .bin or .npy file; correct it")
+    before, found, after = str(Path(*pattern.parts[-2:])).rpartition("train")
+    after = re.sub(r"(\d|\{\d+\.\.\d+\}|\[[\d-]+\]|[?*])+", "*", after)  # other splits have other numbers
+    if found:
+        for word in (*SPLIT_WORDS["valid"], *SPLIT_WORDS["test"]):
+            with suppress(ConfigError):  # there is no such split
+                files.update(filter(is_token_file, expand_pattern(pattern.parent.parent / (before + word + after))))
+    return assign_shards(pattern, sorted(files), SPLIT_WORDS, are_chosen=True)
+
+
+def _locate_token_folder(root: Path) -> dict[str, Path]:
+    """Return a file for each split, or else the shards in a folder and in its subfolders for the splits."""
+    _require_folder(root, "a .bin or .npy file of token ids")
+    try:
+        return _locate_splits(root, TOKEN_SUFFIXES, needed=("train",), optional=("valid", "test"))
+    except ConfigError:
+        folders = [root, *(root / word for words in SPLIT_WORDS.values() for word in words)]
+        files = [path for folder in folders for path in folder.glob("*") if is_token_file(path)]
+        if not files:
+            raise
+    return assign_shards(root, files, SPLIT_WORDS, are_chosen=False)
+
+
 def _locate_tokens(root: Path) -> dict[str, Path]:
-    suffixes = (".bin", ".npy")
+    if is_pattern(root):
+        return _locate_token_pattern(root)
     if not root.is_file():
-        _require_folder(root, "a .bin or .npy file of token ids")
-        return _locate_splits(root, suffixes, needed=("train",), optional=("valid", "test"))
-    if root.suffix.lower() not in suffixes:
+        return _locate_token_folder(root)
+    if root.suffix.lower() not in TOKEN_SUFFIXES:
         raise ConfigError(f"data.root: got {root}, but token ids are read from a .bin or .npy file; convert it")
     files = {"train": root}
     before, found, after = root.name.rpartition("train")

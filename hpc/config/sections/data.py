@@ -98,10 +98,12 @@ class TokenFiles(SequenceFiles):
 
     name: Literal["tokens"] = "tokens"
     root: PathText
-    """A file such as `train.bin`, or its folder. Files beside it with `val` or `test` in the place of `train` are those
-    splits. Of a file alone, the last two twentieths are held out for them."""
+    """A file such as `train.bin`, a folder, or a pattern such as `web_train_*.bin`. Files with `val` or `test` in the
+    place of `train` are those splits, and so are subfolders with these names. The shards of a split are joined in the
+    order of their numbers. Without other splits, the last two twentieths are held out for them."""
     dtype: Literal["uint8", "uint16", "uint32", "int16", "int32", "int64"] | None = None
-    """Type of the ids; null: that in the file's header, or else uint16."""
+    """Type of the ids; null: that in the file's header, or else uint16. A file that evidently holds something else,
+    such as floats or an archive, is then refused."""
     vocab_size: Count | None = None
     """Size of the tokenizer's vocabulary, and so of a built-in model's; null: the largest id in the files, plus 1."""
 

@@ -12,9 +12,12 @@ import torch
 
 from structlearn.hpc.config.data_files.dataset_metadata import split_sequences
 from structlearn.hpc.config.data_files.token_files import open_tokens
+from structlearn.hpc.config.data_files.token_shards import is_token_file, shards_by_split
+from structlearn.hpc.config.data_files.unread_files import unread_files_note
 from structlearn.hpc.config.sections.data import TokenFiles
 from structlearn.hpc.data.custom.target_encoding import numbered_labels
 from structlearn.hpc.data.dataset import RawDataset, TensorSamples
+from structlearn.hpc.data.published.joined_tokens import JoinedTokens
 from structlearn.hpc.data.reading.lazy_rows import LazyRows, row_blocks
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.trees.tree_dataset import MAX_CLASSES
@@ -23,25 +26,34 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 
 def read_tokens(config: TokenFiles, files: Mapping[str, Path]) -> RawDataset:
     """Check all ids once, and return their windows. Raises RunError if a file is too short or has a wrong id."""
-    ids = {name: open_tokens(path, config.dtype) for name, path in files.items()}
-    largest, checksum = 0, 0
-    for name, path in files.items():
-        position = 0
-        for block in row_blocks(ids[name]):
-            _check_ids(block, position, path, config.vocab_size)
-            largest, checksum = max(largest, int(block.max())), zlib.crc32(block.data, checksum)
-            position += len(block)
+    shards = shards_by_split(files)
+    largest, checksum, sizes, described = 0, 0, dict.fromkeys(shards, 0), []
+    for name, paths in shards.items():
+        for path in paths:
+            ids, position = open_tokens(path, config.dtype), 0
+            for block in row_blocks(ids):
+                _check_ids(block, position, path, config.vocab_size)
+                largest, checksum = max(largest, int(block.max())), zlib.crc32(block.data, checksum)
+                position += len(block)
+            sizes[name] += position
+        source = paths[0].name if len(paths) == 1 else f"{len(paths):,} shards, {paths[0].name} to {paths[-1].name}"
+        described.append(f"{source} ({sizes[name]:,} {ids.dtype.name})")
     parts = {}
-    for part, (name, span) in split_sequences({name: len(ids[name]) for name in ids}).items():
+    for part, (name, span) in split_sequences(sizes).items():
         count = count_windows(files[name], len(span), config.length, f"tokens for {part!r}")
-        parts[part] = lazy_windows(
-            partial(_read_windows, ids[name], config.length), span.start, count, config.length, checksum
-        )
+        parts[part] = lazy_windows(_window_reader(shards[name], config), span.start, count, config.length, checksum)
     test = parts.get("test") or parts["valid"].select(torch.arange(0, device="cpu"))
     labels = numbered_labels(config.vocab_size or largest + 1)
-    read = ", ".join(f"{path.name} ({len(ids[name]):,} {ids[name].dtype.name})" for name, path in files.items())
-    note = f"data: token ids from {read}, with a vocabulary of {len(labels):,}"
-    return RawDataset(parts["train"], parts["valid"], test, labels, "sequence", (note,))
+    note = f"data: token ids from {', '.join(described)}, with a vocabulary of {len(labels):,}"
+    root = Path(config.root).expanduser()
+    unread = unread_files_note(root, files.values(), is_token_file if root.is_file() else Path.exists)
+    return RawDataset(parts["train"], parts["valid"], test, labels, "sequence", (note, *unread))
+
+
+def _window_reader(paths: list[Path], config: TokenFiles) -> Callable[[Indices], Indices]:
+    if len(paths) == 1:
+        return partial(_read_windows, open_tokens(paths[0], config.dtype), config.length)
+    return partial(JoinedTokens(paths, config.dtype).read_windows, config.length)
 
 
 def _check_ids(block: npt.NDArray[Any], position: int, path: Path, vocab_size: int | None) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from structlearn.hpc.images.imagenet import GROUND_TRUTH, KAGGLE
+from structlearn.hpc.images.imagenet import GROUND_TRUTH, KAGGLE, _read_kaggle_labels
 from structlearn.hpc.images.open_dataset import open_images
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -134,3 +134,25 @@ def test_the_folder_of_the_training_images(tmp_path: Path) -> None:
     train(tmp_path, IDS)
     with pytest.raises(ConfigError, match="give the folder that has train/ and val/"):
         open_images(tmp_path, imagenet=True)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("header", ["", "Étiquettes\n\nImageId;PredictionString\n"])
+def test_kaggles_table_is_read_as_a_spreadsheet_saves_it(tmp_path: Path, encoding: str, header: str) -> None:
+    rows = f'"ILSVRC2012_val_00000002";"{IDS[0]} 1 2 3 4"\r\n;\r\n7\tILSVRC2012_val_00000001\t{IDS[1]}\n\n'
+    (tmp_path / KAGGLE).write_text(header + rows, encoding)
+    assert _read_kaggle_labels(tmp_path / KAGGLE) == {2: IDS[0], 1: IDS[1]}
+    (tmp_path / KAGGLE).write_text(f"{rows}ILSVRC2012_val_00000003,", encoding)
+    with pytest.raises(ConfigError, match=r"line 5: .* has no WordNet id"):
+        _read_kaggle_labels(tmp_path / KAGGLE)
+
+
+def test_files_beside_the_class_folders_are_counted(tmp_path: Path) -> None:
+    for split in ("train", "val"):
+        train(tmp_path / split, IDS)
+    for name in ("train/loose.jpg", "val/more.zip"):
+        (tmp_path / name).touch()
+    for imagenet in (True, False):
+        notes = " ".join(open_images(tmp_path, imagenet=imagenet).listing.notes)
+        assert "left out 1 image beside the class folders" in notes
+        assert "left out 1 file, not read as images: 1 .zip" in notes

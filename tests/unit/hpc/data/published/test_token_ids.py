@@ -65,7 +65,47 @@ def test_the_fingerprint_follows_the_ids_and_the_subset(tmp_path: Path) -> None:
     assert len(fingerprints | {load_dataset(subset, seed).fingerprint() for seed in (0, 1)}) == 4
 
 
+@pytest.mark.parametrize(
+    ("name", "root"),
+    [("web_{}_{}.bin", ""), ("web_{}_{}.bin", "*.bin"), ("web_{}_{}.bin", "web_train_{9..11}.bin"),
+     ("{}/{}.npy", ""), ("{}/{}.npy", "train/*.npy")],
+)  # fmt: skip
+def test_shards_equal_one_joined_file(tmp_path: Path, name: str, root: str) -> None:
+    shards = {("train", 9): IDS[:300], ("train", 10): IDS[300:303], ("train", 11): IDS[303:], ("val", 0): IDS[:100]}
+    for words, ids in shards.items():
+        path = tmp_path / "shards" / name.format(*words)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        np.save(path, ids) if path.suffix == ".npy" else ids.tofile(path)
+    IDS[:100].tofile(tmp_path / "val.bin")
+    config = TokenFiles(root=str(tmp_path / "shards" / root), length=7)
+    data = load_dataset(config, 0)
+    assert data.train.targets[:].flatten().tolist() == IDS[1:995].tolist()
+    assert data.fingerprint() == load(tmp_path, IDS.tobytes()).fingerprint()
+    assert read_dataset_metadata(config, locate_data_files(config)).samples == (142, 14, 0)
+
+
+def test_other_files_are_counted_and_two_series_are_not_joined(tmp_path: Path) -> None:
+    IDS.tofile(tmp_path / "train_old.bin")
+    assert "left out 1 other file: train_old.bin" in " ".join(load(tmp_path, IDS.tobytes()).notes)
+    with pytest.raises(RunError, match="several series"):
+        locate_data_files(TokenFiles(root=str(tmp_path)))
+
+
+@pytest.mark.parametrize("vocabulary", [65, 256, 5000, 32000, 50257, 65536])
+def test_ids_of_any_vocabulary_are_not_taken_for_other_numbers(tmp_path: Path, vocabulary: int) -> None:
+    draw = np.random.default_rng(0)
+    for ids in (draw.integers(vocabulary, size=2000), draw.zipf(1.2, 2000).clip(max=vocabulary - 1)):
+        assert load(tmp_path, ids.astype("<u2").tobytes()).outputs == ids.max() + 1
+
+
 WRONG = {
+    "a zip file": (b"PK\x03\x04" + IDS.tobytes(), {}),
+    "float32 numbers": (IDS.astype("<f4").tobytes(), {}),
+    "float64 numbers": (np.sin(IDS / 1).tobytes(), {}),
+    "16-bit floats": (np.sin(IDS).astype("<f2").tobytes(), {}),
+    "big-endian": (IDS.astype(">u2").tobytes(), {}),
+    "single bytes": ((IDS % 65).astype("u1").tobytes(), {}),
+    "unknown version": (with_header(20240520, 2, "<u2"), {}),
     "its type is wider": ((IDS.astype("<u4") * 150).tobytes(), {}),
     "read as uint32, every second": (IDS.astype("<i8").tobytes(), {"dtype": "uint32"}),
     "check that the file was written as uint32": (IDS.tobytes(), {"dtype": "uint32"}),
