@@ -217,7 +217,7 @@ class AveragedEvaluation(ModelUses, StepHook):
 
     # --- as a step hook --------------------------------------------------------------------------------
 
-    def before_step(self) -> None:
+    def before_methods(self) -> None:
         """Give the model its training weights, and note in which modes the gradients were computed."""
         self.restore()
         self.inputs.before_step()

@@ -292,7 +292,7 @@ class UserLoop:
         for module in self._fsdp_modules:
             module.reshard()
         if self.evaluation is not None:
-            self.evaluation.before_step()
+            self.evaluation.before_methods()
         if self._sketcher.is_active:
             self._compare_batches(self._sketcher.finish())
         self._catch_up()
