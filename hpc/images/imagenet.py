@@ -201,9 +201,11 @@ def _read_kaggle_labels(path: Path) -> dict[int, str]:
         raise ConfigError(f"{path}: cannot be read ({error.strerror}); see that you may read it") from None
     labels: dict[int, str] = {}
     for number, line in enumerate(lines, 1):
-        if (image := re.search(r"val_(\d{1,18})", line)) is None:
+        image, label = re.search(r"val_(\d{1,18})", line), _WORDNET.search(line)
+        if image is None:
+            if label is not None:
+                raise ConfigError(f"{path}: line {number}: {label[0]} has no image's name; download the file again")
             continue
-        label = _WORDNET.search(line)
         if label is None or labels.setdefault(int(image[1]), label[0]) != label[0]:
             problem = "no WordNet id such as n01440764" if label is None else "another class than in an earlier line"
             raise ConfigError(f"{path}: line {number}: the image {image[0]} has {problem}; download the file again")
