@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pandas as pd
 
 from structlearn.analysis.grouping import column_title, is_missing, value_text
+from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -129,6 +130,8 @@ _COLUMN_FORMATS = {
 }
 # Used only in tables with `SettingLabels`: in a user's own table, these column names may mean something else.
 _REPORT_COLUMN_FORMATS = {
+    "world_size": ColumnFormat("ranks", format_count),
+    COMMUNICATION: ColumnFormat("exchange used"),
     "seeds": ColumnFormat("seeds", format_count),
     "inference_ms": ColumnFormat("one sample (ms)", "{:.3g}".format),
     "inference_batch_ms": ColumnFormat("batch (ms)", "{:.3g}".format),
@@ -145,7 +148,7 @@ _REPORT_COLUMN_FORMATS = {
     "between": ColumnFormat("95 % interval", format_number),
 }
 KNOWN_COLUMNS = (*_COLUMN_FORMATS, *_REPORT_COLUMN_FORMATS)
-REPORT_TEXT_COLUMNS = re.compile(r"verdict|epoch \d+")
+REPORT_TEXT_COLUMNS = re.compile(r"variant|verdict|epoch \d+")
 """The report's other columns of text. Any further column in its tables is a value that a script has logged."""
 
 
@@ -163,7 +166,10 @@ def column_format(name: str, names: SettingLabels | None = None) -> ColumnFormat
         return ColumnFormat(name, format_loss)
     # The key `epochs` is the number that a run was asked for, the column `epochs` the number that it made.
     heading = column_title(name)
-    return ColumnFormat(f"{heading} (config)" if heading in _COLUMN_FORMATS else heading)
+    taken = list(_COLUMN_FORMATS)
+    if names and name != heading:  # a script may have keys of these names
+        taken += ["ranks", VARIANT] if VARIANT in names.keys else ["ranks"]
+    return ColumnFormat(f"{heading} (config)" if heading in taken else heading)
 
 
 def format_cell(name: str, value: Any, names: SettingLabels | None = None) -> str:
@@ -171,7 +177,11 @@ def format_cell(name: str, value: Any, names: SettingLabels | None = None) -> st
     write = column_format(name, names).write
     if write is None:
         return (
-            (names.value(name, value) if names and name in names.keys else value_text(value))
+            (
+                names.value(name, value)
+                if names and name in (*names.keys, "config.optimizer.name")
+                else value_text(value)
+            )
             if value != ""
             else MISSING
         )

@@ -8,17 +8,18 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pandas as pd
 
 from structlearn.analysis.records.discovery import natural_sort_key
+from structlearn.analysis.records.record_schema import VARIANT
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    import pandas as pd
-
 SEED_COLUMN = "config.seed"
 ARRANGED_COLUMN = "arranged"
 """Marker column of runs whose labels and order are final, so that they stay the same in any subset of the frame."""
+NO_VARIANT = "no variant"
 OUTCOMES = ("done", "paused", "running", "stopped", "failed", "diverged", "at chance")
 MODEL_AND_DATA_COLUMNS = ("config.model.name", "config.data.name")
 _STANDARDIZE_COLUMN = "config.data.standardize_targets"
@@ -37,7 +38,7 @@ def setting_columns(runs: pd.DataFrame) -> list[str]:
     config = [name for name in config if not name.startswith("config.loggers.")]
     if "config.steps" in config and runs["config.steps"].notna().all():  # their epochs follow from the steps
         config = [name for name in config if name != "config.epochs"]
-    return [*config, "world_size"]
+    return [VARIANT, *config, "world_size"] if VARIANT in runs else [*config, "world_size"]
 
 
 def differing_columns(runs: pd.DataFrame) -> list[str]:
@@ -48,15 +49,15 @@ def differing_columns(runs: pd.DataFrame) -> list[str]:
 def distinguishing_columns(runs: pd.DataFrame) -> list[str]:
     """Greedily choose the fewest columns that distinguish all settings.
 
-    Keys that end in `.name` come first, then the number of ranks, then the rest in config order. For example, two
+    The variant comes first, then keys that end in `.name`, the number of ranks, and the rest in config order. Two
     optimizers with one learning rate each are distinguished by the optimizer alone.
     """
 
     def priority(name: str) -> int:
         return 0 if name.endswith(".name") else 1 if name == "world_size" else 2
 
-    chosen: list[str] = []
-    parts = 1
+    chosen = [VARIANT] if VARIANT in runs else []
+    parts = max(1, len(set(row_identities(runs, chosen))))
     for name in sorted(differing_columns(runs), key=priority):
         more = len(set(row_identities(runs, [*chosen, name])))
         if more > parts:
@@ -72,7 +73,7 @@ def varied_columns(runs: pd.DataFrame) -> list[str]:
     In a random search, one sampled key already distinguishes all runs, but the reader needs the others too.
     """
     chosen = distinguishing_columns(runs)
-    methods = [name for name in chosen if name.endswith(".name")]
+    methods = [name for name in chosen if names_a_method(name)]
     apart = [name for name in differing_columns(runs) if name in chosen or not name.startswith("config.record.")]
     others = [name for name in apart if name in chosen or varies_within(runs, name, methods)]
     # Each method is followed by its own keys.
@@ -80,6 +81,16 @@ def varied_columns(runs: pd.DataFrame) -> list[str]:
         name for method in methods for name in (method, *others) if name.startswith(method.removesuffix("name"))
     ]
     return list(dict.fromkeys([*method_keys, *(name for name in chosen if name == "world_size"), *others]))
+
+
+def varies(values: pd.Series[Any]) -> bool:
+    """Return whether a column has several values. A missing value counts as one."""
+    return len(values.unique()) > 1
+
+
+def names_a_method(column: str) -> bool:
+    """Return whether a column's values are names of methods or variants, on which other keys depend."""
+    return column == VARIANT or column.endswith(".name")
 
 
 def varies_within(runs: pd.DataFrame, name: str, within: Sequence[str]) -> bool:
@@ -104,7 +115,11 @@ def group_runs(runs: pd.DataFrame, groups: Sequence[str] | None = None) -> pd.Da
         _setting_label(row, chosen) for row in _iter_rows(runs, chosen or ["run", *MODEL_AND_DATA_COLUMNS])
     ]
     frame["seed"] = runs.get(SEED_COLUMN, math.nan)
-    sort_keys = [list(map(_value_order, row.values())) for row in _iter_rows(frame, [*chosen, "seed", "run"])]
+    sortable = frame
+    if VARIANT in frame:
+        order = sorted_unique(frame[VARIANT])
+        sortable = frame.assign(**{VARIANT: [order.index(name) for name in frame[VARIANT].tolist()]})
+    sort_keys = [list(map(_value_order, row.values())) for row in _iter_rows(sortable, [*chosen, "seed", "run"])]
     frame = frame.iloc[sorted(range(len(frame)), key=sort_keys.__getitem__)].reset_index(drop=True)
     frame["label"] = _unique_labels(frame)
     return frame
@@ -176,7 +191,12 @@ def value_text(value: Any) -> str:
 
 
 def sorted_unique(values: Iterable[Any]) -> list[Any]:
-    """Return the distinct values: numbers by size, then texts in natural order, then missing values."""
+    """Return the distinct values: numbers by size, then texts in natural order, then missing values.
+
+    Variants keep their own order.
+    """
+    if isinstance(values, pd.Series) and isinstance(values.dtype, pd.CategoricalDtype):
+        return values.drop_duplicates().sort_values().tolist()
     distinct = {_value_token(value): value for value in values}
     return sorted(distinct.values(), key=_value_order)
 
@@ -250,9 +270,9 @@ def _setting_label(run: Mapping[str, Any], chosen: Sequence[str]) -> str:
     present = [name for name in chosen if not is_missing(run[name])]
     if not present:
         return ", ".join(f"no {column_title(name)}" for name in chosen)
-    return ", ".join(
-        f"{column_title(name)}{' ' if name == 'world_size' else '='}{value_text(run[name])}" for name in present
-    )
+    prefixes = {VARIANT: "", "world_size": "world "}
+    parts = [prefixes.get(name, f"{column_title(name)}=") + value_text(run[name]) for name in present]
+    return ", ".join(filter(None, parts)) or NO_VARIANT
 
 
 def _value_order(value: Any) -> tuple[int, float, list[tuple[int, int, str]]]:

@@ -20,6 +20,7 @@ from structlearn.analysis.logged_values import add_logged_values
 from structlearn.analysis.records.config_columns import config_columns
 from structlearn.analysis.records.discovery import expand_path, find_runs, is_collection, iter_prefetched
 from structlearn.analysis.records.record_schema import (
+    COMMUNICATION,
     LOGGED,
     METRICS,
     MONITOR,
@@ -29,9 +30,12 @@ from structlearn.analysis.records.record_schema import (
     PHASES,
     REQUIRED_GROUPS,
     STRENGTH_COLUMNS,
+    VARIANT,
+    WARNINGS,
     RecordError,
 )
-from structlearn.analysis.records.run_summary import summarize_run
+from structlearn.analysis.records.run_summary import exchange_used, summarize_run
+from structlearn.arguments.exchange_labels import NO_EXCHANGE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -79,6 +83,9 @@ class Records:
             If any run has metrics or a monitor, there are also `valid_NAME` and `test_NAME` for each metric, `metrics`
             (their directions, as JSON) and `monitor`. If `exchange.name: auto` has chosen in any run, `chosen_exchange`
             says what, and `exchange_reason` why; they are empty for other runs.
+            Three more columns exist if they apply to any run. `variant` is the name from `sweep.variants`, or empty:
+            an ordered categorical, by which the runs are sorted. `exchange_used` has the exchange with its frequency
+            and compression, and `run_warnings` a line for each warning.
             The run of a script has the last value of each name that it has logged, and in `logged` their directions.
             If its `monitor_answer` is `best`, the report shows its best epoch instead, which
             `structlearn.analysis.script_scores.select_best_scores(records)` puts into these columns.
@@ -213,6 +220,7 @@ def _read_once(location: RunLocation, seen: dict[str, RunRecord]) -> RunRecord:
 
 def _build_records(root: Path, found: dict[str, RunRecord], problems: list[RecordError]) -> Records:
     """Build the frames of all runs."""
+    found = dict(sorted(found.items(), key=lambda item: item[1].variant or (np.inf, "")))
     rows = [summarize_run(name, _relative_folder(run.file, root), run) for name, run in found.items()]
     found = add_logged_values(found, rows)
     outcomes = pd.DataFrame(rows).fillna(dict.fromkeys((METRICS, MONITOR, MONITOR_ANSWER, LOGGED), ""))
@@ -230,11 +238,25 @@ def _build_records(root: Path, found: dict[str, RunRecord], problems: list[Recor
     settings = config_columns([run.config for run in found.values()], added_keys)
     return Records(
         name=_source_name(root),
-        runs=pd.concat([outcomes, settings], axis=1),
+        runs=pd.concat([outcomes.assign(**_optional_columns(list(found.values()))), settings], axis=1),
         sources=pd.DataFrame([_source_row(root, name, run) for name, run in found.items()]),
         problems=problems,
         **{group: _build_frame(found, group, dtypes) for group, dtypes in frames.items()},
     )
+
+
+def _optional_columns(runs: Sequence[RunRecord]) -> dict[str, Any]:
+    """Return the columns of variants, exchanges and warnings, each only if a run has one."""
+    columns: dict[str, Any] = {}
+    variants = [run.variant[1] if run.variant else "" for run in runs]
+    if any(variants):
+        columns[VARIANT] = pd.Categorical(variants, list(dict.fromkeys(variants)), ordered=True)
+    exchanges = [exchange_used(run) for run in runs]
+    if set(exchanges) - {None, NO_EXCHANGE}:
+        columns[COMMUNICATION] = exchanges
+    if any(run.warnings for run in runs):
+        columns[WARNINGS] = ["\n".join(run.warnings) for run in runs]
+    return columns
 
 
 def _build_frame(found: dict[str, RunRecord], group: str, dtypes: dict[str, str]) -> pd.DataFrame:

@@ -18,6 +18,8 @@ from structlearn.analysis.records.record_schema import (
     MONITOR_MODE,
     OPTIONAL_COLUMNS,
     REQUIRED_GROUPS,
+    VARIANT,
+    WARNINGS,
 )
 from structlearn.analysis.records.run_summary import best_epoch
 
@@ -64,6 +66,7 @@ def add_logged_values(found: dict[str, RunRecord], rows: list[dict[str, Any]]) -
     scripts = [run for run in found.values() if run.logged is not None]
     names = list({name: None for run in scripts for name in run.logged_last})
     taken = {*KNOWN_COLUMNS, *(key for row in rows for key in row), "arranged", "label", "score", LOGGED, MONITOR}
+    taken |= {VARIANT, WARNINGS}
     taken |= {key for run in scripts for key in flatten_config(run.config)}  # in tables, a key is its column's heading
     columns = {name: _column_name(name, taken, scripts) for name in names}
     default = min(filter(implied_mode, names), key=_monitor_order, default="")

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 __all__ = ["OutputError", "curves_caption", "report", "write_report"]
 
+_SHOWN_WARNINGS = 5  # the page folds the others
 _PIXELS_PER_INCH = 132  # of a figure on the page
 
 
@@ -112,7 +113,7 @@ def write_report(
 ) -> dict[str, list[Path]]:
     """Write the report like `report`; return the paths under the keys `report`, `figure` and `export`.
 
-    `notify` gets lines for a terminal: the page's summary, and a note if a report of other runs was replaced.
+    `notify` gets lines for a terminal: the page's summary and warnings, and a note if another report was replaced.
     """
     for kind in options.export:
         exports.check_export_kind(kind)
@@ -134,7 +135,10 @@ def write_report(
     except OSError as error:
         raise OutputError(out, error) from error
     figures = [out / f"{name}.png" for name, section in found.items() if section.draw]
-    for line in filter(None, (context["summary"], describe_replacement(before, ReportFolder.read(out)))):
+    warnings = [f"warning for {text}" for text in context["warnings"][:_SHOWN_WARNINGS]]
+    if len(warnings) < len(context["warnings"]):
+        warnings.append(f"the page has all {len(context['warnings'])} warnings")
+    for line in filter(None, (context["summary"], *warnings, describe_replacement(before, ReportFolder.read(out)))):
         notify("".join(each if each.isprintable() else " " for each in line))
     return {"report": [page], "figure": figures, "export": exported}
 
@@ -151,7 +155,7 @@ def _write_tables(study: ReportData, out: Path, *, only_scripts: bool) -> None:
     """Write each table in its three formats, and the epochs of all runs as csv for the user's own figures."""
     records, runs = study.records, study.records.runs
     bold, note = best_rows_and_note(runs, study.tasks)
-    write_table(tables.group_table(runs), out, "settings", names=study.names, bold=bold, note=note)
+    write_table(tables.settings_table(runs), out, "settings", names=study.names, bold=bold, note=note)
     frames = {
         "runs": tables.run_table(runs),
         "config_shared": tables.shared_table(runs),
@@ -203,4 +207,4 @@ def _render_page(**content: Any) -> str:
     environment = jinja2.Environment(
         autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
     )
-    return environment.from_string(template).render(**content)
+    return environment.from_string(template).render(**content, shown_warnings=_SHOWN_WARNINGS)

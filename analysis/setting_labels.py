@@ -7,7 +7,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from structlearn.analysis.grouping import column_title, is_missing, value_text
+from structlearn.analysis.grouping import NO_VARIANT, column_title, is_missing, value_text
+from structlearn.analysis.records.record_schema import VARIANT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -56,6 +57,8 @@ class SettingLabels:
         text = value_text(value)
         if (name, text) in self.texts:
             return self.texts[name, text]
+        if name == VARIANT:
+            return text or NO_VARIANT
         if _is_self_explanatory(name):
             return (
                 f"no {self.key(name)}" if text == "none" else _SPELLING_BY_LETTERS.get(_normalize_spelling(text), text)
@@ -101,7 +104,7 @@ class SettingLabels:
 
 def _is_self_explanatory(name: str) -> bool:
     """Return whether a column's values are understandable without its key."""
-    return name.endswith((".name", ".activation"))
+    return name == VARIANT or name.endswith((".name", ".activation"))
 
 
 def _last_word(name: str) -> str:

@@ -117,9 +117,20 @@ _TEX_ESCAPES = {
 _GREEK_NAMES = {
     sign: unicodedata.name(sign).split()[-1].replace("LAMDA", "LAMBDA") for sign in "αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΦΨΩ"
 }
-_TEX_SYMBOLS = {"|": r"\textbar{}", "≤": r"$\leq$", "≥": r"$\geq$"} | {
+_TEX_SYMBOLS = {"|": r"\textbar{}", "≤": r"$\leq$", "≥": r"$\geq$", "≈": r"$\approx$", "≠": r"$\neq$"} | {
     sign: f"$\\{name.lower() if sign.islower() else name.title()}$" for sign, name in _GREEK_NAMES.items()
 }
+
+
+def escape_tex(text: str, signs: dict[str, str] = _TEX_ESCAPES | _TEX_SYMBOLS) -> str:
+    """Return TeX that prints a text as it is, on one line."""
+    return "".join(signs.get(sign, sign) for sign in " ".join(text.split()))
+
+
+def tex_row(cells: list[str]) -> str:
+    """Join escaped cells to a row of a tabular."""
+    text = " & ".join(cells)
+    return "{}" * text.startswith(("[", "*")) + text + r" \\"  # the end of the row before would take these
 
 
 def _to_tex(
@@ -128,11 +139,10 @@ def _to_tex(
     """Return a table as TeX, with the rules of the package booktabs."""
 
     def escape(text: str) -> str:
-        return "".join(signs.get(sign, sign) for sign in " ".join(text.split()))
+        return escape_tex(text, signs)
 
     def line(cells: list[str], strong: bool = False) -> str:
-        text = " & ".join(rf"\textbf{{{escape(cell)}}}" if strong else escape(cell) for cell in cells)
-        return "{}" * text.startswith(("[", "*")) + text + r" \\"  # the end of the row before would take these
+        return tex_row([rf"\textbf{{{escape(cell)}}}" if strong else escape(cell) for cell in cells])
 
     heads = [str(name) for name in shown.columns]
     align = "".join("r" if numeric[head] else "l" for head in heads)

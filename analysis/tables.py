@@ -25,6 +25,7 @@ from structlearn.analysis.grouping import (
 from structlearn.analysis.metric_columns import ACCURACIES, Ranking, metric_columns, monitored
 from structlearn.analysis.records.record_schema import LOGGED, PHASES
 from structlearn.analysis.seed_statistics import mean_and_std
+from structlearn.analysis.what_ran import fact_columns
 
 _SCORE_COLUMNS = ("test_accuracy", "test_loss", "valid_accuracy", "valid_loss")
 _TOP5_COLUMNS = ("test_top5_accuracy", "valid_top5_accuracy")
@@ -92,6 +93,17 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
     table = pd.DataFrame(rows).assign(**{name: _series_keeping_none([row[name] for row in rows]) for name in names})
     if ranking := monitored(frame):
         table.attrs[_RANKING] = ranking
+    return table
+
+
+def settings_table(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the `group_table`, and after its keys what else differs: ranks, exchange, and a variant's optimizer."""
+    table, settings = group_table(runs), group_runs(runs).groupby("group", sort=False)
+    for name in fact_columns(runs):
+        if name not in table:
+            # The seeds of a setting differ in their exchange if each has chosen its own.
+            values = [found[0] if len(found) == 1 else " / ".join(found) for found in settings[name].unique()]
+            table.insert(list(table).index("runs"), name, values)
     return table
 
 

@@ -120,7 +120,7 @@ class Engine:
                 if not at_rung:
                     return self._write_final_record("stopped", "signal")
                 for text in self.reporter.pruning.pause_messages():
-                    self.reporter.show_message(text)
+                    self.reporter.warn(text, "attempt")
                 return self._write_final_record("stopped", ENDED_BY_RUNG)
             self._end_epoch()
             if state.length.steps_per_epoch == 1:  # every step ends an epoch, which takes precedence over a stop

@@ -12,6 +12,7 @@ from typing import Any, Final
 from torch import nn
 from torch.optim import Optimizer
 
+from structlearn.arguments.exchange_labels import describe_exchange
 from structlearn.hpc import data, exchange
 from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.accelerator.backend_selection import select_backend
@@ -19,6 +20,7 @@ from structlearn.hpc.auto_exchange.choice import apply_choice, choose_exchange, 
 from structlearn.hpc.callbacks.build_callbacks import build_callbacks
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.comm.shard_groups import ShardGroups, open_shard_groups, reporting_lost_ranks
+from structlearn.hpc.config.checks.exchange_warnings import single_rank_warnings
 from structlearn.hpc.config.checks.weak_choices import weak_choice_warnings
 from structlearn.hpc.config.default_optimizer import describe_optimizer
 from structlearn.hpc.config.dotted_keys import flatten_keys
@@ -72,6 +74,7 @@ from structlearn.hpc.run_folder import (
     is_resumable,
     last_saved_epoch,
 )
+from structlearn.hpc.run_warnings import clear_warnings, save_warnings
 from structlearn.hpc.runtime.console import format_count, message_stream, print_line
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
@@ -136,6 +139,8 @@ def _start_engine(
         if not is_resumable(Path(config.run_dir)):
             check_no_complete_record(Path(config.run_dir))
         freeze_config(config)
+        if not is_resumable(Path(config.run_dir)):
+            clear_warnings(Path(config.run_dir), "run")
     comm.barrier("make the run folder")
 
     def notify(text: str) -> None:
@@ -180,7 +185,10 @@ def _show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigCha
         since = "the run ends here" if position.ended_by else f"from {first} on"
         display.message(f"{since}: {describe_changes(changed)}")
     if not position.ended_by:
-        warnings = weak_choice_warnings(config, components.comm.size, components.length.steps)
+        warnings = list(weak_choice_warnings(config, components.comm.size, components.length.steps))
+        warnings += single_rank_warnings(config, components.comm.size)
+        clear_warnings(Path(config.run_dir), "attempt")
+        save_warnings(Path(config.run_dir), warnings, "attempt")
         for text in (*warnings, *engine.reporter.pruning.start_messages(config.epochs)):
             display.message(text)
 
@@ -302,6 +310,7 @@ def _load_data_and_weights(
         data_inheritance.save_inheritance(run_dir, history, inherited)
         for warning in overlap_warnings(dataset, history):
             notify(warning)
+            save_warnings(run_dir, [warning], "run")
     return dataset, pretrained
 
 
@@ -376,13 +385,16 @@ def _build_rank_components(
     build_exchange = (
         exchange.build_exchange if groups is None else partial(exchange.build_sharded_exchange, groups=groups)
     )
+    facts = {"run_id": identity, "epochs": config.total_epochs}
+    if comm.size > 1:
+        facts["communication"] = describe_exchange(asdict(config.exchange), comm.size)
     return {
         "comm": comm,
         "loader": loader,
         "length": length,
         "exchange": build_exchange(config, comm, model, optimizer, pause_schedule),
         "checkpoints": CheckpointManager(run_dir / CHECKPOINTS_DIR, comm, identity, config.checkpoint.keep, deadline_s),
-        "heartbeat": Heartbeat(run_dir, comm.rank, comm.size, {"run_id": identity, "epochs": config.total_epochs}),
+        "heartbeat": Heartbeat(run_dir, comm.rank, comm.size, facts),
         "record_file": RecordWriter(run_dir / RECORD_FILE if comm.rank == 0 else None, attributes, deadline_s),
     }
 
@@ -428,8 +440,7 @@ def _opening_line(
         if section and section.name != "none":
             choices.append(f"{key}: {section.name}")
     if comm.size > 1:
-        exchange = components.config.exchange.name
-        choices.append(f"exchange: {exchange}" + {"sync": " (all-reduce)", "persyn": " (local SGD)"}.get(exchange, ""))
+        choices.append(f"exchange: {describe_exchange(asdict(components.config.exchange), comm.size)}")
     position = ""
     if loaded is not None:
         before = f"was done ({engine.state.progress.ended_by})" if engine.state.progress.ended_by else "resumed"

@@ -21,6 +21,8 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `masks/` | in a sparse run: `level-00.safetensors`, ..., with a Boolean tensor for each pruned layer |
 | `landscapes/` | a folder for each [landscape](#landscapes) |
 | `tensorboard/`, `wandb/` | the files of `loggers`, with the [names of the exports](#exports) |
+| `variant.json` | in a sweep with `variants`: the `name` of the run's variant, and its `position` among them |
+| `warnings.json` | if it has warned: the texts that hold for the whole `run`, and for its last `attempt` |
 | `attempts.jsonl` | in a sweep: [each launch of the run](#attempts) |
 | `logs/output.log` | what the run has printed; each logger also has a file in `logs/` |
 | `logs/rank-0000.json`, `logs/rank-0000.err` | a rank's last heartbeat; its traceback if it crashed |
@@ -62,6 +64,8 @@ MODEL_OBJECT_FILE: Final = "initial_model.safetensors"
 ANALYSIS_FILE: Final = "analysis.safetensors"
 INPUTS_FILE: Final = "inputs.json"
 EXCHANGE_FILE: Final = "exchange.json"
+VARIANT_FILE: Final = "variant.json"
+WARNINGS_FILE: Final = "warnings.json"
 REHEARSAL_LOG: Final = "rehearsal.jsonl"
 MASKS_DIR: Final = "masks"
 LOGS_DIR: Final = "logs"

@@ -22,9 +22,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from structlearn.analysis import RecordError, load
-from structlearn.analysis.exports.history import iter_histories, points_until
+from structlearn.analysis.exports.history import display_name, iter_histories, points_until
 from structlearn.analysis.exports.tensorboard_files import EventFile
 from structlearn.analysis.exports.wandb_run import ENVIRONMENT, WandbRun, project_name
+from structlearn.analysis.records.discovery import parse_variant
+from structlearn.analysis.records.record_schema import VARIANT_FILE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -124,12 +126,15 @@ def open_live_run(
     """Return the copy for an entry of the section `loggers`, with its files in `folder`, in the run's folder."""
     folder.mkdir(exist_ok=True)
     if options["name"] == "tensorboard":
-        return LocalRun(lambda run: EventFile(folder, run.name, run.settings, time.time() - run.seconds))
+        return LocalRun(lambda run: EventFile(folder, run.name, run.settings, time.time() - run.seconds, run.variant))
     import wandb
 
     settings, run_dir = wandb.setup().settings, folder.parent.resolve()
     project = options["project"] or settings.project or project_name(run_dir.parent.name)
-    name = run_dir.name.encode(errors="backslashreplace").decode()
+    variant = _read_variant(run_dir)
+    name = display_name(run_dir.name.encode(errors="backslashreplace").decode(), variant)
+    if variant and not (options.get("group") or settings.run_group):
+        options = options | {"group": variant}
     options = options | {"name": name, "project": project, "mode": options["mode"] or settings.mode}
     if options["mode"] not in {"offline", "dryrun", "disabled"}:
         try:
@@ -149,6 +154,13 @@ def open_live_run(
         return offline
 
     return LocalRun(create_offline_run)
+
+
+def _read_variant(run_dir: Path) -> str:
+    """Return the name of a run's variant, which W&B needs before there is a record; empty if it has none."""
+    file = run_dir / VARIANT_FILE
+    variant = parse_variant(file.read_bytes()) if file.is_file() else None
+    return variant[1] if variant else ""
 
 
 def _wandb_id(folder: Path) -> str:

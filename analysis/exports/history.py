@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import numpy as np
 
 from structlearn.analysis.grouping import is_missing
+from structlearn.analysis.records.record_schema import VARIANT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -49,6 +50,7 @@ class RunHistory(NamedTuple):
     settings: dict[str, bool | int | float | str | None]
     results: dict[str, float]
     points: list[HistoryPoint]
+    variant: str = ""
 
     @property
     def seconds(self) -> float:
@@ -68,6 +70,8 @@ def iter_histories(records: Records) -> Iterator[RunHistory]:
             for key in keys
             if not is_missing(run[key])
         }
+        if run.get(VARIANT):
+            settings.setdefault(VARIANT, run[VARIANT])  # a script may have a key of that name
         run_frames = {name: frame[run["run"]] for name, frame in frames.items() if run["run"] in frame}
         yield RunHistory(
             name=run["run"].encode(errors="backslashreplace").decode(),
@@ -76,7 +80,13 @@ def iter_histories(records: Records) -> Iterator[RunHistory]:
             settings=settings | {"world_size": run["world_size"]},
             results={f"result/{key}": run[key] for key in numbers if not is_missing(run[key])},
             points=sorted(_iter_points(run_frames), key=lambda point: point.seconds),
+            variant=run.get(VARIANT, ""),
         )
+
+
+def display_name(run: str, variant: str) -> str:
+    """Return what a tracker calls a run."""
+    return f"{variant} {run}" if variant else run
 
 
 def points_until(run: RunHistory, position: dict[str, int]) -> list[HistoryPoint]:

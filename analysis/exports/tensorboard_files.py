@@ -6,6 +6,7 @@ cannot write hyperparameters or mark a restart.
 
 from __future__ import annotations
 
+import re
 import tempfile
 import time
 from pathlib import Path
@@ -25,9 +26,14 @@ _KEEP_EMPTY_S: Final = 3600.0
 
 
 class EventFile:
-    """A run's event file in `folder`, which replaces those that this class has written there before."""
+    """A run's event file in `folder`, which replaces those that this class has written there before.
 
-    def __init__(self, folder: Path, name: str, settings: Mapping[str, object], start: float) -> None:
+    TensorBoard names a run by its folders, so the file of a `variant` is in a subfolder of that name.
+    """
+
+    def __init__(
+        self, folder: Path, name: str, settings: Mapping[str, object], start: float, variant: str = ""
+    ) -> None:
         from tensorboard.plugins.hparams.summary_v2 import hparams_pb
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
@@ -36,7 +42,9 @@ class EventFile:
                 file.write_bytes(b"")
             elif time.time() - file.stat().st_mtime > _KEEP_EMPTY_S:
                 file.unlink()
-        self._writer = EventFileWriter(str(folder), max_queue_size=1000, filename_suffix=".structlearn")
+        self._writer = EventFileWriter(
+            str(folder / _folder_name(variant)), max_queue_size=1000, filename_suffix=".structlearn"
+        )
         # A TensorBoard that has read an earlier file drops its points at this event.
         self._add_event(wall_time=start, step=0, session_log={"status": "START"})
         given = {key: value for key, value in settings.items() if value is not None}
@@ -74,4 +82,11 @@ def export_files(records: Records) -> Iterator[tuple[str, bytes]]:
             events.add_points(run.points, now - run.seconds)
             events.finish(run)
             folder = "/".join("__" if part in {"", ".."} else part for part in run.name.split("/"))
+            if run.variant:
+                folder = f"{_folder_name(run.variant)}/{folder}"
             yield f"{folder}/events.out.tfevents.{int(now)}.structlearn", next(Path(scratch).iterdir()).read_bytes()
+
+
+def _folder_name(variant: str) -> str:
+    """Return a variant's name without what a file system would take for a path or refuse."""
+    return re.sub(r'[/\\:*?"<>|]|^\.', "_", variant)

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from structlearn.analysis.exports.history import HistoryPoint, RunHistory, iter_histories
+from structlearn.analysis.exports.history import HistoryPoint, RunHistory, display_name, iter_histories
 from structlearn.analysis.exports.wandb_run import ENVIRONMENT, WandbRun, project_name
 
 if TYPE_CHECKING:
@@ -67,7 +67,14 @@ def write_offline_runs(lines: Iterator[str], project: str) -> None:
         run = RunHistory(*json.loads(line))
         name = "structlearn_" + hashlib.sha256(f"{run.run_id} {run.name}".encode()).hexdigest()[:16]
         run = run._replace(points=[HistoryPoint(*point) for point in run.points])
-        offline = WandbRun(Path.cwd(), id=name, name=run.name, project=project, settings={"host": ""})
+        offline = WandbRun(
+            Path.cwd(),
+            id=name,
+            name=display_name(run.name, run.variant),
+            group=run.variant or None,
+            project=project,
+            settings={"host": ""},
+        )
         offline.set_config(run.settings)
         offline.add_points(run.points, now - run.seconds)
         offline.finish(run)

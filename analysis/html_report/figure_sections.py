@@ -20,6 +20,7 @@ from structlearn.analysis.metric_columns import logged_modes, metric_columns
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths
 from structlearn.analysis.plots.learning_curves import learning_curves, measured, step_curves
+from structlearn.analysis.plots.mean_curves import curve_notes
 from structlearn.analysis.plots.smoothness_bands import MAX_BANDS, smoothness_figure
 from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, level_table
 from structlearn.analysis.plots.time_profile import folds, time_profile
@@ -106,6 +107,9 @@ def build_sections(study: ReportData) -> dict[str, Section]:
             raise OptionError(f"--figure {kind}: nothing to draw; it needs {needs}")
         if kind == "differences" and options.baseline and all(section.numbers is None for section in made):
             raise OptionError("--baseline: no other setting has finished with the same seed and data; choose another")
+        if any(section.draw for section in made[_MAX_FIGURES_PER_KIND:]):
+            note = f"Only {_MAX_FIGURES_PER_KIND} of {len(made)} such figures are drawn; --only chooses others."
+            made[0] = replace(made[0], caption=f"{made[0].caption} {note}")
         for index, section in enumerate(made, 1):
             wanted = kind in (options.figure or FIGURE_NAMES) and index <= _MAX_FIGURES_PER_KIND
             if wanted or section.numbers is not None:
@@ -246,7 +250,10 @@ def _curve_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section
             draw = partial(
                 plot, rows, task.runs, names=names, panels=panels, ranked=ranked, title=title, width=study.width
             )
-            yield Section(title, curves_caption(task.runs, unit), draw)
+            notes = curve_notes(rows if unit == "epoch" else rows.rename(columns={"step": "epoch"}), task.runs, panels)
+            if not asked and len(panels) < len(known):
+                notes.append(f"--panel also draws {', '.join(name for name in known if name not in panels)}.")
+            yield Section(title, " ".join([curves_caption(task.runs, unit), *notes]), draw)
 
 
 def _labels_in_color_order(study: ReportData, task: ComparableRuns) -> SettingLabels:
@@ -254,7 +261,7 @@ def _labels_in_color_order(study: ReportData, task: ComparableRuns) -> SettingLa
     names, shares = study.names, study.searches[task.name].effects.set_index("key")["share"].dropna()
     if set(study.options.order) - {"best"}:
         return names
-    keys = sorted(names.keys, key=lambda key: (not key.endswith(".name"), -shares.get(names.key(key), 0)))
+    keys = sorted(names.keys, key=lambda key: (not grouping.names_a_method(key), -shares.get(names.key(key), 0)))
     return replace(names, keys=keys)
 
 

@@ -19,11 +19,13 @@ from structlearn.analysis.grouping import (
     run_outcomes,
 )
 from structlearn.analysis.html_report.provenance import tool_versions
+from structlearn.analysis.html_report.run_selection import label_runs
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, monitored
 from structlearn.analysis.plots.drawing import metric_name
-from structlearn.analysis.records.record_schema import LOGGED
+from structlearn.analysis.records.record_schema import COMMUNICATION, LOGGED
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.setting_labels import SettingLabels
+from structlearn.analysis.what_ran import describe_shared_exchange, describe_warnings
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
 
 _MAX_UNFOLDED_ROWS = 24  # tables with more rows are folded
 _PREVIEW_ROWS = 10  # rows of a folded table that are shown above it
+_MAX_TABLE_CHARS = 160  # of a row in a window of 1,300 pixels; a gap counts as two
+_EXCHANGE_CHARS = 24  # of the column of exchanges, in two lines
 _MAX_METRICS = 3  # metrics in a table of the page
 
 
@@ -67,6 +71,11 @@ class PageTable:
     def top(self) -> PageTable:
         """The first rows."""
         return replace(self, rows=self.rows[:_PREVIEW_ROWS])
+
+    def with_stacked_spreads(self) -> PageTable:
+        """Return a narrower table, with each standard deviation below its mean."""
+        rows = [[replace(cell, text=cell.text.replace(" ± ", "\n± ")) for cell in row] for row in self.rows]
+        return replace(self, rows=rows)
 
 
 def make_page_table(
@@ -124,6 +133,13 @@ def _drop_wide_columns(settings: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFra
     return settings.drop(columns=dropped)
 
 
+def _least_width(frame: pd.DataFrame, names: SettingLabels) -> int:
+    """Return the characters in a row of a table whose headings and exchanges wrap."""
+    shown = formatting.format_frame(frame.drop(columns=COMMUNICATION, errors="ignore"), names)
+    widths = [2 + max(map(len, [*str(heading).split(), *cells])) for heading, cells in shown.items()]
+    return sum(widths) + (_EXCHANGE_CHARS if COMMUNICATION in frame else 0)
+
+
 def best_rows_and_note(runs: pd.DataFrame, found: Sequence[ComparableRuns]) -> tuple[list[int], str]:
     """Return the rows of the settings table that are best on their dataset, and the table's note."""
     groups = list(group_runs(runs)["group"].unique())
@@ -134,6 +150,7 @@ def best_rows_and_note(runs: pd.DataFrame, found: Sequence[ComparableRuns]) -> t
     if contested:
         measures = " or ".join(dict.fromkeys(metric_name(task.chosen_by) for task in contested))
         note += f" Bold: the best setting by {measures}{' on each data set' * (len(found) > 1)}."
+    note = f"{note} {describe_shared_exchange(runs)}".rstrip()
     return [groups.index(task.ranked.index[0]) for task in contested], note
 
 
@@ -141,12 +158,20 @@ def _settings_tables(
     runs: pd.DataFrame, found: Sequence[ComparableRuns], names: SettingLabels
 ) -> dict[str, PageTable | None]:
     """Return the settings table and, if it is collapsed, a table of the best settings on each dataset."""
-    settings = tables.group_table(runs).set_axis(list(runs["group"].unique()))
+    settings = tables.settings_table(runs).set_axis(list(runs["group"].unique()))
     bold, note = best_rows_and_note(runs, found)
+    if _surplus_metrics(runs):
+        note += " The table's files have further metrics."
+    if len(names.keys) > 1 and _least_width(_drop_wide_columns(settings, runs), names) > _MAX_TABLE_CHARS:
+        labels = label_runs(runs.drop_duplicates("group"), names, names.keys)
+        settings = settings.drop(columns=list(names.keys), errors="ignore")
+        settings.insert(0, "group", labels)
     whole = make_page_table(_drop_wide_columns(settings, runs), "settings", note, best=bold, names=names)
     best = [group for task in found for group in task.ranked.index[: max(1, _PREVIEW_ROWS // len(found))]]
     indices = [best.index(settings.index[index]) for index in bold]
     top = make_page_table(_drop_wide_columns(settings.loc[best], runs), "settings", best=indices, names=names)
+    if _least_width(_drop_wide_columns(settings, runs), names) > _MAX_TABLE_CHARS:
+        whole, top = whole.with_stacked_spreads(), top.with_stacked_spreads()
     return {"settings": whole if len(runs) > 1 else None, "top": top if whole.long and best else None}
 
 
@@ -172,6 +197,7 @@ def template_context(records: Records, names: SettingLabels | None = None) -> di
     return {
         "name": records.name,
         "summary": summary_line(records, names),
+        "warnings": describe_warnings(runs),
         "runs": make_page_table(
             _merge_state_columns(tables.run_table(runs).drop(columns=_surplus_metrics(runs))), "runs", names=names
         ),

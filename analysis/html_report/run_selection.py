@@ -20,7 +20,7 @@ from structlearn.analysis.grouping import column_title, sorted_unique, value_tex
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.logged_values import implied_answer
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, metric_modes
-from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER
+from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, VARIANT
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.setting_labels import SettingLabels
 from structlearn.arguments.spellings import ALIASES, KeyAlias, value_aliases
@@ -57,7 +57,7 @@ def match_conditions(runs: pd.DataFrame, conditions: Sequence[str], flag: str) -
         if not (parts := re.fullmatch(r"([^=!<>]+)(!=|<=|>=|==?|<|>)(.+)", condition)):
             raise OptionError(f"{flag}: got {condition!r}; write KEY=VALUE, KEY=A,B, KEY!=VALUE or 'KEY<=NUMBER'")
         key, sign, text = (part.strip() for part in parts.groups())
-        column = grouping.run_outcomes(runs) if key == "state" else runs[_resolve_column(runs, key, flag)]
+        column = grouping.run_outcomes(runs) if key == "state" else runs[resolve_column(runs, key, flag)]
         if sign not in _COMPARISONS:
             # A state may be asked for that no run is in just now.
             also = grouping.OUTCOMES if key == "state" else ()
@@ -84,7 +84,7 @@ def parse_labels(runs: pd.DataFrame, labels: Sequence[str]) -> SettingLabels:
                 f"--label: got {label[:100]!r}; write KEY=TEXT or KEY:VALUE=TEXT, "
                 f"with up to {_MAX_LABEL_CHARS} letters of text"
             )
-        name = _resolve_column(runs[grouping.setting_columns(runs)], key, "--label")
+        name = resolve_column(runs[grouping.setting_columns(runs)], key, "--label")
         if colon:
             found = runs[name][np.isfinite(_match_positions(runs[name], value, f"--label {key}"))]
             texts |= {(name, value_text(each)): text for each in found}
@@ -169,16 +169,37 @@ def _split_answer(text: str) -> tuple[str, str]:
     return (mode, answer) if answer in {"best", "last"} else (text, "")
 
 
+def label_runs(runs: pd.DataFrame, names: SettingLabels, keys: Sequence[str]) -> list[str]:
+    """Return a label for each run that names its values of these keys; without keys, the model and the data."""
+    if not keys:
+        shared = [name for name in grouping.MODEL_AND_DATA_COLUMNS if name in runs and not grouping.varies(runs[name])]
+        return [" on ".join(names.value(name, runs[name].iloc[0]) for name in shared) or "all runs"] * len(runs)
+    identities = grouping.row_identities(runs, keys)
+    rows = dict(zip(identities, _label_values(runs, keys), strict=True))
+    texts = dict(zip(rows, names.settings(list(rows.values())), strict=True))
+    return [texts[identity] for identity in identities]
+
+
+def _label_values(runs: pd.DataFrame, keys: Sequence[str]) -> list[dict[str, Any]]:
+    """Return each run's values of these keys. The name of a variant stands for those that all its runs share."""
+    rows = [dict(zip(keys, values, strict=True)) for values in runs[list(keys)].to_numpy(dtype=object)]
+    if VARIANT not in keys:
+        return rows
+    needed = {
+        variant: [key for key in keys if key == VARIANT or grouping.varies_within(members, key, [])]
+        for variant, members in runs.groupby(VARIANT, observed=True)
+    }
+    return [{key: row[key] for key in needed[row[VARIANT]]} for row in rows]
+
+
 def _group_names(runs: pd.DataFrame, names: SettingLabels) -> list[str]:
     """Return the name of each run's setting. The name says how many seeds failed, since the mean omits them."""
     if not names.keys:
-        subject = [names.value(name, runs[name].iloc[0]) for name in grouping.MODEL_AND_DATA_COLUMNS if name in runs]
-        return [" on ".join(subject) or "all runs"] * len(runs)
+        return label_runs(runs, names, [])
     needed = grouping.distinguishing_columns(runs)
     identities = grouping.row_identities(runs, needed)
     rows: dict[tuple[str, ...], dict[str, Any]] = {}
-    for identity, values in zip(identities, runs[list(names.keys)].to_numpy(dtype=object), strict=True):
-        row = dict(zip(names.keys, values, strict=True))
+    for identity, row in zip(identities, _label_values(runs, names.keys), strict=True):
         first = [name for name, value in row.items() if not grouping.is_missing(value)][:_MAX_KEYS_IN_NAME]
         rows[identity] = {name: value for name, value in row.items() if name in first or name in needed}
     texts = dict(zip(rows, names.settings(list(rows.values())), strict=True))
@@ -196,7 +217,7 @@ def _parse_order(runs: pd.DataFrame, order: Sequence[str]) -> dict[str, dict[str
             found[word] = {}
             continue
         key, sign, text = (part.strip() for part in word.partition("="))
-        name = _resolve_column(runs[grouping.setting_columns(runs)], key, "--order")
+        name = resolve_column(runs[grouping.setting_columns(runs)], key, "--order")
         found[name] = _sort_positions(runs, name, text if sign else None)
     return found
 
@@ -212,7 +233,7 @@ def _sort_positions(runs: pd.DataFrame, name: str, first: str | None = None) -> 
     return {run: positions[repr(value)] for run, value in zip(runs["run"], runs[name], strict=True)}
 
 
-def _resolve_column(runs: pd.DataFrame, key: str, flag: str) -> str:
+def resolve_column(runs: pd.DataFrame, key: str, flag: str) -> str:
     """Return the column of `runs` that a key names. A section stands for its name, `lr` for `optimizer.lr`."""
     for alias in () if f"config.{key}" in runs else ALIASES:  # a script's keys have no other spellings
         if isinstance(alias, KeyAlias) and key in {alias.alias, f"{alias.key.rpartition('.')[0]}.{alias.alias}"}:
@@ -251,6 +272,8 @@ def _match_positions(
         found = np.array(
             [fnmatchcase(value, pattern) or any(_to_number(value) == each for each in near) for value in values]
         )
+        if column.name == VARIANT and word.strip() in column.tolist():  # a name may hold a star
+            found = (column == word.strip()).to_numpy()
         if alias and runs is not None:
             for key, value in alias.implies.items():
                 name = f"{str(column.name).rpartition('.')[0]}.{key}"

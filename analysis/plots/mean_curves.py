@@ -20,8 +20,10 @@ from structlearn.analysis.grouping import (
     sorted_unique,
     value_text,
 )
+from structlearn.analysis.records.record_schema import STRENGTH_COLUMNS
 from structlearn.analysis.seed_statistics import mean_and_std
 from structlearn.analysis.style import GREY, LineStyle, line_style
+from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -45,6 +47,10 @@ class Curve:
     runs: int
     failed: bool
     paused: bool = False
+    interpolated: bool = False
+    """Whether a run has no value of its own at some of the points."""
+    shortened: bool = False
+    """Whether a run has values before or after the points."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +87,8 @@ def averaged_runs(members: pd.DataFrame) -> list[str]:
 def setting_curves(epochs: pd.DataFrame, members: pd.DataFrame, metric: str) -> list[Curve]:
     """Return the curves of one setting: first the mean of its finished runs, then each other run on its own.
 
-    The mean covers only epochs that all of its runs have; otherwise it would jump where one run ends.
+    The mean covers only the range that all of its runs have; otherwise it would jump where one run ends. Within that
+    range it has a point wherever any run has one, and the other runs are interpolated linearly.
     """
     return [line for _, _, lines in curves_by_setting(epochs, members.assign(group=""), metric) for line in lines]
 
@@ -100,9 +107,9 @@ def curves_by_setting(
     rows = [finite_rows.get(run, np.zeros(0, dtype="int64")) for run in runs["run"].tolist()]
     completed, failed, is_paused = (which(runs).to_numpy() for which in (is_averaged, has_failed, is_paused_at_rung))
     for group, members in positions_by_value(runs["group"]).items():
-        together = completed[members] & (completed[members].sum() > 1)
-        lines = [_mean_curve(epoch, values, [rows[run] for run in members[together]], log)] if together.any() else []
-        for run in members[~together]:
+        mean = _mean_curve(epoch, values, [rows[run] for run in members if completed[run] and len(rows[run])], log)
+        lines = [mean] if mean else []
+        for run in members[~completed[members]] if mean else members:
             run_values = values[rows[run]]
             lines.append(
                 Curve(epoch[rows[run]], run_values, run_values, run_values, 1, bool(failed[run]), bool(is_paused[run]))
@@ -110,16 +117,43 @@ def curves_by_setting(
         yield group, len(members), [line for line in lines if len(line.epoch)]
 
 
-def _mean_curve(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray], log: bool) -> Curve:
-    """Average runs, each given by its row indices, over the epochs that all of them have."""
-    rows = np.concatenate(runs)
-    rows = rows[np.argsort(epoch[rows], kind="stable")]
-    epochs, counts = np.unique(epoch[rows], return_counts=True)
-    common = counts == len(runs)
-    table = values[rows[np.repeat(common, counts)]].reshape(-1, len(runs))
+def curve_notes(epochs: pd.DataFrame, runs: pd.DataFrame, metrics: Sequence[str]) -> list[str]:
+    """Return a sentence for each way in which curves are not the plain means of all finished runs."""
+    finished = runs[is_averaged(runs)]
+    settings: dict[str, list[str]] = {}
+    for metric in metrics:
+        for group, members, curves in curves_by_setting(epochs, finished, metric):
+            if not curves and metric in STRENGTH_COLUMNS:  # the setting has no such regularizer
+                continue
+            applies = {
+                "Seeds that logged at different points are interpolated linearly": any(
+                    curve.interpolated for curve in curves
+                ),
+                "The mean covers only the range that all seeds have": any(curve.shortened for curve in curves),
+                "Seeds without a common range are drawn one by one": len(curves) > 1,
+                f"Runs without values of {metric} are left out": sum(curve.runs for curve in curves) < members,
+            }
+            for note in filter(applies.get, applies):
+                settings.setdefault(note, []).append(group)
+    return [f"{note} ({list_names(groups)})." for note, groups in settings.items()]
+
+
+def _mean_curve(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray], log: bool) -> Curve | None:
+    """Average runs, each given by its row indices, over their common range; None without one, or with a single run."""
+    if len(runs) < 2:
+        return None
+    runs = [rows[np.argsort(epoch[rows], kind="stable")] for rows in runs]
+    logged, counts = np.unique(epoch[np.concatenate(runs)], return_counts=True)
+    inside = (logged >= max(epoch[rows[0]] for rows in runs)) & (logged <= min(epoch[rows[-1]] for rows in runs))
+    if not inside.any():
+        return None
+    table = np.column_stack([np.interp(logged[inside], epoch[rows], values[rows]) for rows in runs])
     mean, deviation = mean_and_std(table)
     low, high = (table.min(axis=1), table.max(axis=1)) if log else (mean - deviation, mean + deviation)
-    return Curve(epochs[common], mean, low, high, len(runs), failed=False)
+    interpolated = bool((counts[inside] < len(runs)).any())
+    return Curve(
+        logged[inside], mean, low, high, len(runs), failed=False, interpolated=interpolated, shortened=not inside.all()
+    )
 
 
 def assign_styles(runs: pd.DataFrame, names: SettingLabels | None = None) -> LegendStyles:

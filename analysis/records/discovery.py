@@ -21,6 +21,8 @@ from structlearn.analysis.records.record_schema import (
     RECORD_FILE,
     REHEARSAL_PREFIX,
     STATUS_FILE,
+    VARIANT_FILE,
+    WARNINGS_FILE,
     RecordError,
 )
 from structlearn.analysis.records.storage import PackedRecord, read_packed_copy, to_python_value, unpack_entries
@@ -54,7 +56,7 @@ class FolderLocation:
         """Return the content of the record, and the state in the status file. Raises RecordError."""
         if not self.file.exists():
             raise _no_record_error(self.file, parse_status(self._read_sibling(STATUS_FILE)))
-        return _add_status_and_inference(read_record(self.file), self._read_sibling)
+        return _add_sibling_files(read_record(self.file), self._read_sibling)
 
     def prefetch(self) -> None:
         """Ask the operating system to read the run's files into its cache, without waiting for them."""
@@ -102,7 +104,7 @@ class CollectionLocation:
                     str(to_python_value(group.attrs["sha256"])),
                     int(to_python_value(group.attrs["bytes"])),
                 )
-                return _add_status_and_inference(run, lambda name: _read_collected_text(group, name))
+                return _add_sibling_files(run, lambda name: _read_collected_text(group, name))
             if to_python_value(group.attrs["record"]) == "missing":
                 raise _no_record_error(self.file, parse_status(_read_collected_text(group, STATUS_FILE)))
             raise RecordError(
@@ -127,7 +129,7 @@ class PackedLocation:
             run = parse_record(
                 self.file, PackedRecord(bytes(self.files[RECORD_FILE])), self.about["sha256"], self.about["bytes"]
             )
-            return _add_status_and_inference(run, lambda name: bytes(self.files[name]))
+            return _add_sibling_files(run, lambda name: bytes(self.files.get(name, b"")))
 
 
 def expand_path(path: Path | str) -> Path:
@@ -221,10 +223,32 @@ def parse_status(status: bytes) -> tuple[str, str]:
     return str(values.get("state") or ""), " ".join(str(values.get("error") or "").split())
 
 
-def _add_status_and_inference(run: RunRecord, text: Callable[[str], bytes]) -> RunRecord:
-    """Add the status and inference time from the files beside the record. A finished record overrides the status."""
+def _add_sibling_files(run: RunRecord, text: Callable[[str], bytes]) -> RunRecord:
+    """Add what the files beside the record say. A finished record overrides the status."""
     status = ("done", "") if run.attributes["state"] == "done" else parse_status(text(STATUS_FILE))
-    return replace(run, status=status, inference=_parse_json_object(text(INFERENCE_FILE)))
+    return replace(
+        run,
+        status=status,
+        inference=_parse_json_object(text(INFERENCE_FILE)),
+        variant=parse_variant(text(VARIANT_FILE)),
+        warnings=_parse_warnings(text(WARNINGS_FILE)),
+    )
+
+
+def parse_variant(content: bytes) -> tuple[int, str] | None:
+    """Return the position and the name in a run's variant file; None if it has none."""
+    values = _parse_json_object(content)
+    position, name = values.get("position"), _one_line(values.get("name", ""))
+    return (position, name) if isinstance(position, int) and name else None
+
+
+def _parse_warnings(content: bytes) -> tuple[str, ...]:
+    scopes = [texts for texts in _parse_json_object(content).values() if isinstance(texts, list)]
+    return tuple(_one_line(text) for texts in scopes for text in texts)
+
+
+def _one_line(text: object) -> str:
+    return "".join(filter(str.isprintable, " ".join(str(text).split())))
 
 
 def _parse_json_object(text: bytes) -> dict[str, Any]:

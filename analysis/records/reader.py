@@ -61,6 +61,8 @@ class RunRecord:
         exchange_choice: What `exchange.name: auto` has chosen; empty for other runs.
         logged: What a script has logged, by table (`epochs`, `steps`) and name; None for other runs.
         logged_last: The last value of each of these names.
+        variant: The position and the name of its variant; None if it has none.
+        warnings: What the run has warned of.
     """
 
     file: Path
@@ -76,6 +78,8 @@ class RunRecord:
     exchange_choice: dict[str, Any] = field(default_factory=dict)
     logged: dict[str, Columns] | None = None
     logged_last: dict[str, float] = field(default_factory=dict)
+    variant: tuple[int, str] | None = None
+    warnings: tuple[str, ...] = ()
 
 
 def read_record(file: Path) -> RunRecord:

@@ -19,6 +19,12 @@ ColumnKind = Literal["integer", "float"]
 RECORD_FILE: Final = "record.h5"
 STATUS_FILE: Final = "status.json"
 INFERENCE_FILE: Final = "inference.json"
+VARIANT_FILE: Final = "variant.json"
+WARNINGS_FILE: Final = "warnings.json"
+VARIANT: Final = "variant"
+WARNINGS: Final = "run_warnings"
+COMMUNICATION: Final = "exchange_used"
+"""These three are columns of `Records.runs`, if they apply to any run."""
 REHEARSAL_PREFIX: Final = ".structlearn-rehearsal-"
 """How the scratch folders of ``submit --rehearse`` are named. Their short runs are not results."""
 SCHEMA_VERSIONS: Final = (1,)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from structlearn.analysis.records.record_schema import METRICS, MONITOR, SELECTED_EPOCH, STATES
+from structlearn.arguments.exchange_labels import describe_exchange
 
 if TYPE_CHECKING:
     from structlearn.analysis.records.reader import Columns, RunRecord
@@ -69,6 +70,16 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
         **({key: run.attributes[key] for key in (METRICS, MONITOR)} if run.metrics or run.attributes[MONITOR] else {}),
         **_exchange_columns(run.exchange_choice),
     }
+
+
+def exchange_used(run: RunRecord) -> str | None:
+    """Return the exchange that ran, in words; None for a script, whose keys may mean anything."""
+    options = run.config.get("exchange")
+    if run.logged is not None or "command" in run.config or not isinstance(options, dict) or "name" not in options:
+        return None
+    if options["name"] == "auto":
+        options = options | run.exchange_choice.get("exchange", {})
+    return describe_exchange(options, run.attributes["world_size"])
 
 
 def _exchange_columns(choice: dict[str, Any]) -> dict[str, str]:

@@ -46,7 +46,7 @@ TOP_LEVEL: Final = {
 ANALYSIS: Final = (
     "report.report", "tables.run_table", "tables.group_table", "exports.write", "compare.noise_scale.noise_scale",
     "compare.run_sizes.size_scores", "plots.landscapes.read", "plots.landscapes.draw", "plots.pareto.front",
-    "plots.pareto.draw_front", "style.save",
+    "plots.pareto.draw_front", "style.save", "paper.table", "paper.figure", "paper.curves",
 )  # fmt: skip
 """The functions of ``structlearn.analysis`` that are imported from their modules."""
 MEMBERS: Final = {

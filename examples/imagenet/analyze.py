@@ -20,7 +20,7 @@ EXCHANGES = {"sync": "all-reduce", "persyn": "local SGD", "gossip": "gossip"}
 
 
 def method_name(run: pd.Series) -> str:
-    """Return which of the sweep's methods a run uses."""
+    """Return which of the sweep's methods a run uses, for records without the names of variants."""
     if run["config.pruning.name"] == "scalp":
         return "ScaLP"
     if run["config.pruning.name"] == "budget":
@@ -58,7 +58,7 @@ def make_figure(runs: pd.DataFrame, epochs: pd.DataFrame) -> Figure:
     for panel, exchange in zip(panels, EXCHANGES.values(), strict=True):
         for method, rows in epochs[epochs["exchange"] == exchange].groupby("method", observed=True):
             curve = 100 * rows.groupby("epoch")["test_accuracy"].agg(["mean", "min", "max"])
-            color = f"C{METHODS.index(method)}"
+            color = f"C{runs['method'].cat.categories.get_loc(method)}"
             (lines[method],) = panel.plot(curve["mean"], color=color)
             panel.fill_between(curve.index, curve["min"], curve["max"], color=color, alpha=0.2, linewidth=0)
         panel.set(title=exchange, xlabel="epoch")
@@ -74,8 +74,11 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path("paper"))
     arguments = parser.parse_args()
     records = load(arguments.source)
+    methods = records.runs.get("variant")
+    if methods is None:
+        methods = pd.Categorical(records.runs.apply(method_name, axis=1), METHODS)
     runs = records.runs.assign(
-        method=pd.Categorical(records.runs.apply(method_name, axis=1), METHODS),
+        method=methods,
         exchange=pd.Categorical(records.runs["config.exchange.name"].map(EXCHANGES), list(EXCHANGES.values())),
     )
     for run in runs[~runs["averaged"]].itertuples():

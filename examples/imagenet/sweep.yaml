@@ -23,14 +23,14 @@ resources:
   timeout_min: 240          # a longer run resumes in a new job
 sweep:
   seeds: 3
+  variants:                 # each changes the keys above
+    SGD: {}
+    Alrao: {optimizer: {name: alrao}, schedule: {name: constant}}
+    ScaLP: {optimizer: {name: auto}, schedule: {name: constant}, pruning: {name: scalp, target: {flops: 0.5}}}
+    SHADE: {regularizers: [{name: shade, strength: auto}]}
+    auto + budget: {optimizer: {name: auto}, schedule: {name: constant}, pruning: {name: budget, flops: 0.5}}
   grid:
     exchange:
       - {name: sync}
-      - {name: local_sgd, tau: 8}
-      - {name: gossip, rho: 0.125}
-  zip:                      # one column for each method; null keeps the value above
-    #              SGD   Alrao             ScaLP                                SHADE                              auto with budget
-    optimizer:    [null, {name: alrao},    {name: auto},                        null,                              {name: auto}]
-    schedule:     [null, {name: constant}, {name: constant},                    null,                              {name: constant}]
-    pruning:      [null, null,             {name: scalp, target: {flops: 0.5}}, null,                              {name: budget, flops: 0.5}]
-    regularizers: [null, null,             null,                                [{name: shade, strength: auto}],   null]
+      - {name: local_sgd, tau: 8, compress: none}
+      - {name: gossip, rho: 0.125, compress: none}

@@ -12,6 +12,7 @@ second on average. Values that do not exist yet are left out.
 |---|---|
 | `state` | `running`, `done`, `stopped` (the same command resumes) or `failed` |
 | `run_id`, `world_size` | as in the record |
+| `communication` | on several ranks: the exchange in words, with its frequency and compression |
 | `host`, `pid` | the process of rank 0 |
 | `started`, `heartbeat` | Unix time at which this attempt began, and at which the file was written |
 | `epochs` | planned epochs, of all levels or sizes; with `steps`, the intervals between evaluations |

@@ -4,6 +4,7 @@ import operator
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -28,6 +29,7 @@ from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
 from structlearn.hpc.methods.sharded_analysis import ShardedAnalysis
+from structlearn.hpc.run_warnings import save_warnings
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -130,7 +132,14 @@ def build_run_model(
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
         # The exchange comes later, since it may be chosen by timing a step.
         training.connect(RankProcesses(comm), lambda _level, text: notify(text))
-        begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, length, notify)
+        begin_training(
+            config,
+            training,
+            optimizer,
+            typical_inputs if len(dataset.valid) else None,
+            length,
+            partial(_warn, Path(config.run_dir), comm.rank, notify),
+        )
     (probe, call, output, failed, _), about = plain[0], dataset.metadata() | widths
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
     as_forward = operator.call if training.shards is None else training.shards.call
@@ -178,3 +187,9 @@ def _place_model(config: Config, training: TrainingCore, device: torch.device, g
 
     training.shards = ModelShards(training.model, groups.mesh, getattr(torch, config.compute.precision))
     return training.model
+
+
+def _warn(run_dir: Path, rank: int, notify: Callable[[str], None], text: str) -> None:
+    notify(text)
+    if rank == 0:
+        save_warnings(run_dir, [text], "run")

@@ -42,6 +42,10 @@ class PruningReport:
         """
         return []
 
+    def final_warnings(self, ended_by: str) -> list[str]:
+        """Return warnings about the model with which the run has ended."""
+        return []
+
     def pause_messages(self) -> list[str]:
         """Return messages for the user when the run waits at a rung, from which it may never continue."""
         return []
@@ -101,12 +105,25 @@ class _EpochReport(_UnitReport):
                 f"{format_count(cuts.floor, 'layer')} would lose all units, and will keep one; "
                 f"a smaller pruning.strength leaves more"
             )
-        if ended_by in {"epochs", "steps"} and cuts.phase == "pruning" and self._pruner.fine_tunes:
-            advice = f"raise {ended_by} or lower pruning.patience ({self._pruner.patience})"
-            messages.append(f"the run ended while it was still pruning: {advice}")
-        elif self._pruner.phase not in {"done", cuts.phase}:
+        if self._pruner.phase not in {"done", cuts.phase} and not self._ends_before_fine_tuning(ended_by):
             messages.append(f"pruning is over, with {self._units:,} of {self._all_units:,} units: fine-tuning begins")
         return messages
+
+    def final_warnings(self, ended_by: str) -> list[str]:
+        """Warn if the model is as large as it began, or was not fine-tuned."""
+        warnings = []
+        if self._units == self._all_units and ended_by != "diverged":
+            warnings.append(
+                f"pruning: {self._cuts.method.name} removed nothing, so the scores are those of the whole model; "
+                f"raise pruning.strength, or train longer"
+            )
+        if self._ends_before_fine_tuning(ended_by):
+            advice = f"raise {ended_by} or lower pruning.patience ({self._pruner.patience})"
+            warnings.append(f"the run ended while it was still pruning: {advice}")
+        return warnings
+
+    def _ends_before_fine_tuning(self, ended_by: str) -> bool:
+        return ended_by in {"epochs", "steps"} and self._cuts.phase == "pruning" and self._pruner.fine_tunes
 
 
 class _SizeReport(_UnitReport):
@@ -135,9 +152,9 @@ class _SizeReport(_UnitReport):
         strength = f"strength {self._pruner.strength:.2g}" if self._pruner.strength else ""
         return "  ".join(filter(None, [super().epoch_summary(), strength]))
 
-    def epoch_messages(self, ended_by: str) -> list[str]:
+    def final_warnings(self, ended_by: str) -> list[str]:
         """Warn if the run ends before it has reached its size. More steps would not help one that has diverged."""
-        return [] if ended_by in {"", "diverged"} else self._above_budget("train longer")
+        return [] if ended_by == "diverged" else self._above_budget("train longer")
 
     def pause_messages(self) -> list[str]:
         """Warn if halving compares the model before it has reached its size."""

@@ -3,11 +3,13 @@
 import logging
 import math
 import time
+from pathlib import Path
 from typing import Final
 
 from structlearn.hpc.reporting.json_summary import shows_top5, summarize_learning, summarize_length, summarize_metrics
 from structlearn.hpc.reporting.progress_display import ProgressDisplay, SilentDisplay, format_duration
 from structlearn.hpc.reporting.pruning_report import build_pruning_report
+from structlearn.hpc.run_warnings import Scope, save_warnings
 from structlearn.hpc.runtime.console import format_loss, format_metric
 from structlearn.hpc.state.components import Components
 from structlearn.hpc.state.run_state import RunState
@@ -99,6 +101,9 @@ class Reporter:
         self.display.epoch(line, progress.epoch, progress.step)
         for text in (*self._early_end_messages(), *self.pruning.epoch_messages(progress.ended_by)):
             self.display.message(text)
+        if progress.ended_by:
+            for text in self.pruning.final_warnings(progress.ended_by):
+                self.warn(text, "attempt")
         self.write_heartbeat("training")
 
     def _shown_metrics(self, score: Score) -> list[str]:
@@ -109,9 +114,17 @@ class Reporter:
         """Show a line between those of the epochs."""
         self.display.message(text)
 
+    def warn(self, text: str, scope: Scope) -> None:
+        """Show a warning, and keep it for ``status`` and the report."""
+        self.show_message(text)
+        if self.components.comm.rank == 0:
+            save_warnings(Path(self.components.config.run_dir), [text], scope)
+
     def log(self, level: int, text: str) -> None:
         """Show a message of the training core, unless its level of `logging` is only for debugging."""
-        if level >= logging.INFO:
+        if level >= logging.WARNING:
+            self.warn(text, "run")
+        elif level >= logging.INFO:
             self.show_message(text)
 
     def show_level(self) -> None:

@@ -1,4 +1,4 @@
-"""Arguments of the commands that plot: ``report``, ``forecast``, ``signal``, ``landscape`` and ``spectrum``.
+"""Arguments of the commands that plot: ``report``, ``paper``, ``forecast`` and the diagnostics.
 
 In ``jobs``, only this module imports ``analysis``.
 """
@@ -44,6 +44,23 @@ def _repeatable_option(metavar: str, text: str) -> Any:
 
 
 _Strings = list[str] | None
+_Sources = Annotated[
+    list[Path], typer.Argument(help="A run folder, a folder of run folders, or a collected file; or several.")
+]
+_WithFailed = Annotated[
+    bool, typer.Option("--with-failed", help="Include runs that diverged or stayed at chance in averages.")
+]
+_Only = Annotated[
+    _Strings, _repeatable_option("KEY=VALUE", "Use only matching runs; also KEY=A,B, KEY!=VALUE, 'KEY<=NUMBER'.")
+]
+_Label = Annotated[_Strings, _repeatable_option("KEY=TEXT", "Display name of a key; KEY:VALUE=TEXT names a value.")]
+_Order = Annotated[
+    _Strings, _repeatable_option("KEY", "Sort and colour settings by this key; also KEY=FIRST,SECOND, or best.")
+]
+_Metric = Annotated[
+    str | None,
+    typer.Option(metavar="NAME", help="Rank settings by this, such as valid_f1; default: the monitor."),
+]
 _FIGURES = (
     "differences, effects, pareto_size, pareto_flops, pareto_time, pareto_batch, "
     "sparsity, learning_curves, layer_widths, smoothness, time_profile"
@@ -52,23 +69,13 @@ _PANELS = "train_loss, valid_loss, test_loss, valid_accuracy, test_accuracy, par
 
 
 def report(
-    source: Annotated[
-        list[Path], typer.Argument(help="A run folder, a folder of run folders, or a collected file; or several.")
-    ],
+    source: _Sources,
     out: Annotated[Path, typer.Option(help="Folder for the page, tables and figures.")] = Path("report"),
-    with_failed: Annotated[
-        bool, typer.Option("--with-failed", help="Include runs that diverged or stayed at chance in averages.")
-    ] = False,
+    with_failed: _WithFailed = False,
     strict: Annotated[bool, typer.Option("--strict", help="Fail if any run cannot be read.")] = False,
-    only: Annotated[
-        _Strings, _repeatable_option("KEY=VALUE", "Use only matching runs; also KEY=A,B, KEY!=VALUE, 'KEY<=NUMBER'.")
-    ] = None,
-    label: Annotated[
-        _Strings, _repeatable_option("KEY=TEXT", "Display name of a key; KEY:VALUE=TEXT names a value.")
-    ] = None,
-    order: Annotated[
-        _Strings, _repeatable_option("KEY", "Sort and colour settings by this key; also KEY=FIRST,SECOND, or best.")
-    ] = None,
+    only: _Only = None,
+    label: _Label = None,
+    order: _Order = None,
     baseline: Annotated[_Strings, _repeatable_option("KEY=VALUE", "Compare with the best matching setting.")] = None,
     figure: Annotated[_Strings, _repeatable_option("NAME", f"Draw only these: {_FIGURES}.")] = None,
     panel: Annotated[
@@ -77,10 +84,7 @@ def report(
     export: Annotated[
         _Strings, _repeatable_option("FORMAT", "Also write the runs for tensorboard or wandb, or as csv.")
     ] = None,
-    metric: Annotated[
-        str | None,
-        typer.Option(metavar="NAME", help="Rank settings by this, such as valid_f1; default: the monitor."),
-    ] = None,
+    metric: _Metric = None,
     width: Annotated[float | None, typer.Option(metavar="CM", help="The width of figures; 8.5 for a column.")] = None,
     options: Annotated[Path | None, typer.Option(metavar="FILE", help="A YAML file with any of these options.")] = None,
 ) -> None:
@@ -107,6 +111,65 @@ def report(
     for kind, paths in written.items():
         for path in paths:
             typer.echo(f"{kind}: {path}")
+
+
+def paper(
+    source: _Sources,
+    *,
+    out: Annotated[Path, typer.Option(help="Folder for the table and the figure.")] = Path("paper"),
+    rows: Annotated[_Strings, _repeatable_option("KEY", "A row for each value; default: for each setting.")] = None,
+    columns: Annotated[str | None, typer.Option(metavar="KEY", help="A column and a panel for each value.")] = None,
+    score: Annotated[
+        _Strings,
+        _repeatable_option(
+            "NAME",
+            "The table's scores, such as test_loss, flops or seconds; default: the test score and any differing size.",
+        ),
+    ] = None,
+    curve: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The figure's score; default: the one that ranks settings.")
+    ] = None,
+    width: Annotated[float | None, typer.Option(metavar="CM", help="The figure's width; default: 8.5.")] = None,
+    only: _Only = None,
+    label: _Label = None,
+    order: _Order = None,
+    metric: _Metric = None,
+    with_failed: _WithFailed = False,
+) -> None:
+    """Write a table and a figure for a LaTeX paper from the records of runs."""
+    try:
+        from structlearn.analysis.paper.comparison import load_comparison
+    except ModuleNotFoundError as error:
+        raise RunError(f"paper: {error.name} is not installed; pip install 'structlearn[analysis]'") from None
+    from structlearn.analysis import RecordError
+    from structlearn.analysis.html_report.report_options import OptionError
+    from structlearn.analysis.paper.curve_figure import NoCurveError, build_figure
+    from structlearn.analysis.paper.score_table import build_table
+    from structlearn.analysis.report import OutputError
+
+    try:
+        comparison = load_comparison(
+            source, rows=rows or (), columns=columns or "", only=only or (), label=label or (), order=order or (),
+            metric=metric or "", with_failed=with_failed,
+        )  # fmt: skip
+        table = build_table(comparison, score or ())
+        try:
+            figure = build_figure(comparison, curve or "", width)
+            written, notes = figure.write(out / "figure.pdf"), figure.warnings
+        except NoCurveError as error:
+            written, notes = [], [str(error)]
+        written = [*table.write(out / "table.tex"), *written]
+    except OptionError as error:
+        raise ConfigError(str(error)) from None
+    except RecordError as error:
+        raise RunError(str(error)) from None
+    except OSError as error:
+        raise RunError(str(OutputError(out, error))) from None
+    print_line(table.as_text().to_string(index=False), sys.stderr)
+    for note in (*comparison.warnings, *table.warnings, *notes):
+        print_line(f"note: {note}", sys.stderr)
+    for path in written:
+        typer.echo(f"{path.stem}: {path}")
 
 
 def forecast(

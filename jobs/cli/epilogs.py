@@ -200,15 +200,32 @@ validation, so their test scores may step down. The page folds `pareto_size` if 
 The other figures appear when the records have their data: `learning_curves`, `sparsity`, `layer_widths` (the 12 best
 settings), `smoothness` (the first 4), `time_profile` (the 16 longest) and `noise` (four measurements under sync).
 
-Keys: any key of the configuration, or `ranks`. `optimizer` is short for `optimizer.name`, and `lr` for the one varying
-key that ends so. Conditions may also name `run`, `state` and results such as `parameters`, and may use wildcards:
-`'model=vgg*'`. A value that no run has is an error. `--panel` also takes any name that a script has logged.
+Keys: any key of the configuration, `variant` or `ranks`. `optimizer` is short for `optimizer.name`, and `lr` for the
+one varying key that ends so. Conditions may also name `run`, `state` and results such as `parameters`, and may use
+wildcards: `'model=vgg*'`. A value that no run has is an error. `--panel` also takes any name that a script has
+logged.
 
 A script counts with its best epoch if it is ranked by a validation score, and otherwise with its last values.
 `--metric NAME=last` or `NAME=best` chooses, also after a direction, as in `reward=max,best`.
 
 The file of `--options` has the flags as keys, such as `baseline: {optimizer: sgd}`. A flag replaces the file's entry,
 but labels add up. `structlearn.analysis.report.report` takes the same keywords.
+""")
+
+PAPER: Final = unwrap("""
+Files: `table.tex` and `figure.tex` are floats with captions, to input into a document that loads booktabs and graphicx.
+`figure.pdf` is the drawing, and `table.csv` has the numbers. Earlier files are replaced. LaTeX must run in the current
+folder, or beside the folder of an absolute `--out`. A table or figure that is too wide for a column spans both.
+
+Cells: the mean ± the sample standard deviation over the finished seeds of one setting. If `--rows` and `--columns`
+leave several settings for a cell, it has the best by validation, and the caption names it. Each data set has its own
+columns. The figure has a line for each row, and a panel for each data set and each value of `--columns`.
+
+Bold: the best mean of a column as it is printed, with ties. That is no test of significance; `report` has intervals.
+Nothing is bold if a score's direction is unknown, or if the runs minimize different losses and the score is that loss.
+
+Captions say which runs are left out, and the table's has the exchanges with their frequency and compression. The runs'
+warnings go to standard error. Keys, conditions and the ranking are those of `report`.
 """)
 
 SIGNAL: Final = unwrap("""

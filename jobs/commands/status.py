@@ -20,6 +20,7 @@ from structlearn.jobs.commands.status_summary import (
     group_messages,
     render_halving,
     render_search,
+    run_notes,
     single_run_advice,
     status_headline,
     summarize_halving,
@@ -91,8 +92,9 @@ def _print_table(console: Console, path: Path, snapshot: Snapshot, max_rows: int
 
 
 def _print_messages(console: Console, path: Path, watcher: RunWatcher, snapshot: Snapshot) -> None:
-    """Print the errors, why runs are pending, and what to do."""
+    """Print the exchanges, warnings and errors, why runs are pending, and what to do."""
     states, sweep = snapshot.states, watcher.sweep
+    console.print(run_notes(states), end="")
     console.print(error_messages(states), end="")
     console.print(crash_output(states), end="", soft_wrap=True)
     console.print(group_messages(watcher.pending_reasons(snapshot), STATE_COLORS["pending"]), end="")

@@ -60,8 +60,7 @@ def group_messages(messages: Mapping[str, str], style: str) -> Text:
         runs.setdefault(message, []).append(run)
     text = Text()
     for message, names in sorted(runs.items(), key=lambda item: -len(item[1]))[:MAX_MESSAGES]:
-        more = f" and {len(names) - MAX_NAMED_RUNS:,} more" if len(names) > MAX_NAMED_RUNS else ""
-        text.append(f"{', '.join(names[:MAX_NAMED_RUNS])}{more}: ", "dim").append(f"{printable(message)}\n", style)
+        text.append(f"{_list_names(names)}: ", "dim").append(f"{printable(message)}\n", style)
     if len(runs) > MAX_MESSAGES:
         text.append(f"and {len(runs) - MAX_MESSAGES:,} others; --json has them all\n", "dim")
     return text
@@ -71,6 +70,38 @@ def error_messages(states: Sequence[RunStatus]) -> Text:
     """Return each distinct error once, with the runs that have it and their host."""
     errors = {run.id: f"{run.error} (on {run.host})" if run.host else run.error for run in states if run.error}
     return group_messages(errors, "red")
+
+
+def run_notes(states: Sequence[RunStatus]) -> Text:
+    """Return each distinct exchange and warning once, with the runs that have it."""
+    exchanges: dict[str, list[RunStatus]] = {}
+    warnings: dict[str, list[RunStatus]] = {}
+    for state in states:
+        if state.communication:
+            exchanges.setdefault(f"{state.ranks} ranks, {state.communication}", []).append(state)
+        for warning in state.warnings:
+            warnings.setdefault(f"warning: {warning}", []).append(state)
+    text = Text()
+    for notes, style in ((exchanges, ""), (warnings, "yellow")):
+        for note, runs in sorted(notes.items(), key=lambda item: -len(item[1]))[:MAX_MESSAGES]:
+            text.append(f"{printable(_name_runs(runs, states))}: ", "dim").append(f"{printable(note)}\n", style)
+        if len(notes) > MAX_MESSAGES:
+            text.append(f"and {len(notes) - MAX_MESSAGES:,} others; --json has them all\n", "dim")
+    return text
+
+
+def _name_runs(runs: Sequence[RunStatus], states: Sequence[RunStatus]) -> str:
+    """Name some of a sweep's runs: by their variant if all its runs are among them, and else by their ids."""
+    if len(runs) == len(states) > 1:
+        return "all runs"
+    ids = {run.id for run in runs}
+    incomplete = {"", *(state.variant for state in states if state.id not in ids)}
+    return _list_names(list(dict.fromkeys(run.id if run.variant in incomplete else run.variant for run in runs)))
+
+
+def _list_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - MAX_NAMED_RUNS:,} more" if len(names) > MAX_NAMED_RUNS else ""
+    return ", ".join(names[:MAX_NAMED_RUNS]) + more
 
 
 def crash_output(states: Sequence[RunStatus]) -> Text:

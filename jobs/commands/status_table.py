@@ -31,6 +31,8 @@ _MAX_METRIC_COLUMNS: Final = 4
 _MAX_NAME_WIDTH: Final = 18
 _LABEL_WIDTH: Final = 24
 """The less important columns give way to this much of a label. A longer one wraps."""
+_LONG_LABEL_WIDTH: Final = 48
+"""The training loss, and the length of runs that are all complete, give way to this much of a label."""
 _MIN_LABEL_WIDTH: Final = 8
 _GAP: Final = 2
 _TEXT_COLUMNS: Final = ("run", "label", "state")
@@ -127,8 +129,10 @@ class _Layout:
             for state in states
         ]
         live, others = ([_SCORE + name for name in names] for names in (self._live, metrics))
-        order = (*_TEXT_COLUMNS, "epoch", "step", "samples/s", "left", *live, "test", *others, "stops")
+        order = (*_TEXT_COLUMNS, "ranks", "epoch", "step", "samples/s", "left", *live, "test", *others, "stops")
         self._shown = [name for name in order if name == "state" or any(row[name] for row in self.rows)]
+        if len({state.ranks for state in states}) == 1:
+            self._shown.remove("ranks")
         self._label_width = max((cell_len(row["label"]) for row in self.rows), default=0)
         if levels:
             _shorten_ids(self.rows)
@@ -139,7 +143,16 @@ class _Layout:
                 self._shown.remove("left")  # wrapped labels would halve the number of runs on the screen
         else:
             self._drop_columns([*reversed(others[1:]), *(["samples/s"] if live else [])], _LABEL_WIDTH)
-        self._drop_columns([*others, "samples/s", "stops", "left", "test", *live, "step", "epoch"], _MIN_LABEL_WIDTH)
+            if len(live) > 1:  # the first is the training loss
+                self._drop_columns([live[0]], _LONG_LABEL_WIDTH)
+            if all(state.kind == "done" and state.epoch == state.epochs for state in states):
+                self._drop_columns(["epoch", "step"], _LONG_LABEL_WIDTH)
+            if "test" in self._shown:
+                self._drop_columns(live, _LABEL_WIDTH)
+            self._drop_columns(["stops"] if live else [], _LABEL_WIDTH)
+        self._drop_columns(
+            [*others, "samples/s", "stops", "left", "ranks", "test", *live, "step", "epoch"], _MIN_LABEL_WIDTH
+        )
 
     def widths(self) -> dict[str, int]:
         """Return the width of each column that is shown."""
@@ -216,6 +229,7 @@ def _progress_cells(state: RunStatus) -> _Row:
         "run": state.id,
         "label": printable(state.label),
         "state": _FAILURE_LABELS.get(state.failed, state.failed) or displayed_state(state),
+        "ranks": str(state.ranks),
         "epoch": "" if state.steps else epoch,
         "step": f"{state.steps[0]}/{state.steps[1]}" if state.steps else "",
         "samples/s": f"{rate:,.0f}" if rate is not None else "",

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final, get_args
 
 from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.checks.exchange_warnings import compression_warnings
 from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config, resolve_run_config
 from structlearn.hpc.config.loading import load_raw_values
 from structlearn.hpc.config.overrides import set_dotted_key
@@ -115,6 +116,8 @@ def train(
         return _summary(train_objects(values, progress, _check_start))
     settled = resolve_run_config(values)
     check_config(settled, ranks, ranks)
+    for warning in compression_warnings(settled, values):
+        print_notice(warning)
     if not is_done_without_checkpoint(Path(settled.run_dir)):
         check_can_resume(settled)
         freeze_config(settled)

@@ -10,6 +10,7 @@ from typing import Any, Final, TextIO
 
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.distributed_checks import launcher_problems
+from structlearn.hpc.config.checks.exchange_warnings import compression_warnings
 from structlearn.hpc.config.frozen_config import check_can_resume, freeze_config, load_frozen_config, resolve_run_config
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.config.loading import config_to_yaml, load_raw_values
@@ -74,7 +75,8 @@ def _check_and_train(
     progress: str,
     as_json: bool,
 ) -> int:
-    config = resolve_run_config(load_raw_values(path, overrides))
+    values = load_raw_values(path, overrides)
+    config = resolve_run_config(values)
     check_rank_count(ranks)
     launched = launcher is not None and launcher.has_peers
     found = launcher.ranks if launcher else 1
@@ -102,6 +104,8 @@ def _check_and_train(
     _check_installed(config, 1 if torch_launcher or joins_srun else ranks or found)
     if progress != "none" and (launcher is None or not launcher.rank):
         _announce_start(config, ranks or found, message_stream(as_json), defaults=path is None and not overrides)
+        for warning in compression_warnings(config, values):
+            print_line(warning, message_stream(as_json))
     if ranks is not None and not launched and (ranks > 1 or found > 1):
         tolerant = config.compute.fault_tolerance == "shrink"
         patience_s = None if tolerant else max(EXIT_TIMEOUT_S, config.compute.deadline_s)

@@ -14,6 +14,7 @@ login node would wait for it.
 |---|---|
 | `/ID/record.h5` | a group: the run's whole [record](#record), with its attributes; absent if it was not readable |
 | `/ID/config.yaml`, `/ID/status.json`, `/ID/attempts.jsonl`, `/ID/inference.json` | those of the files that exist |
+| `/ID/variant.json`, `/ID/warnings.json` | likewise |
 | `/sweep/runs` | a table of all runs, in order |
 | `/sweep/runs.json`, `/sweep/submissions.jsonl` | these files |
 
@@ -52,7 +53,7 @@ from typing import IO, Any, Final, Literal
 
 from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
-from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, STATUS_FILE
+from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, STATUS_FILE, VARIANT_FILE, WARNINGS_FILE
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.sweep.attempts import ATTEMPTS_FILE
 from structlearn.jobs.sweep.run_states import RunStatus
@@ -65,7 +66,8 @@ RUNS_TABLE: Final = "runs"
 COMPLETE_STATES: Final = ("done", "paused")
 """States of a run that has trained as far as requested."""
 INFERENCE_FILE: Final = "inference.json"
-_TEXT_FILES: Final = (CONFIG_FILE, STATUS_FILE, ATTEMPTS_FILE, INFERENCE_FILE)
+_ANALYZED_FILES: Final = (STATUS_FILE, INFERENCE_FILE, VARIANT_FILE, WARNINGS_FILE)
+_TEXT_FILES: Final = (CONFIG_FILE, ATTEMPTS_FILE, *_ANALYZED_FILES)
 _READ_AHEAD: Final = 64
 """Number of runs whose files are read ahead. Reading ahead hides a file server's latency, but records take memory."""
 _NO_RECORD: Final = "no record"
@@ -218,7 +220,7 @@ def _write_run(file: Any, packed: IO[bytes], run_dir: Path, state: RunStatus, fo
     group.attrs["sha256"] = _encode_text(sha256 := hashlib.sha256(content).hexdigest() if content else "")
     group.attrs["bytes"] = len(content)
     if presence == "here" and copy:
-        files = {RECORD_FILE: copy} | {name: found.texts.get(name, b"") for name in (STATUS_FILE, INFERENCE_FILE)}
+        files = {RECORD_FILE: copy} | {name: found.texts.get(name, b"") for name in _ANALYZED_FILES}
         arrays = {name: np.frombuffer(each, np.uint8) for name, each in files.items()}
         packed.write(pack_nodes({"id": state.id, "sha256": sha256, "bytes": len(content)}, arrays))
     return part

@@ -1,4 +1,4 @@
-"""Load a sweep file, validate it, and expand its grid, zip, random search and seeds into runs."""
+"""Load a sweep file, validate it, and expand its variants, grid, zip, random search and seeds into runs."""
 
 import itertools
 from collections import Counter
@@ -29,11 +29,12 @@ from structlearn.jobs.sweep.key_spelling import (
 )
 from structlearn.jobs.sweep.random_search import flatten_space, iter_leaves, sample_settings
 from structlearn.jobs.sweep.resources import Resources, apply_site_preset
-from structlearn.jobs.sweep.run_kind import Run, RunKind
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Run, RunKind, Variant
 from structlearn.jobs.sweep.run_labels import make_labels
 from structlearn.jobs.sweep.script_runs import ScriptKind, has_command
 from structlearn.jobs.sweep.training_runs import SweepRun as SweepRun  # noqa: PLC0414 - a released name
 from structlearn.jobs.sweep.training_runs import TrainingKind
+from structlearn.jobs.sweep.variants import VARIANT_KEY, normalize_variants, resolve_variant_rule, variant_problems
 from structlearn.methods.options import Count, Natural, Text, section
 
 _Values = dict[Text, Annotated[list[Any], Field(min_length=1)]]
@@ -52,6 +53,12 @@ class Sweep:
     """Settings that vary. Keys are dotted, as on the command line: optimizer.lr, resources.ranks, pruning.name.
 
     A sweep has at most 100,000 runs. A *setting* is a set of runs that differ only in their seeds.
+
+    **Variants.** A variant's keys, nested or dotted, act like overrides on the command line: they are merged into the
+    file's sections, another `name` starts its section afresh, and null sets a key to null. They may set `resources`.
+    A key that `grid`, `zip`, `random` or `seeds` varies is refused, as are two variants that make the same run.
+    Names are no part of a run's identity: submitting with other names, or in another order, only relabels the runs.
+    The runs of a variant that was edited or removed keep their name, and reports show the keys in which they differ.
 
     **Random search.** `log_uniform` and `log_integer` draw each order of magnitude equally often. Integer bounds are
     included, and all bounds lie within ±10^15. Numbers are rounded to four digits, or more in a narrow interval. The
@@ -90,6 +97,8 @@ class Sweep:
       job or for `retry`.
     """
 
+    variants: dict[Any, dict[Text, Any] | None] = Field(default_factory=dict)
+    """Named settings, as {NAME: {KEY: VALUE, ...}}; {} is the file itself. Each is combined with all that follows."""
     grid: _Values = Field(default_factory=dict)
     """Keys with lists of values: every combination is a run. null: the file's own value."""
     zip: _Values = Field(default_factory=dict)
@@ -111,7 +120,8 @@ class Sweep:
     seeds: Count | list[Natural] | None = None
     """Seeds for every combination: a number N for the seeds 0 to N - 1, or a list of seeds; null: the file's `seed`."""
     exclude: list[dict[Text, Any]] = Field(default_factory=list)
-    """Rules that exclude combinations: a combination is skipped if it matches all values of one rule."""
+    """Rules that exclude combinations: a combination is skipped if it matches all values of one rule. The key
+    `variant` names a variant."""
     halving: Halving | None = None
     """Asynchronous successive halving (Li et al. 2020), which stops poor runs early; null: all train to their end."""
 
@@ -287,7 +297,15 @@ def _normalize_and_draw(
         raise ConfigError(
             f"sweep: {twice} varies, and is also drawn with {inner[fold_spelling(twice)]}; remove one of them"
         )
-    return replace(sweep, exclude=[normalize_exclude_rule(rule, varied) for rule in rules]), settings
+    variants = normalize_variants(sweep.variants, values, kind)
+    with_seeds = varied if sweep.seeds is None else varied | {"seed": []}
+    problems = [problem for name in variants for problem in variant_problems(name, variants[name], with_seeds)]
+    if problems:
+        raise ConfigError(problems)
+    if variants and "variant" not in varied:  # a script may have a key of that name
+        rules = [resolve_variant_rule(rule, list(variants)) for rule in rules]
+    exclude = [normalize_exclude_rule(rule, varied | {VARIANT_KEY: list(variants)}) for rule in rules]
+    return replace(sweep, variants=dict(variants), exclude=exclude), settings
 
 
 def _random_search_problems(sweep: Sweep) -> Iterator[str]:
@@ -322,6 +340,8 @@ def _check_sweep(sweep: Sweep) -> None:
             problems.append(f"sweep: {key} cannot vary over the runs of a sweep; leave it out of {where}")
         if key == "seed" and sweep.seeds is not None:
             problems.append(f"sweep: seed is in {where}, and sweep.seeds is set; remove one of them")
+    if sweep.variants:
+        varied.append(VARIANT_KEY)
     for rule in sweep.exclude:
         unknown = [key for key in rule if key not in varied and not (key == "seed" and sweep.seeds is not None)]
         problems += [f"sweep.exclude: {key} does not vary in this sweep; name keys of grid or zip" for key in unknown]
@@ -329,6 +349,7 @@ def _check_sweep(sweep: Sweep) -> None:
             problems.append("sweep.exclude: an empty rule excludes every run; give it keys, or leave it out")
     seeds = 1 if sweep.seeds is None else sweep.seeds if isinstance(sweep.seeds, int) else len(sweep.seeds)
     runs = seeds * (sweep.runs or 1) * prod(map(len, sweep.grid.values())) * max(lengths.values(), default=1)
+    runs *= len(sweep.variants) or 1
     if runs > MAX_RUNS:
         problems.append(
             f"sweep: it has {runs:,} combinations, and {MAX_RUNS:,} are allowed; split it into several sweeps"
@@ -338,16 +359,17 @@ def _check_sweep(sweep: Sweep) -> None:
 
 
 def iter_combinations(sweep: Sweep, draws: Sequence[dict[str, Any]] = ({},)) -> Iterator[dict[str, Any]]:
-    """Yield the values that each run sets. Seeds vary slowest, then draws, the grid (last key fastest), and zip."""
+    """Yield the values of each run. Seeds vary slowest, then draws, variants, the grid (last key fastest), and zip."""
     seeds = range(sweep.seeds) if isinstance(sweep.seeds, int) else sweep.seeds
     chosen_seeds = [{}] if seeds is None else [{"seed": seed} for seed in seeds]
     rows = [dict(zip(sweep.zip, row, strict=True)) for row in zip(*sweep.zip.values(), strict=True)] or [{}]
     points = itertools.product(*sweep.grid.values())
-    for seed, setting, point, row in itertools.product(chosen_seeds, draws, points, rows):
+    variants = [{VARIANT_KEY: name} for name in sweep.variants] or [{}]
+    for seed, setting, variant, point, row in itertools.product(chosen_seeds, draws, variants, points, rows):
         chosen = dict(zip(sweep.grid, point, strict=True)) | row | setting
         if setting:  # a section, or its name, replaces all keys below it that were set before
             chosen = {key: chosen[key] for key in sorted(chosen, key=_depth_key)}
-        chosen |= seed
+        chosen |= seed | variant
         if not any(all(chosen[key] == value for key, value in rule.items()) for rule in sweep.exclude):
             yield {key: value for key, value in chosen.items() if value is not None}
 
@@ -364,15 +386,17 @@ def _expand_runs(source: SweepSource, combinations: Sequence[dict[str, Any]], de
     if file.sweep.halving:
         check_trial_count(len(combinations))
     varied = [*file.sweep.grid, *file.sweep.zip, *file.sweep.random]
-    labels = make_labels(combinations, complete=file.sweep.sampler == "random")
-    labels = restore_aliases(labels, sections.get("sweep"))
-    for combination, label in zip(combinations, labels, strict=True):
+    variants = {name: Variant(name, position) for position, name in enumerate(file.sweep.variants)}
+    for named, label in zip(combinations, _label_combinations(source, combinations), strict=True):
+        combination = _apply_variant(named, file.sweep)
         chosen = combination | {key: None for key in varied if key not in combination}
         own = {key: value for key, value in chosen.items() if not key.startswith("resources.")}
         try:
             run = kind.build_run(values, own, label, _run_resources(sections, file, combination), defaults_version)
+            run = replace(run, variant=variants.get(named.get(VARIANT_KEY)))
             first = runs.setdefault(run.id, run)
             kind.check_duplicate(run, first)
+            _check_same_variant(run, first)
         except ConfigError as error:
             for problem in error.problems:
                 problems.setdefault(problem, []).append(label)
@@ -386,13 +410,44 @@ def _expand_runs(source: SweepSource, combinations: Sequence[dict[str, Any]], de
     return ExpandedSweep(folder, tuple(runs.values()), repeated, defaults_version=version, kind=kind)
 
 
+def _label_combinations(source: SweepSource, combinations: Sequence[dict[str, Any]]) -> list[str]:
+    """Return the label of each run: the name of its variant, and then the other values that vary."""
+    others = [{key: value for key, value in chosen.items() if key != VARIANT_KEY} for chosen in combinations]
+    labels = make_labels(others, complete=source.file.sweep.sampler == "random")
+    labels = restore_aliases(labels, source.sections.get("sweep"))
+    if not source.file.sweep.variants:
+        return labels
+    return [
+        f"{chosen[VARIANT_KEY]} {label}" if len(chosen) > 1 else chosen[VARIANT_KEY]
+        for chosen, label in zip(combinations, labels, strict=True)
+    ]
+
+
+def _apply_variant(combination: dict[str, Any], sweep: Sweep) -> dict[str, Any]:
+    """Replace the name of a combination's variant by its keys. A section and its name come before the keys below."""
+    if VARIANT_KEY not in combination:
+        return combination
+    chosen = combination | (sweep.variants[combination[VARIANT_KEY]] or {})
+    return {key: chosen[key] for key in sorted(chosen, key=_depth_key) if key != VARIANT_KEY}
+
+
+def _check_same_variant(run: Run, earlier: Run) -> None:
+    """Raise ConfigError if runs with one id belong to two variants, of which a table could show only one."""
+    if run.variant and earlier.variant and run.variant != earlier.variant:
+        raise ConfigError(
+            f"sweep.variants: {earlier.variant.name} and {run.variant.name} make the same run; change or remove one"
+        )
+
+
 def _run_resources(sections: Mapping[str, Any], file: SweepFile, chosen: Mapping[str, Any]) -> Resources:
     """Return the file's resources with those that a run sets. Raises ConfigError."""
     resources = file.resources
     if varied := [key for key in chosen if key.startswith("resources.")]:
         values = deepcopy(sections.get("resources") or {})
         for key in varied:
-            set_dotted_key(values, key.removeprefix("resources."), chosen[key])
+            set_dotted_key(
+                values, key.removeprefix("resources."), None if chosen[key] is EXPLICIT_NULL else chosen[key]
+            )
         resources = _validate_sections({"resources": values}).resources
     if problems := resources.problems():
         raise ConfigError(problems)
@@ -410,7 +465,7 @@ def _format_problems(problems: Mapping[str, Sequence[str]], sweep: Sweep) -> Ite
 
 
 def _affected_runs(labels: Sequence[str], sweep: Sweep) -> str:
-    if not (sweep.grid or sweep.zip or sweep.random):
+    if not (sweep.variants or sweep.grid or sweep.zip or sweep.random):
         return ""
     more = f", and {len(labels) - _MAX_NAMED_RUNS} more" if len(labels) > _MAX_NAMED_RUNS else ""
     return f" (in {'; '.join(labels[:_MAX_NAMED_RUNS])}{more})"

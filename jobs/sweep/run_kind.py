@@ -2,10 +2,20 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from structlearn.jobs.sweep.halving_rule import Halving
 from structlearn.jobs.sweep.resources import Resources
+
+EXPLICIT_NULL: Final = object()
+"""A chosen value that sets its key to null, as a variant can. None keeps the file's own value, as in a grid."""
+
+
+class Variant(NamedTuple):
+    """The name of an entry of `sweep.variants`, and its position among them."""
+
+    name: str
+    position: int
 
 
 class Run(Protocol):
@@ -18,6 +28,10 @@ class Run(Protocol):
     @property
     def label(self) -> str:
         """Its values of the keys that vary, such as "lr=0.1 seed=2"."""
+
+    @property
+    def variant(self) -> Variant | None:
+        """Its variant, if the sweep has any."""
 
     @property
     def config(self) -> Any:

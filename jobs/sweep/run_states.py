@@ -10,6 +10,7 @@ from typing import Any, Final, Literal
 
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.run_folder import process_state, read_status, watch_locks
+from structlearn.hpc.run_warnings import read_warnings
 from structlearn.jobs.sweep.attempts import CANCELLED, RETRIED, Attempt, has_given_up, is_cancelled, read_attempts
 from structlearn.jobs.sweep.job_names import job_log_path
 from structlearn.jobs.sweep.log_tail import read_last_line
@@ -58,6 +59,10 @@ class RunStatus:
         curves: the course of these two from the run's start, as at most 24 means of equal stretches.
         last_lines: the end of the output of a script that has crashed, as the script wrote it.
         steps: the steps made and planned; None unless its length is given in steps.
+        variant: the name of its variant; empty if it has none.
+        ranks: its number of ranks.
+        communication: its exchange in words, with frequency and compression; empty until it runs on several ranks.
+        warnings: what it has warned of, such as a pruner that removed nothing.
     """
 
     id: str
@@ -82,6 +87,10 @@ class RunStatus:
     curves: Mapping[str, Sequence[float | None]] = field(default_factory=dict, hash=False)
     last_lines: tuple[str, ...] = ()
     steps: tuple[int, int] | None = None
+    variant: str = ""
+    ranks: int = 1
+    communication: str = ""
+    warnings: tuple[str, ...] = ()
 
 
 def count_states(states: Sequence[RunStatus]) -> dict[str, int]:
@@ -133,7 +142,7 @@ def read_run_states(
             line = read_last_line(log, 0)
             if line.startswith("structlearn: resources."):  # its job could not set up the environment to resume it
                 return replace(state, error=line)
-        return state
+        return replace(state, warnings=read_warnings(run_dir)) if status else state
 
     def if_done(run: PlannedRun) -> RunStatus | None:
         """Return the state of a finished run, which locks cannot change; for any other, start watching its locks."""
@@ -227,6 +236,9 @@ def derive_run_state(
         latest=status.get("latest", {}),
         curves=status.get("curves", {}),
         last_lines=tuple(status.get("last_lines", ())) if error else (),
+        variant=run.variant.name if run.variant else "",
+        ranks=status.get("world_size", run.resources.ranks),
+        communication=str(status.get("communication", "")),
     )
 
 

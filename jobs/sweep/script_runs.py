@@ -33,6 +33,7 @@ from structlearn.jobs.scripts.script_arguments import ArgumentWriter, Passed
 from structlearn.jobs.scripts.script_source import entry_point, read_source
 from structlearn.jobs.sweep.halving_rule import Halving
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant
 from structlearn.methods.options import Natural, PathText, Text, section
 
 
@@ -156,6 +157,7 @@ class ScriptRun:
         launch: how the script starts.
         warnings: why the script may get other values.
         plain_words: the command as it would be without knowledge of the script.
+        variant: its variant, if the sweep has any.
     """
 
     id: str
@@ -167,6 +169,7 @@ class ScriptRun:
     launch: ScriptLaunch
     warnings: Sequence[str] = ()
     plain_words: Sequence[str] = ()
+    variant: Variant | None = None
 
     @property
     def epochs(self) -> int:
@@ -249,7 +252,7 @@ class ScriptKind:
         merged = dict(values)
         for key, value in chosen.items():
             if value is not None or _look_up(merged, key) is _MISSING:
-                _set_key(merged, key, value)
+                _set_key(merged, key, None if value is EXPLICIT_NULL else value)
         options, script_values = _split_options(merged)
         template = CommandTemplate.parse(options.command)
         if problems := list(_key_problems(template.keys, script_values, varied=list(chosen))):
@@ -343,12 +346,15 @@ def has_command(path: Path, overrides: Sequence[str]) -> bool:
     values = load_raw_values(path)
     keys = [*values, *(key for key, _ in parse_overrides(overrides))]
     if isinstance(sweep := values.get("sweep"), Mapping):
-        keys += [key for part in sweep.values() if isinstance(part, Mapping) for key in part]
+        parts = [part for name, part in sweep.items() if name != "variants"]
+        if isinstance(sweep.get("variants"), Mapping):
+            parts += sweep["variants"].values()
+        keys += [key for part in parts if isinstance(part, Mapping) for key in part]
     return any(_spell_reserved(str(key)) == "command" for key in keys)
 
 
 _MISSING: Final = object()
-_VARIED_PREFIXES: Final = ("sweep.grid.", "sweep.zip.", "sweep.random.")
+_VARIED_PREFIXES: Final = ("sweep.grid.", "sweep.zip.", "sweep.random.", "sweep.variants.")
 
 
 def _spell_reserved(key: str) -> str:

@@ -5,7 +5,7 @@
 | file | content |
 |---|---|
 | `ID/` | the [folder of a run](#run-folder), named by its `run_id` |
-| `sweep/runs.json` | under `runs`, the `label` and `resources` of each run by its id, in order; replaced atomically |
+| `sweep/runs.json` | under `runs`, each run's `label`, `resources` and any `variant`, by id; replaced atomically |
 | `sweep/submissions.jsonl` | a line for each submission |
 | `sweep/defaults.json` | the `defaults_version` that the sweep began with |
 | `sweep/code.json` | a checksum of each custom module or script |
@@ -19,19 +19,20 @@ A line of `submissions.jsonl` has:
 
 import contextlib
 import json
+import math
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.locks.atomic_write import append_line, write_atomically
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
-from structlearn.hpc.run_folder import LOCK_FILE, SWEEP_DIR
+from structlearn.hpc.run_folder import LOCK_FILE, SWEEP_DIR, VARIANT_FILE
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_kind import Run
+from structlearn.jobs.sweep.run_kind import Run, Variant
 
 METADATA_DIR: Final = SWEEP_DIR
 RUNS_FILE: Final = "runs.json"
@@ -48,6 +49,7 @@ class PlannedRun:
     id: str
     label: str
     resources: Resources
+    variant: Variant | None = None
 
 
 @dataclass(frozen=True)
@@ -136,9 +138,7 @@ class SweepFolder:
         path = self.metadata / RUNS_FILE
         try:
             entries = json.loads(path.read_text(encoding="utf-8"))["runs"]
-            return {
-                key: PlannedRun(key, each["label"], Resources(**each["resources"])) for key, each in entries.items()
-            }
+            return {key: _read_entry(key, entry) for key, entry in entries.items()}
         except FileNotFoundError:
             return {}
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
@@ -148,11 +148,28 @@ class SweepFolder:
             ) from None
 
     def add_runs(self, runs: Sequence[Run]) -> None:
-        """Add runs to the list, and update the resources of those already in it."""
-        known = self.runs() | {run.id: PlannedRun(run.id, run.label, run.resources) for run in runs}
-        entries = {key: {"label": each.label, "resources": asdict(each.resources)} for key, each in known.items()}
+        """Add runs to the list, and update the labels, variants and resources of those already in it."""
+        earlier = self.runs()
+        added = {run.id: PlannedRun(run.id, run.label, run.resources, run.variant) for run in runs}
+        known = _follow_variants(earlier, added) | added
         self.logs.mkdir(parents=True, exist_ok=True)
+        for run in known.values():
+            if run.variant and run.id in added:
+                self.run_dir(run.id).mkdir(exist_ok=True)
+                self._save_variant(run)
+            elif run.variant != earlier.get(run.id, run).variant and self.run_dir(run.id).is_dir():
+                self._save_variant(run)
+        ordered = sorted(known.values(), key=lambda run: run.variant.position if run.variant else math.inf)
+        entries = {run.id: _write_entry(run) for run in ordered}
         write_atomically(self.metadata / RUNS_FILE, json.dumps({"runs": entries}) + "\n")
+
+    def _save_variant(self, run: PlannedRun) -> None:
+        """Note a run's variant in its own folder, which loggers and reports read, and which may be copied alone."""
+        path = self.run_dir(run.id) / VARIANT_FILE
+        if run.variant:
+            write_atomically(path, json.dumps(run.variant._asdict()) + "\n", durable=False)
+        else:
+            path.unlink(missing_ok=True)
 
     def submissions(self) -> list[Submission]:
         """Return all submissions, oldest first. A line truncated by a crash is skipped."""
@@ -170,6 +187,34 @@ class SweepFolder:
     def append_submission(self, submission: Submission) -> None:
         """Append a submission to the log, and sync it to disk."""
         append_line(self.metadata / SUBMISSIONS_FILE, json.dumps(asdict(submission)))
+
+
+def _read_entry(identifier: str, entry: dict[str, Any]) -> PlannedRun:
+    variant = Variant(**entry["variant"]) if "variant" in entry else None
+    return PlannedRun(identifier, entry["label"], Resources(**entry["resources"]), variant)
+
+
+def _write_entry(run: PlannedRun) -> dict[str, Any]:
+    entry = {"label": run.label, "resources": asdict(run.resources)}
+    if run.variant:
+        entry["variant"] = run.variant._asdict()
+    return entry
+
+
+def _follow_variants(earlier: dict[str, PlannedRun], added: dict[str, PlannedRun]) -> dict[str, PlannedRun]:
+    """Give earlier runs, such as further seeds, the names and positions that their variants have in the added ones."""
+    current = {run.variant.name: run.variant for run in added.values() if run.variant}
+    for run in added.values():
+        before = earlier.get(run.id, run).variant
+        if before and run.variant and before.name != run.variant.name:
+            current[before.name] = run.variant
+    updated = dict(earlier)
+    for run in earlier.values():
+        if run.variant and run.variant.name in current:
+            variant = current[run.variant.name]
+            label = variant.name + run.label.removeprefix(run.variant.name)
+            updated[run.id] = replace(run, label=label, variant=variant)
+    return updated
 
 
 def resolve_run_id(known: Collection[str], run: str) -> str:

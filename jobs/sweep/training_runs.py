@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from structlearn.hpc.config.checks.all_checks import check_config
+from structlearn.hpc.config.checks.exchange_warnings import compression_warnings, single_rank_warnings
 from structlearn.hpc.config.data_files.copies import are_copies
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config
@@ -25,6 +26,7 @@ from structlearn.jobs.sweep.defaults import keep_begun_defaults, mixed_optimizer
 from structlearn.jobs.sweep.halving_rule import Halving, losses_differ
 from structlearn.jobs.sweep.key_spelling import normalize_section_names, resolve_aliases
 from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant
 
 
 @dataclass(frozen=True)
@@ -37,6 +39,7 @@ class SweepRun:
         config: the resolved configuration, with the run's own run_dir.
         resources: the run's resources.
         values: the user's values, from which the configuration was resolved.
+        variant: its variant, if the sweep has any.
     """
 
     id: str
@@ -44,6 +47,7 @@ class SweepRun:
     config: Config
     resources: Resources
     values: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
+    variant: Variant | None = None
     launcher = ""
 
     @property
@@ -110,7 +114,7 @@ class TrainingKind:
         run_values = deepcopy(dict(values))
         for key, value in chosen.items():
             if value is not None:
-                set_dotted_key(run_values, key, value)
+                set_dotted_key(run_values, key, None if value is EXPLICIT_NULL else value)
         config = resolve_config(run_values, defaults)
         config = follow_moved_inputs(config, partial(self._find_original, Path(config.run_dir)))
         identifier = hash_identity(run_identity(config) | {"ranks": resources.ranks})
@@ -159,14 +163,18 @@ class TrainingKind:
         return {run.id: "valid_task_loss" if run.config.loss else "valid_loss" for run in runs}
 
     def warnings(self, runs: Sequence[SweepRun]) -> list[str]:
-        """Return the warnings that concern several runs. Each run warns about its own configuration."""
-        copies = [
+        """Return the warnings that concern several runs, or exchanges. Each run warns about the rest itself."""
+        warnings = [
             f"data.root: {copy} is taken for a copy of {root}, so the runs that differ only in this are made once; to "
             f"train on both, make a sweep with a run_dir of its own for each"
             for root, copy in self._are_copies
         ]
-        moves = list(dict.fromkeys(text for run in runs for text in describe_moves(run.config)))
-        return moves + copies + mixed_optimizer_warnings((run.config, run.values) for run in runs)
+        warnings += mixed_optimizer_warnings((run.config, run.values) for run in runs)
+        for run in runs:
+            warnings += describe_moves(run.config)
+            warnings += single_rank_warnings(run.config, run.resources.ranks)
+            warnings += compression_warnings(run.config, run.values)
+        return list(dict.fromkeys(warnings))
 
     def source_checksums(self, runs: Sequence[SweepRun]) -> dict[str, str]:
         """Return the checksums of the custom modules."""

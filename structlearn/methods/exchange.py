@@ -1,5 +1,7 @@
 """The `local_sgd` and `gossip` methods: ranks train their own copies of a model, and exchange weights now and then."""
 
+import logging
+from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, Strict, model_validator
@@ -10,6 +12,10 @@ from structlearn.methods.method import Method
 from structlearn.methods.options import Count, PathText, Positive, section
 
 Compression = Literal["none", "bf16", "int8", "sign"]
+
+
+def _has_outer_step(given: Mapping[str, Any]) -> bool:
+    return bool(given.get("outer_lr", 1) != 1 or given.get("outer_momentum"))
 
 
 class ExchangeOptions(MethodFacts):
@@ -58,14 +64,33 @@ class ExchangeMethod(ExchangeOptions, Method):
         20 %.
         """
         given = (values.kwargs or {}) if isinstance(values, ArgsKwargs) else values
-        if not isinstance(given, dict) or given.keys() & cls.frequency_options:
+        if not isinstance(given, dict):
             return values
-        if given.get("outer_lr", 1) != 1 or given.get("outer_momentum"):  # no experiment supports a default there
+        option = cls.option_that_disables_compression(given)
+        if option and isinstance(values, ArgsKwargs):  # a call in Python; a configuration warns by its own keys
+            logging.getLogger("structlearn").warning(
+                '%s: giving %s also turns compression off; add compress="sign" to send one bit for each weight, or '
+                'compress="none" to confirm',
+                cls.__name__,
+                option,
+            )
+        if given.keys() & cls.frequency_options or _has_outer_step(given):  # no experiment supports a default for that
             return values
         completed = given | {cls.frequency_options[0]: 1}
-        if all(given[option] in allowed for option, allowed in cls.with_compression.items() if option in given):
+        if cls._allows_compression(given):
             completed.setdefault("compress", "sign")
         return ArgsKwargs(values.args, completed) if isinstance(values, ArgsKwargs) else completed
+
+    @classmethod
+    def option_that_disables_compression(cls, given: Mapping[str, Any]) -> str:
+        """Return the given frequency option without which `compress` would be `sign`; empty if there is none."""
+        if "compress" in given or _has_outer_step(given) or not cls._allows_compression(given):
+            return ""
+        return next((option for option in cls.frequency_options if given.get(option) is not None), "")
+
+    @classmethod
+    def _allows_compression(cls, given: Mapping[str, Any]) -> bool:
+        return all(given[option] in allowed for option, allowed in cls.with_compression.items() if option in given)
 
     @property
     def has_anchor(self) -> bool:

@@ -15,7 +15,7 @@ NAVIGATION = {
         f"guides/{name}"
         for name in (
             *("your-data", "fine-tune", "smaller-model", "regularize", "use-a-model", "own-loop", "slow-network"),
-            *("published-methods", "sweeps", "analysis", "script", "slurm", "imagenet", "gpu"),
+            *("published-methods", "sweeps", "paper", "analysis", "script", "slurm", "imagenet", "gpu"),
             *("diagnostics", "troubleshooting"),
         )
     ),

@@ -32,8 +32,9 @@ OVERRIDES = {
 }
 ONE_EXCHANGE_FOR_EACH_METHOD = {
     "sweep.grid": "{}",
-    "sweep.zip.exchange": "[{name: gossip, rho: 0.125}, {name: local_sgd, tau: 8}, {name: sync}, {name: sync}, "
-    "{name: gossip, rho: 0.125}]",
+    "sweep.variants.SGD.exchange": "{name: gossip, rho: 0.125, compress: none}",
+    "sweep.variants.Alrao.exchange": "{name: local_sgd, tau: 8, compress: none}",
+    "sweep.variants.auto + budget.exchange": "{name: gossip, rho: 0.125, compress: none}",
 }
 
 

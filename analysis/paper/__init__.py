@@ -1,0 +1,107 @@
+"""A table and a figure for a paper, from the settings, labels and statistics of the report.
+
+`structlearn paper` writes both. Whatever they leave out is said in their captions, and the runs' warnings are logged.
+
+Example:
+    >>> import structlearn
+    >>> from structlearn.analysis import paper
+    >>> summary = structlearn.train(run_dir="runs/digits", epochs=2, progress="none")
+    >>> paper.table("runs", "paper/accuracy.tex", score="test_accuracy").columns.tolist()
+    ['Setting', 'Test acc. (%)']
+    >>> figure = paper.figure("runs", "paper/loss.pdf", curve="valid_loss")
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any
+
+from structlearn.analysis.html_report.report_options import OptionError
+from structlearn.analysis.paper.comparison import load_comparison
+from structlearn.analysis.paper.curve_figure import build_figure, curve_frame
+from structlearn.analysis.paper.score_table import build_table
+from structlearn.analysis.records.discovery import expand_path
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    import pandas as pd
+    from matplotlib.figure import Figure
+
+    from structlearn.analysis.paper.comparison import Source
+
+__all__ = ["curves", "figure", "table"]
+
+
+def table(
+    source: Source, out: Path | str | None = None, *, score: str | Sequence[str] = (), **selection: Any
+) -> pd.DataFrame:
+    """Return a table of mean ± standard deviation as text, and write it for LaTeX with the best values in bold.
+
+    Args:
+        source: What `load` takes, or its result.
+        out: A `.tex` file for the table with its caption. A `.csv` file beside it gets the numbers.
+        score: Columns of `Records.runs`, such as `test_accuracy` or `flops`. By default the test score and, if
+            they differ, the parameters.
+        **selection: `rows`, the keys whose values are the rows, by default all that vary; `columns`, a key whose
+            values are the columns; and `only`, `label`, `order`, `metric` and `with_failed` as for `report`. If
+            several settings fall into one cell, it shows the best by validation.
+
+    Raises:
+        RecordError: If there is nothing to read.
+        OptionError: If an option asks for what the runs do not have.
+    """
+    comparison = load_comparison(source, **selection)
+    built = build_table(comparison, score)
+    if out is not None:
+        built.write(_output_file(out, ".tex"))
+    _log([*comparison.warnings, *built.warnings])
+    return built.as_text()
+
+
+def figure(
+    source: Source, out: Path | str | None = None, *, curve: str = "", width: float | None = None, **selection: Any
+) -> Figure:
+    """Return learning curves without a title: a line for each row of the table, and a panel for each column.
+
+    Args:
+        source: What `load` takes, or its result.
+        out: A `.pdf` file for the figure. A `.tex` file beside it includes it, with a caption.
+        curve: The score to draw, such as `train_loss`; by default the one that ranks the settings.
+        width: In centimeters; by default 8.5, a column of a two-column page.
+        **selection: As for `table`.
+
+    Raises:
+        RecordError: If there is nothing to read.
+        OptionError: If an option asks for what the runs do not have.
+    """
+    comparison = load_comparison(source, **selection)
+    built = build_figure(comparison, curve, width)
+    if out is not None:
+        built.write(_output_file(out, ".pdf"))
+    _log([*comparison.warnings, *built.warnings])
+    return built.figure
+
+
+def curves(source: Source, *, curve: str = "", **selection: Any) -> pd.DataFrame:
+    """Return the points that `figure` draws with the same arguments, for a figure of your own.
+
+    The columns are `setting`, `panel`, `epoch` or `step`, `mean`, `std` and `seeds`. Accuracies are fractions.
+    """
+    comparison = load_comparison(source, **selection)
+    frame, notes = curve_frame(comparison, curve)
+    _log([*comparison.warnings, *notes])
+    return frame
+
+
+def _output_file(out: Path | str, suffix: str) -> Path:
+    file = expand_path(out)
+    if file.suffix != suffix:
+        raise OptionError(f"out: got {out}; give the name of a file that ends in {suffix}")
+    return file
+
+
+def _log(warnings: Sequence[str]) -> None:
+    for warning in warnings:
+        logging.getLogger(__name__).warning("%s", warning)

@@ -1,0 +1,168 @@
+"""Arrange settings in the rows and columns that a paper's table and figure share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from structlearn.analysis import grouping
+from structlearn.analysis.compare.comparable_runs import ComparableRuns, split_by_task
+from structlearn.analysis.html_report.report_options import OptionError, read_options
+from structlearn.analysis.html_report.run_selection import arrange_records, label_runs, resolve_column
+from structlearn.analysis.load import Records, load
+from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.what_ran import describe_warnings
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from structlearn.analysis.html_report.report_options import OptionValues
+    from structlearn.analysis.setting_labels import SettingLabels
+
+Source = Records | Path | str | Sequence[Path | str]
+ROW = "config:row"
+COLUMN = "config:column"
+"""The columns of `Comparison.runs` with the labels of a run's cell. A script may log `row`, but hardly these."""
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """Settings in rows and columns, with at most one setting in a cell.
+
+    Attributes:
+        records: The selected records.
+        names: The labels of keys and values.
+        runs: The runs of all cells, with `ROW` and `COLUMN`.
+        tasks: The task of each column, by its label. A single column has an empty label.
+        row_keys: The columns of `runs` that the rows' labels name.
+        notes: Sentences for a caption, on how settings were chosen and what is left out.
+        warnings: What the author should know, including these notes.
+    """
+
+    records: Records
+    names: SettingLabels
+    runs: pd.DataFrame
+    tasks: dict[str, ComparableRuns]
+    row_keys: list[str]
+    notes: list[str]
+    warnings: list[str]
+
+    @property
+    def rows(self) -> list[str]:
+        """The labels of the rows, in order."""
+        return list(self.runs[ROW].unique())
+
+    @property
+    def finished(self) -> pd.DataFrame:
+        """The runs that enter means."""
+        return self.runs[grouping.is_averaged(self.runs)]
+
+    @property
+    def seeds(self) -> pd.Series[int]:
+        """The number of finished runs in each cell that has any."""
+        return self.finished.groupby([ROW, COLUMN])["run"].count()
+
+    @property
+    def subject(self) -> str:
+        """The model and the data as far as all runs share them, to follow a noun: " of MLP on digits"."""
+        text = ""
+        for word, key in zip(("of", "on"), grouping.MODEL_AND_DATA_COLUMNS, strict=True):
+            if key in self.runs and not grouping.varies(self.runs[key]):
+                text += f" {word} {self.names.value(key, self.runs[key].iloc[0])}"
+        return text
+
+
+def load_comparison(
+    source: Source,
+    *,
+    rows: str | Sequence[str] = (),
+    columns: str = "",
+    only: OptionValues = (),
+    label: OptionValues = (),
+    order: OptionValues = (),
+    metric: str = "",
+    with_failed: bool = False,
+) -> Comparison:
+    """Load and arrange runs; `paper.table` describes the arguments. Raises RecordError and OptionError."""
+    options = read_options(only=only, label=label, order=order, metric=metric, with_failed=with_failed)
+    records, names = arrange_records(source if isinstance(source, Records) else load(source), options)
+    if not grouping.is_averaged(records.runs).any():
+        raise OptionError(
+            f"no run has finished and learned ({_count_outcomes(records.runs)}); wait for the runs, or give "
+            f"--with-failed for those that are done"
+        )
+    runs, tasks = _assign_columns(records.runs, names, columns)
+    row_keys = _row_keys(runs, names, split_words(rows))
+    runs[ROW] = label_runs(runs, names, row_keys)
+    shown, notes = _keep_best_settings(runs, tasks)
+    for (row, column), cell in shown[~grouping.is_averaged(shown)].groupby([ROW, COLUMN], sort=False):
+        notes.append(f"Runs left out of {cell_name(str(row), str(column))}: {_count_outcomes(cell)}.")
+    if records.problems:
+        notes.append(f"Runs left out because they have no readable record: {len(records.problems)}.")
+    warnings = [*notes, *map(str, records.problems), *describe_warnings(shown)]
+    return Comparison(records, names, shown, tasks, row_keys, notes, warnings)
+
+
+def cell_name(row: str, column: str) -> str:
+    """Return the name of a cell for a caption."""
+    return f"{row} with {column}" if column else row
+
+
+def split_words(given: str | Sequence[str]) -> list[str]:
+    """Return the distinct items of an option that may be repeated, or list them with commas."""
+    text = given if isinstance(given, str) else ",".join(given)
+    return list(dict.fromkeys(word.strip() for word in text.split(",") if word.strip()))
+
+
+def _assign_columns(
+    runs: pd.DataFrame, names: SettingLabels, key: str
+) -> tuple[pd.DataFrame, dict[str, ComparableRuns]]:
+    """Give each data set and each value of `key` a column, so that the scores in a column can be compared."""
+    tasks = split_by_task(runs, names)
+    runs = runs.assign(**{COLUMN: ""})
+    if key:
+        runs[COLUMN] = label_runs(runs, names, [resolve_column(runs[grouping.setting_columns(runs)], key, "--columns")])
+    mixes_tasks = sum(runs.loc[task.runs.index, COLUMN].nunique() for task in tasks) > runs[COLUMN].nunique()
+    task_of = {}
+    for task in tasks:
+        labels = runs.loc[task.runs.index, COLUMN].tolist()
+        if mixes_tasks:
+            labels = [f"{task.name}, {label}" if label else task.name for label in labels]
+            runs.loc[task.runs.index, COLUMN] = labels
+        task_of |= dict.fromkeys(labels, task)
+    return runs, task_of
+
+
+def _row_keys(runs: pd.DataFrame, names: SettingLabels, given: Sequence[str]) -> list[str]:
+    """Return the given keys, or all that differ within a column."""
+    if not given:
+        keys = [key for key in names.keys if grouping.varies_within(runs, key, [COLUMN])]
+        return [VARIANT, *keys] if VARIANT in runs and not grouping.varies(runs[VARIANT]) else keys
+    keys = [resolve_column(runs[grouping.setting_columns(runs)], word, "--rows") for word in given]
+    for word, key in zip(given, keys, strict=True):
+        if grouping.varies_within(runs, key, []) and not grouping.varies_within(runs, key, [COLUMN]):
+            raise OptionError(f"--rows: each value of {word} has its own column, as data sets do; give another key")
+    return keys
+
+
+def _keep_best_settings(runs: pd.DataFrame, tasks: dict[str, ComparableRuns]) -> tuple[pd.DataFrame, list[str]]:
+    """Return the runs of the best setting in each cell, and a note if there was a choice."""
+    kept, choices, measures = [], [], set()
+    for (_, column), cell in runs.groupby([ROW, COLUMN], sort=False):
+        task, settings = tasks[str(column)], list(cell["group"].unique())
+        best = next((setting for setting in task.ranked.index if setting in settings), settings[0])
+        kept.append(best)
+        if len(settings) > 1:
+            choices.append(f"{best} (best of {len(settings)})")
+            measures.add(metric_name(task.chosen_by))
+    notes = [f"Settings chosen by {' or '.join(sorted(measures))}: {'; '.join(choices)}."] if choices else []
+    positions = {row: position for position, row in enumerate(runs[ROW].unique())}
+    shown = runs[runs["group"].isin(kept)].sort_values(ROW, key=lambda rows: rows.map(positions), kind="stable")
+    return shown, notes
+
+
+def _count_outcomes(runs: pd.DataFrame) -> str:
+    return ", ".join(f"{count} {outcome}" for outcome, count in grouping.run_outcomes(runs).value_counts().items())

@@ -1,0 +1,173 @@
+"""A paper's figure: mean learning curves at a column's width. What a title would say is in its caption."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+import pandas as pd
+
+from structlearn.analysis.formatting import describe_spread
+from structlearn.analysis.html_report.report_options import OptionError, read_options, unknown_value_error
+from structlearn.analysis.paper.comparison import COLUMN, ROW, cell_name
+from structlearn.analysis.paper.latex_floats import capitalize_first, write_float
+from structlearn.analysis.plots import drawing
+from structlearn.analysis.plots.learning_curves import measured
+from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, LegendStyles, curve_notes, curves_by_setting
+from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
+from structlearn.analysis.style import figure_style, line_style, render_figure
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+    from structlearn.analysis.paper.comparison import Comparison
+    from structlearn.analysis.style import LineStyle
+
+COLUMN_WIDTH_CM: Final = 8.5
+_MARKERS_PER_LINE: Final = 4
+_WIDE_INCHES: Final = 5
+"""A wider figure spans both columns of a page, and has its panels side by side."""
+
+
+class NoCurveError(OptionError):
+    """The runs have recorded nothing by epoch or step."""
+
+
+@dataclass(frozen=True)
+class CurveFigure:
+    """A figure, its caption, and what its author should know."""
+
+    figure: Figure
+    caption: str
+    warnings: list[str]
+
+    def write(self, file: Path) -> list[Path]:
+        """Write the PDF and, beside it, the float that includes it; return both paths. Raises OptionError."""
+        included = f"{file.parent.name}/{file.name}" if file.is_absolute() else file.as_posix()
+        if re.search(r'[%#{}\\^"]', included) or not included.isprintable():
+            raise OptionError(f'--out: LaTeX cannot include {included!r}; give a path without % # {{ }} \\ ^ and "')
+        body = [rf"\includegraphics[width=\linewidth]{{{included}}}"]
+        wide = self.figure.get_figwidth() > _WIDE_INCHES
+        write_float(file.with_suffix(".tex"), "figure", body, self.caption, wide=wide)
+        file.write_bytes(render_figure(self.figure, "pdf"))
+        return [file.with_suffix(".tex"), file]
+
+
+@dataclass(frozen=True)
+class _Panel:
+    """One column of a comparison. The `group` of its `runs` is their row; `points` count `epoch` in the `unit`."""
+
+    label: str
+    runs: pd.DataFrame
+    points: pd.DataFrame
+    score: str
+    unit: str
+
+    @property
+    def is_logarithmic(self) -> bool:
+        return drawing.needs_log_scale(self.points[[self.score]])
+
+
+def build_figure(comparison: Comparison, score: str, width_cm: float | None) -> CurveFigure:
+    """Draw a score, or by default the one that ranks the settings. Raises OptionError."""
+    width = (read_options(width=width_cm).width or COLUMN_WIDTH_CM) / 2.54
+    panels, notes = _find_panels(comparison, score)
+    drawn = {row for panel in panels for row in panel.runs["group"]}
+    styles = {row: _row_style(position) for position, row in enumerate(comparison.rows) if row in drawn}
+    with figure_style():
+        figure = make_figure(width, 0)
+        grid = add_panel_grid(figure, len(panels), 3 if width > _WIDE_INCHES else 1, 2.0 if len(panels) == 1 else 1.6)
+        cells = [axes for row in grid for axes in row]
+        for axes, panel in zip(cells, panels, strict=True):
+            _draw_panel(axes, panel, styles)
+        if len({(comparison.tasks[panel.label].name, panel.score, panel.is_logarithmic) for panel in panels}) == 1:
+            _use_one_scale(cells)
+        drawing.draw_legend(figure, None, LegendStyles(styles, list(styles.items())), cells)
+    scores = " and ".join(dict.fromkeys(drawing.metric_name(panel.score) for panel in panels))
+    sentences = [
+        f"{capitalize_first(scores)}{comparison.subject} during training: {describe_spread(comparison.seeds)}."
+    ]
+    if comparison.seeds.max() > 1 and any(panel.is_logarithmic for panel in panels):
+        sentences.append("On a logarithmic axis, bands span the seeds instead.")
+    caption = " ".join([*sentences, *comparison.notes, *notes])
+    if len(styles) > MAX_DISTINCT_STYLES:
+        notes.append(f"the figure's {len(styles)} lines share colors; choose fewer with --rows, --columns or --only")
+    return CurveFigure(figure, caption, notes)
+
+
+def curve_frame(comparison: Comparison, score: str) -> tuple[pd.DataFrame, list[str]]:
+    """Return the points of the figure's lines, and the notes on them. Raises OptionError."""
+    panels, notes = _find_panels(comparison, score)
+    parts = []
+    for panel in panels:
+        for row, _, curves in curves_by_setting(panel.points, panel.runs, panel.score):
+            for curve in curves:
+                spread = curve.high - curve.middle if curve.runs > 1 else float("nan")
+                points = {panel.unit: curve.epoch, "mean": curve.middle, "std": spread, "seeds": curve.runs}
+                parts.append(pd.DataFrame({"setting": row, "panel": panel.label, **points}))
+    return pd.concat(parts, ignore_index=True), notes
+
+
+def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list[str]]:
+    """Return a panel for each column that has the score, and notes on what the curves leave out."""
+    panels, notes, known = [], [], list[str]()
+    for label, task in comparison.tasks.items():
+        runs = comparison.finished[comparison.finished[COLUMN] == label]
+        candidates = _candidate_panels(comparison, label, runs.assign(group=runs[ROW]))
+        known += candidates
+        preferred = ["valid_rmse", "valid_loss"] if task.score_name == "loss" else []
+        wanted = [score] if score else [*preferred, task.chosen_by, *candidates]
+        panel = next((candidates[name] for name in wanted if name in candidates), None)
+        if panel is None:
+            notes.append(f"There is no curve for {label}.")
+            continue
+        panels.append(panel)
+        named = runs.assign(group=[cell_name(row, label) for row in runs[ROW]])
+        notes += curve_notes(panel.points, named, [panel.score])
+    if score and not panels:
+        raise unknown_value_error("--curve", score, known or ["none, as the runs have no curves"])
+    if not panels:
+        raise NoCurveError("there is no figure, because no finished run has logged values with an epoch or a step")
+    return panels, notes
+
+
+def _candidate_panels(comparison: Comparison, label: str, runs: pd.DataFrame) -> dict[str, _Panel]:
+    """Return a panel for each score that these runs have a curve of."""
+    epochs, steps = comparison.records.epochs, comparison.records.steps
+    tables = [("epoch", epochs), ("step", steps.rename(columns={"step": "epoch"}))]
+    if "config.steps" in runs and runs["config.steps"].notna().any() and "config.command" not in runs:
+        tables[0] = ("step", epochs.assign(epoch=epochs["step"]))  # their epochs are only evaluations
+    panels: dict[str, _Panel] = {}
+    for unit, table in tables:
+        points = table[table["run"].isin(runs["run"])]
+        for score in measured(points, runs):
+            panels.setdefault(score, _Panel(label, runs, points, score, unit))
+    return panels
+
+
+def _row_style(position: int) -> LineStyle:
+    """Return a line's style. When the colors repeat, they come with other dashes and markers."""
+    return replace(line_style(position + position // MAX_DISTINCT_STYLES), colour=line_style(position).colour)
+
+
+def _draw_panel(axes: Axes, panel: _Panel, styles: dict[str, LineStyle]) -> None:
+    for row, _, curves in curves_by_setting(panel.points, panel.runs, panel.score, log=panel.is_logarithmic):
+        for curve in curves:
+            drawing.draw_curve(axes, panel.score, curve, styles[row], row, thin=False, band=True)
+            spacing = max(1, len(curve.epoch) // _MARKERS_PER_LINE)
+            axes.lines[-1].set_markevery((list(styles).index(row) * spacing // len(styles), spacing))  # staggered
+    drawing.format_epoch_axes(axes, panel.points, [panel.score])
+    axes.set_xlabel(panel.unit)
+    axes.set_ylabel(drawing.escape_math(drawing.metric_title(panel.score)))
+    axes.set_title(drawing.escape_math(panel.label), loc="left")
+
+
+def _use_one_scale(cells: Sequence[Axes]) -> None:
+    limits = [limit for axes in cells for limit in axes.get_ylim()]
+    for axes in cells:
+        axes.set_ylim(min(limits), max(limits))

@@ -1,0 +1,28 @@
+"""Write a table or a figure as a LaTeX float with its caption and label."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Literal
+
+from structlearn.analysis.table_writers import escape_tex
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+
+def write_float(file: Path, kind: Literal["table", "figure"], body: Sequence[str], caption: str, *, wide: bool) -> None:
+    """Write a float, whose label is made of its folder and its name. A `wide` one spans both columns of a page."""
+    environment = f"{kind}*" if wide else kind
+    name = re.sub(r"[^A-Za-z0-9]+", "-", f"{file.parent.name}-{file.stem}").strip("-")
+    described = [rf"\caption{{{escape_tex(caption)}}}", rf"\label{{{kind[:3]}:{name}}}"]
+    content = [*described, r"\smallskip", *body] if kind == "table" else [*body, *described]
+    lines = [rf"\begin{{{environment}}}[tbp]", r"\centering", *content, rf"\end{{{environment}}}"]
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text("\n".join(lines) + "\n", encoding="utf-8", newline="\n")
+
+
+def capitalize_first(text: str) -> str:
+    """Begin a heading or a sentence with a capital, and keep the other letters, as in FLOPs."""
+    return text[:1].upper() + text[1:]

@@ -1,0 +1,32 @@
+"""Warnings about an exchange that does not do what its file suggests."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
+from typing import Any
+
+from structlearn.arguments.exchange_labels import needs_several_ranks
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.user_input import normalize_input
+from structlearn.methods.exchange import ExchangeMethod
+
+
+def single_rank_warnings(config: Config, ranks: int) -> Iterator[str]:
+    """Yield a warning if the exchange has no second rank."""
+    if ranks == 1 and needs_several_ranks(asdict(config.exchange)):
+        name = {"persyn": "local_sgd", "sync": "compressed sync"}.get(config.exchange.name, config.exchange.name)
+        yield (
+            f"exchange: {name} needs several ranks, and sends nothing on a single rank; give resources.ranks in a "
+            f"sweep, or --ranks to train"
+        )
+
+
+def compression_warnings(config: Config, values: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a warning if the user's `values`, which resolve to `config`, turn compression off without saying so."""
+    if not isinstance(config.exchange, ExchangeMethod):
+        return
+    option = config.exchange.option_that_disables_compression(normalize_input(values).get("exchange", {}))
+    if option:
+        yield (
+            f"exchange.{option}: giving it also turns compression off; write exchange.compress: sign to send one bit "
+            f"for each weight, or exchange.compress: none to confirm"
+        )

@@ -1,0 +1,45 @@
+"""An exchange in words, with its frequency and compression. Logs, `status` and reports share this wording."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+NO_EXCHANGE: Final = "none"
+_NAMES: Final = {"sync": "all-reduce", "persyn": "local SGD", "easgd": "EASGD", "downpour": "Downpour"}
+_FORMATS: Final = {"float32": "uncompressed", "bf16": "bfloat16", "sign": "1-bit sign compression"}
+
+
+def describe_exchange(options: Mapping[str, Any], ranks: int) -> str:
+    """Describe a resolved `exchange` section on this many ranks, as in "local SGD every 8 steps, uncompressed"."""
+    name = _NAMES.get(options["name"], str(options["name"]))
+    if ranks == 1:
+        return f"nothing sent ({name} on one rank)" if needs_several_ranks(options) else NO_EXCHANGE
+    if name in {"none", "auto"}:
+        return name
+    return f"{name} {_describe_frequency(options)}, {_describe_compression(options)}"
+
+
+def needs_several_ranks(options: Mapping[str, Any]) -> bool:
+    """Return whether an `exchange` section asks for something that a single rank does not do."""
+    if options["name"] == "sync":
+        return _describe_compression(options) != _FORMATS["float32"]
+    return options["name"] not in {"none", "auto"}
+
+
+def _describe_frequency(options: Mapping[str, Any]) -> str:
+    period = options.get("tau") or 1
+    fraction = options.get("rho") or options.get("rate") or 1
+    if period != 1:
+        return f"every {period} steps"
+    return "every step" if fraction == 1 else f"in {100 * fraction:g} % of steps"
+
+
+def _describe_compression(options: Mapping[str, Any]) -> str:
+    compress = options.get("compress") or "none"
+    payload = options.get("payload") or "float32"
+    if compress == "powersgd":
+        text = f"PowerSGD of rank {options.get('rank')}"
+        return text if payload == "float32" else f"{text} in {payload}"
+    sent = str(payload if compress == "none" else compress)
+    text = _FORMATS.get(sent, sent)
+    slices = options.get("slices") or 1
+    return text if slices == 1 else f"{text}, one of {slices} slices at a time"

@@ -1,0 +1,112 @@
+"""A paper's table and figure, and the names of variants in frames, reports and exports."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from structlearn.analysis import exports, load, paper
+from structlearn.analysis.html_report.report_options import OptionError
+from structlearn.analysis.report import report
+
+ODD = "=<b>50% & $x_1$/.."
+
+
+@pytest.fixture
+def study(tmp_path, write_run, config_of, columns_of) -> Path:
+    """Two variants at two rates, with three seeds. Validation prefers the rate 0.1, and the test the other."""
+    for position, (name, exchange) in enumerate([("Zeta", {"name": "sync"}), (ODD, {"name": "persyn", "tau": 8})]):
+        for lr in (0.1, 0.2):
+            for seed in range(3):
+                columns = columns_of(3, seed, 0.4, position + 1)
+                columns["epochs"]["valid_accuracy"] = np.full(3, 1 - lr)
+                columns["epochs"]["test_accuracy"] = np.full(3, 0.5 + lr + 0.05 * position + 0.01 * seed)
+                folder = tmp_path / "runs" / f"{1 - position}-{lr}-{seed}"
+                config = config_of(seed=seed, optimizer__lr=lr, exchange=exchange)
+                write_run(folder, world=position + 1, config=config, columns=columns)
+                (folder / "variant.json").write_text(json.dumps({"name": name, "position": position}))
+    return tmp_path / "runs"
+
+
+def test_a_row_has_its_best_setting_by_validation_and_says_what_ran(study, tmp_path) -> None:
+    cells = paper.table(study, tmp_path / "t.tex", rows="variant")
+    assert cells.to_numpy().tolist() == [["Zeta", "1", "61.0 ± 1.0"], [ODD, "2", "66.0 ± 1.0"]]
+    tex = (tmp_path / "t.tex").read_text()
+    assert r"=\textless{}b\textgreater{}50\% \& \$x\_1\$/.. & 2 & \textbf{66.0\,$\pm$\,1.0} \\" in tex
+    assert tex.count("textbf") == 1
+    assert "Zeta, lr 0.1 (best of 2)" in tex
+    assert "local SGD every 8 steps, uncompressed" in tex
+    assert pd.read_csv(tmp_path / "t.csv")["setting"].tolist() == ["Zeta", f"'{ODD}"]
+
+
+def test_the_values_of_a_key_become_columns(study, tmp_path) -> None:
+    assert paper.table(study, columns="lr")["lr 0.2"].tolist() == ["71.0 ± 1.0", "76.0 ± 1.0"]
+    paper.table(study, tmp_path / "t.tex", columns="lr", score="test_accuracy,test_loss")
+    tex = (tmp_path / "t.tex").read_text()
+    assert r"\cmidrule(lr){3-4} \cmidrule(lr){5-6}" in tex
+    assert r"\begin{table*}" in tex
+
+
+def test_data_sets_never_share_a_column(study) -> None:
+    records = load(study)
+    records.runs.loc[records.runs["config.optimizer.lr"] == 0.2, "config.data.name"] = "mnist"
+    assert paper.table(records).columns.tolist() == ["Method", "Ranks", "digits", "MNIST"]
+
+
+def test_a_variant_that_diverged_keeps_its_row_and_is_named(study, caplog) -> None:
+    records = load(study)
+    records.runs.loc[records.runs["variant"] == "Zeta", ["failed", "averaged"]] = ["diverged", False]
+    assert paper.table(records, only="lr=0.1").iloc[0].tolist() == ["Zeta", "1", "–"]
+    assert "Runs left out of Zeta: 3 diverged." in caplog.messages
+
+
+@pytest.mark.parametrize("option", ["score", "rows", "columns", "out"])
+def test_an_unknown_choice_is_refused(study, option) -> None:
+    with pytest.raises(OptionError, match=f"{option}: .*nonsense"):
+        paper.table(study, **{option: "nonsense"})
+
+
+def test_the_figure_is_a_vector_drawing_of_a_columns_width_without_a_title(study, tmp_path) -> None:
+    figure = paper.figure(study, tmp_path / "f.pdf", rows="variant")
+    assert figure.get_figwidth() == pytest.approx(8.5 / 2.54)
+    assert not figure.texts
+    assert not figure.axes[0].get_title("left")
+    assert [text.get_text() for text in figure.legends[0].get_texts()] == ["Zeta", ODD.replace("$", r"\$")]
+    assert b"/Subtype /Image" not in (tmp_path / "f.pdf").read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("second", "points", "note"),
+    [
+        ([2, 6], [[2, 6.0], [5, 10.5]], "interpolated"),
+        ([7, 8], [[1, 1.0], [5, 5.0], [7, 10.0], [8, 18.0]], "one by one"),
+    ],
+)
+def test_seeds_that_log_at_different_points_get_a_curve_and_a_note(study, caplog, second, points, note) -> None:
+    runs = ["1-0.1-0"] * 2 + ["1-0.1-1"] * 2
+    epochs = pd.DataFrame({"run": runs, "epoch": [1, 5, *second], "valid_loss": [1.0, 5.0, 10.0, 18.0]})
+    curves = paper.curves(replace(load(study), epochs=epochs), only=["variant=Zeta", "lr=0.1"])
+    assert curves[["epoch", "mean"]].to_numpy().tolist() == points
+    assert note in caplog.text
+    assert "Runs without values of valid_loss are left out (Zeta)." in caplog.messages
+
+
+@pytest.mark.usefixtures("unrendered")
+def test_the_report_keeps_names_as_text_and_in_order(study, tmp_path) -> None:
+    (study / "0-0.1-0" / "warnings.json").write_text(json.dumps({"attempt": ["<i>odd"], "run": []}))
+    page = report(study, tmp_path / "out", only="lr=0.1", figure="differences").read_text()
+    assert "&lt;b&gt;50% &amp; $x_1$/.. (1 run): &lt;i&gt;odd" in page.partition("</header>")[0]
+    assert ODD not in page
+    settings = pd.read_csv(tmp_path / "out" / "settings.csv")[["variant", "world_size", "exchange_used"]]
+    assert settings.to_numpy().tolist() == [
+        ["Zeta", 1, "none"],
+        [f"'{ODD}", 2, "local SGD every 8 steps, uncompressed"],
+    ]
+
+
+def test_tensorboard_gets_a_folder_for_each_variant(study, tmp_path) -> None:
+    folder = exports.write(load(study), "tensorboard", tmp_path)
+    assert {path.name for path in folder.iterdir()} == {"Zeta", "=_b_50% & $x_1$_.."}
