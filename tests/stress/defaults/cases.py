@@ -108,6 +108,15 @@ def alone(data: str) -> Iterator[Case]:
         yield chosen("alone", data, names, seed)
 
 
+def short() -> Iterator[Case]:
+    """Yield one seed of each choice on up to two ranks, and of `auto` and `budget`. They take the newest defaults."""
+    auto, budget = {"optimizer": {"name": "auto"}}, {"pruning": {"name": "budget", "flops": 0.25}}
+    more = {PLAIN: {}, "optimizer: auto": auto, "pruning: budget": budget, "auto + budget": auto | budget}
+    for name, values in (more | CHOICES).items():
+        if values.get("ranks", 1) <= 2:
+            yield case("short", name, 0, DATA["digits"], values)
+
+
 def pairs(data: str) -> Iterator[Case]:
     """Yield runs with each pair of choices that are not defaults."""
     for axes in combinations(OTHERS, 2):
@@ -149,4 +158,5 @@ PARTS: Final = {
     **{f"{part.__name__}-{data}": partial(part, data) for part in (alone, together) for data in DATA},
     "pairs-digits": partial(pairs, "digits"),
     "rates": rates,
+    "short": short,
 }

@@ -32,7 +32,7 @@ def rows(path: Path) -> ResumableCsv:
     return ResumableCsv(path, [*KEY, *RESULTS], KEY)
 
 
-def train(values: dict[str, Any], comm: Any, run_dir: Path) -> dict[str, Any]:
+def train(values: dict[str, Any], defaults: int | None, comm: Any, run_dir: Path) -> dict[str, Any]:
     """Train one run on the ranks that there are, and return its results, or the reason why it is refused."""
     from structlearn.hpc.config.checks.all_checks import check_config
     from structlearn.hpc.config.loading import resolve_config
@@ -43,7 +43,7 @@ def train(values: dict[str, Any], comm: Any, run_dir: Path) -> dict[str, Any]:
 
     began = time.perf_counter()
     try:
-        config = resolve_config({**values, "run_dir": str(run_dir), "checkpoint": {"every_epochs": 1000}}, DEFAULTS)
+        config = resolve_config({**values, "run_dir": str(run_dir), "checkpoint": {"every_epochs": 1000}}, defaults)
         check_config(config, comm.size, comm.size)
     except ConfigError as error:
         return {"refused": str(error).replace("\n", " ")}
@@ -61,7 +61,8 @@ def take_part(cases: Path, results: Path) -> None:
         for number, line in enumerate(cases.read_text(encoding="utf-8").splitlines()):
             part, name, seed, values, ranks = json.loads(line)
             told = comm.all_gather(folder, "choose a folder")[0]
-            found = train({**values, "seed": seed}, comm, Path(told) / str(number))
+            defaults = None if part == "short" else DEFAULTS
+            found = train({**values, "seed": seed}, defaults, comm, Path(told) / str(number))
             if comm.rank == 0:
                 rows(results).append({"part": part, "name": name, "seed": seed, "ranks": ranks, **found})
                 print(f"{part}: {name}, seed {seed}: {found}", flush=True)

@@ -1,6 +1,6 @@
 """Export pruned and unpruned models, and run each exported file in an environment without structlearn.
 
-    python tests/stress/export/run.py [--pt2 PYTHON] [--onnx PYTHON] [--safetensors PYTHON]
+    python tests/stress/export/run.py [FILE.yaml] [--pt2 PYTHON] [--onnx PYTHON] [--safetensors PYTHON]
 
 The Pythons are those of fresh environments with only torch, onnxruntime, or safetensors and numpy in them. A row is
 appended to results/runs.csv once its model has been checked; models that have a row are skipped.
@@ -82,12 +82,13 @@ def check(kind: str, python: str, file: Path, x: torch.Tensor, expected: np.ndar
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("file", type=Path, nargs="?", default=HERE / "small.yaml")
     parser.add_argument("--results", type=Path, default=HERE / "results")
     parser.add_argument("--work", type=Path, default=Path("runs/export"), help="where the run folders go")
     for kind in KINDS:
         parser.add_argument(f"--{kind}", default=sys.executable, metavar="PYTHON")
     arguments = parser.parse_args()
-    plan = yaml_io.load_yaml(HERE / "small.yaml")
+    plan = yaml_io.load_yaml(arguments.file)
     rows = ResumableCsv(arguments.results / "runs.csv", COLUMNS, key=("case", "part", "format"))
     for number, (case, sections) in enumerate(plan["cases"].items()):
         pruned = plan["base"] | sections

@@ -43,7 +43,6 @@ sys.path.insert(0, str(HERE.parent))
 import leftover_processes  # noqa: E402
 
 ROOT = HERE.parents[2]
-RESULTS = HERE / "results" / "trials.csv"
 KINDS = ("SIGKILL", "SIGSTOP", "SIGTERM", "exception")
 PHASES = {"training": (2, 80), "mixing": (2, 80), "checkpoint": (2, 5), "writing": (2, 5), "drain": (2, 5)}
 """Between which entries of a phase the fault comes."""
@@ -184,8 +183,9 @@ def trial(run_dir: Path, ranks: int, fault: dict[str, Any], expected: int | None
 
 def deck(draw: random.Random, trials: int, made: Counter[tuple[str, str]]) -> list[tuple[str, str]]:
     """The cells that are still to be visited, in random order."""
-    cells = list(itertools.product(KINDS, PHASES))
-    wanted = [cell for cell in cells for _ in range(trials // len(cells) - made[cell])]
+    # Four and five share no factor: five trials have every kind and every phase, and twenty every cell.
+    cells = zip(itertools.cycle(KINDS), itertools.cycle(PHASES))
+    wanted = list((Counter(itertools.islice(cells, trials)) - made).elements())
     draw.shuffle(wanted)
     return wanted
 
@@ -194,10 +194,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--trials", type=int, default=400)
     parser.add_argument("--minutes", type=float, default=24 * 60)
+    parser.add_argument("--results", type=Path, default=HERE / "results")
     parser.add_argument("--work", type=Path, default=ROOT / "runs" / "faults")
     arguments = parser.parse_args()
     until = time.monotonic() + 60 * arguments.minutes
-    rows = ResumableCsv(RESULTS, COLUMNS, key=["run", "trial"])
+    rows = ResumableCsv(arguments.results / "trials.csv", COLUMNS, key=["run", "trial"])
     before = list(rows)
     draw = random.Random(len(before))
     wanted = deck(draw, arguments.trials, Counter((row["kind"], row["phase"]) for row in before))

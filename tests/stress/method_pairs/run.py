@@ -170,10 +170,11 @@ def run_alone(alone: ResumableCsv, data: Digits) -> None:
                     print(*key, row["test_accuracy"], flush=True)
 
 
-def run_pairs(pairs: ResumableCsv, alone: ResumableCsv, data: Digits) -> None:
+def run_pairs(pairs: ResumableCsv, alone: ResumableCsv, data: Digits, every: int) -> None:
     """Train with each pair of methods: with one seed, and with all where that comes near the limit or below it."""
     best = {name: (json.loads(rows[0]["options"]), mean(rows, "test_accuracy")) for name, rows in choose(alone).items()}
-    for one, other in combinations([name for name in best if name != NONE], 2):
+    all_pairs = list(combinations([name for name in best if name != NONE], 2))
+    for one, other in all_pairs[::every]:
         least = max(best[one][1], best[other][1]) - NEAR + 0.01
         for seed in range(SEEDS):
             if not pairs.has(one, other, seed):
@@ -188,12 +189,15 @@ def run_pairs(pairs: ResumableCsv, alone: ResumableCsv, data: Digits) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--results", type=Path, default=HERE / "results")
-    results = parser.parse_args().results
+    parser.add_argument("--every", type=int, help="train only every so many pairs, with the committed alone.csv")
+    arguments = parser.parse_args()
+    results = arguments.results
     torch.set_num_threads(1)
     data = digits()
-    alone = ResumableCsv(results / "alone.csv", [*ALONE, *RESULTS], ALONE)
+    alone_folder = HERE / "results" if arguments.every else results
+    alone = ResumableCsv(alone_folder / "alone.csv", [*ALONE, *RESULTS], ALONE)
     run_alone(alone, data)
-    run_pairs(ResumableCsv(results / "pairs.csv", [*PAIRS, *RESULTS, REASON], PAIRS), alone, data)
+    run_pairs(ResumableCsv(results / "pairs.csv", [*PAIRS, *RESULTS, REASON], PAIRS), alone, data, arguments.every or 1)
 
 
 if __name__ == "__main__":

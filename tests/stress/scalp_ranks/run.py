@@ -58,11 +58,12 @@ def in_checkpoint(run_dir: Path, ranks: int) -> list[dict[str, Any]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("file", type=Path, nargs="?", default=HERE / "small.yaml")
+    parser.add_argument("--results", type=Path, default=HERE / "results")
     parser.add_argument("--work", type=Path, default=Path("runs"), help="where the run folders go")
     arguments = parser.parse_args()
     work = (arguments.work / HERE.name).resolve()
     for name, run in named_runs(arguments.file, work).items():
-        results, run_dir, ranks = HERE / "results" / name, work / name, run.resources.ranks
+        results, run_dir, ranks = arguments.results / name, work / name, run.resources.ranks
         if (results / "checkpoint.csv").exists():
             continue
         shutil.rmtree(run_dir, ignore_errors=True)  # a resumed run would not know what its ranks held before

@@ -120,6 +120,7 @@ def main() -> None:
     parser.add_argument("--exchange", default="persyn", choices=("persyn", "sync", "none"))
     parser.add_argument("--in-training", action="store_true")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--results", type=Path, default=HERE / "results")
     parser.add_argument("--work", type=Path, default=ROOT / "runs" / "sigkill")
     arguments = parser.parse_args()
     draw = random.Random(arguments.seed)
@@ -148,10 +149,10 @@ def main() -> None:
             compared, different, number = compared + 1, different + bool(differing), number + 1
             print(f"run {run_dir.name}: {'; '.join(differing) or 'bit-identical'}", flush=True)
         print(f"{kills:4d} {row}", flush=True)
-    results, name = HERE / "results", arguments.exchange
+    results, name = arguments.results, arguments.exchange
     if arguments.file.stem != "small":
         name = f"{arguments.file.stem}-{name}"
-    results.mkdir(exist_ok=True)
+    results.mkdir(parents=True, exist_ok=True)
     with (results / f"{name}.csv").open("w", newline="") as file:
         writer = csv.DictWriter(file, list(rows[0]))
         writer.writeheader()

@@ -77,10 +77,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--kills", type=int, default=50)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--results", type=Path, default=HERE / "results")
     parser.add_argument("--work", type=Path, default=ROOT / "runs" / "ulfm")
     arguments = parser.parse_args()
     arguments.work.mkdir(parents=True, exist_ok=True)
-    rows = ResumableCsv(HERE / "results" / "runs.csv", COLUMNS, key=["run"])
+    rows = ResumableCsv(arguments.results / "runs.csv", COLUMNS, key=["run"])
     kills = sum(row["killed"] == "True" for row in rows)
     draw = random.Random(arguments.seed)
     for number in count():
