@@ -4,6 +4,7 @@ import argparse
 import json
 import os
 import platform
+import re
 import runpy
 import statistics
 import subprocess
@@ -90,13 +91,26 @@ def format_ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
 
 
 def publish_table(name: str, title: str, lines: Sequence[str]) -> None:
-    """Print a table and write it to ``results/NAME.md`` with the machine it was measured on."""
+    """Print a table with the machine it was measured on, and replace ``results/NAME.md`` with it."""
+    text = _format_table(title, lines)
+    print(text)
+    (RESULTS / f"{name}.md").write_text(text, encoding="utf-8")
+
+
+def publish_section(name: str, title: str, lines: Sequence[str]) -> None:
+    """As `publish_table`, for a benchmark with several modes: the file's tables with other titles stay."""
+    text = _format_table(title, lines)
+    print(text)
+    file = RESULTS / f"{name}.md"
+    stored = re.split(r"\n(?=# )", file.read_text(encoding="utf-8")) if file.exists() else []
+    by_title = {section.partition("\n")[0]: section for section in (*stored, text)}
+    file.write_text("\n".join(by_title.values()), encoding="utf-8")
+
+
+def _format_table(title: str, lines: Sequence[str]) -> str:
     gpu = torch.cuda.get_device_name() if torch.cuda.is_available() else "no GPU"
     machine = (
         f"{processor_name()}, {len(os.sched_getaffinity(0))} cores, {torch.get_num_threads()} thread(s), {gpu}; "
         f"torch {torch.__version__}, Python {platform.python_version()}"
     )
-    text = "\n".join([f"# {title}", "", machine, "", *lines, ""])
-    print(text)
-    RESULTS.mkdir(exist_ok=True)
-    (RESULTS / f"{name}.md").write_text(text)
+    return "\n".join([f"# {title}", "", machine, "", *lines, ""])

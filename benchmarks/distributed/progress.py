@@ -40,7 +40,7 @@ from benchmarks.measure import (
     loopback,
     make_parser,
     pin_rank,
-    publish_table,
+    publish_section,
     run_on_ranks,
 )
 from structlearn.hpc import exchange
@@ -226,8 +226,8 @@ def report(arguments: argparse.Namespace) -> None:
                 f"| {name} | {who} | {rank['sent']} | {rank['skipped']} | {rank['received']} | {rank['first']:.1f} | "
                 f"{rank['growth']:+.2f} | {rank['growth'] / message:+.3f} | {rank['span']:.2f} |"
             )
-    library = "openmpi" if "Open MPI" in vendor else "mpich"
-    publish_table(f"progress-{library}", "Progress of gossip messages while all ranks compute", lines)
+    library = "Open MPI" if "Open MPI" in vendor else "MPICH"
+    publish_section("progress", f"Progress of gossip messages while all ranks compute: {library}", lines)
 
 
 def main() -> None:

@@ -26,7 +26,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import structlearn
-from benchmarks.measure import format_median, format_ratio, make_parser, pin_rank, publish_table, run_on_ranks
+from benchmarks.measure import format_median, format_ratio, make_parser, pin_rank, publish_section, run_on_ranks
 from benchmarks.training.memory import GPTS, LIMIT_S, PHASES, Peaks, build_model, simulate_cuda
 from structlearn.hpc.callbacks.callback import Callback, CallbackContext
 from structlearn.hpc.comm.connect import connect_ranks
@@ -161,14 +161,14 @@ def measure_memory(folder: Path) -> None:
     export_run(folder / "sharded", "safetensors", exported)
     lines += ["", f"One of four ranks holds {states[4] / states[1]:.3f} of the unsharded state."]
     lines += [f"The export has {exported.stat().st_size / 1e6:.0f} MB."]
-    publish_table("sharding-memory", "Memory of rank 0's device, in bytes for each parameter of the uncut model", lines)
+    publish_section("sharding", "Memory of rank 0's device, in bytes for each parameter of the uncut model", lines)
 
 
 def measure_time(folder: Path, rounds: int) -> None:
     seconds = measure(2, "time", folder / "run", rounds)
     run, plain = seconds["run"], seconds["plain"]
     row = f"| {format_median(run)} | {format_median(plain)} | {format_ratio(run, plain)} |"
-    publish_table("sharding-time", "Seconds for a step", ["| run | plain FSDP2 | ratio |", "|---|---|---|", row])
+    publish_section("sharding", "Seconds for a step", ["| run | plain FSDP2 | ratio |", "|---|---|---|", row])
 
 
 def main() -> None:

@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_section
 from structlearn import models
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
@@ -133,8 +133,7 @@ def main() -> None:
     if comm.rank == 0 and arguments.only is None:
         lines += ["", f"Load at the end {os.getloadavg()[0]:.1f}."]
         title = "sync by the size of its buckets" if arguments.sweep else "sync"
-        name = "sync-buckets" if arguments.sweep else "sync"
-        publish_table(name, f"{title} on two ranks, a core each: median [quartiles]", lines)
+        publish_section("sync", f"{title} on two ranks, a core each: median [quartiles]", lines)
     comm.barrier("end")
     dist.destroy_process_group()
 

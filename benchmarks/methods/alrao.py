@@ -33,7 +33,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy, log_softmax, nll_loss
 from torch.profiler import ProfilerActivity, profile
 
-from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_section
 from structlearn import alrao, models
 from structlearn.alrao import Switch
 from structlearn.inspection.unit_table import build_unit_table
@@ -246,7 +246,7 @@ def main() -> None:
     ]
     if given.drop:
         lines.append(row("whole step, 5,000 classes, one head left", dropped(), rounds, 5))
-        publish_table("alrao-drop", "Alrao's step after heads were dropped", lines)
+        publish_section("alrao", "Alrao's step after heads were dropped", lines)
         return
     for label, options in STEPS.items():
         lines.append(row(f"whole step, sFC, batch 32, {label}", steps("sFC", 32, *options), rounds, 20))
@@ -264,7 +264,7 @@ def main() -> None:
     for name in ("sFC", "GoogLeNet"):
         lines.append(row(f"optimiser and heads, {name}", parts(name), rounds, 5))
         print(lines[-1], flush=True)
-    publish_table("alrao", "Alrao beside torch's SGD, and beside its published form", lines)
+    publish_section("alrao", "Alrao beside torch's SGD, and beside its published form", lines)
 
 
 if __name__ == "__main__":

@@ -112,7 +112,7 @@ def main() -> None:
             found = interleave({"ours": ours, "theirs": theirs}, rounds)
             both = found["ours"], found["theirs"]
             lines.append(f"| {what} | {format_median(both[0])} | {format_median(both[1])} | {format_ratio(*both)} |")
-    publish_table("sweeps", f"Submitting and looking: median [quartiles] of {rounds} rounds", lines)
+    publish_table("submit", f"Submitting and looking: median [quartiles] of {rounds} rounds", lines)
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from benchmarks.measure import format_median, publish_table
+from benchmarks.measure import format_median, publish_section
 from structlearn.jobs.sweep.expansion import parse_sweep
 from structlearn.jobs.sweep.random_search import sample_settings
 from structlearn.jobs.sweep.search.drawing import advance_search, expand_settings, take_waiting_run
@@ -63,7 +63,7 @@ def measure_quality() -> None:
         signs = [(ours > theirs) - (ours < theirs) for ours, theirs in zip(learned, plain, strict=True)]
         tally = ", ".join(str(signs.count(sign)) for sign in (-1, 0, 1))
         lines.append(f"| {runs} | {concurrent} | {format_median(plain)} | {format_median(learned)} | {tally} |")
-    publish_table("tpe-quality", f"Best analytic loss of a search: median and quartiles over {SEEDS} seeds", lines)
+    publish_section("tpe", f"Best analytic loss of a search: median and quartiles over {SEEDS} seeds", lines)
 
 
 def nearly_finished(folder: SweepFolder, settings: int, seeds: int, left: int) -> None:
@@ -107,7 +107,7 @@ def measure_decision() -> None:
             nearly_finished(folder := SweepFolder(Path(path)), settings, seeds, left=5)
             _, *times = (time_decision(folder) for _ in range(5))  # jobs import Optuna before they lock
             lines.append(f"| {settings:,} | {settings * seeds:,} | {format_median(times)} |")
-    publish_table("tpe-decision", "A job's decision in a search with TPE: median and quartiles", lines)
+    publish_section("tpe", "A job's decision in a search with TPE: median and quartiles", lines)
 
 
 if __name__ == "__main__":

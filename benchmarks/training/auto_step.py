@@ -23,7 +23,7 @@ from torch.nn.functional import cross_entropy
 from transformers import BertConfig, BertForSequenceClassification, GPT2Config, GPT2LMHeadModel
 
 import structlearn
-from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_section
 from structlearn import methods, models
 from structlearn.schedule_free.auto_rate import SNAPSHOT_EVERY
 
@@ -168,9 +168,9 @@ def main() -> None:
     if given.sparse:
         print(sparse_row(given.rounds))
         return
-    measure, baseline, ours, name = row, "fused AdamW", "auto", "auto-step"
+    measure, baseline, ours = row, "fused AdamW", "auto"
     if given.line:
-        measure, baseline, ours, name = line_row, "prepare", "structlearn.optimizer", "line-step"
+        measure, baseline, ours = line_row, "prepare", "structlearn.optimizer"
     lines = [
         f"| model | {baseline}, ms | {ours}, ms | ratio |",
         "|---|---|---|---|",
@@ -179,7 +179,9 @@ def main() -> None:
     if given.only:
         print(*lines, sep="\n")
     else:
-        publish_table(name, f"A training step with {ours} beside one with {baseline}: median [quartiles]", lines)
+        publish_section(
+            "auto_step", f"A training step with {ours} beside one with {baseline}: median [quartiles]", lines
+        )
 
 
 if __name__ == "__main__":

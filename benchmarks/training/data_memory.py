@@ -116,7 +116,7 @@ def main() -> None:
         lines.append(f"| {case} | {low:.0f} | {high:.0f} | {(high - low) / large:.3f} |")
         print(lines[-1], flush=True)
     if not arguments.only:
-        publish_table("data-memory", "Peak private memory of a rank, in MB", lines)
+        publish_table("data_memory", "Peak private memory of a rank, in MB", lines)
 
 
 if __name__ == "__main__":
