@@ -1,6 +1,5 @@
 """A slow link on one machine: the rate-limited loopback of a new network namespace. It needs root, `ip` and `tc`."""
 
-import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -47,8 +46,8 @@ def on_two_ranks(script: Path, *arguments: object) -> list[str]:
     return mpiexec_command(find_mpiexec(), 2, [sys.executable, str(script), *map(str, arguments)])
 
 
-def loopback_bytes(pid: int | None = None) -> int:
-    """Return the bytes that have crossed the loopback that a process sees (None: this one), headers included."""
-    devices = Path(f"/proc/{pid or os.getpid()}/net/dev").read_text(encoding="ascii")
+def loopback_bytes() -> int:
+    """Return the bytes that have crossed the loopback that this process sees, headers included."""
+    devices = Path("/proc/self/net/dev").read_text(encoding="ascii")
     (line,) = [line for line in devices.splitlines() if line.strip().startswith("lo:")]
     return int(line.partition(":")[2].split()[0])

@@ -7,7 +7,6 @@ from functools import cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import numpy as np
-import pandas as pd
 import torch
 from PIL import Image
 from torch import Tensor
@@ -72,16 +71,6 @@ def shakespeare(folder: Path) -> Data:
     windows = torch.tensor(codes).unfold(0, CONTEXT + 1, CONTEXT)
     train, test = windows.tensor_split([len(windows) * 19 // 20])
     return Data(train[:, :-1], train[:, 1:], test[:, :-1], test[:, 1:])
-
-
-@cache
-def diamonds(folder: Path) -> Data:
-    """Return the features of diamonds and the logarithms of their prices, both standardized."""
-    table = pd.read_csv(folder / "diamonds.csv").query("0 < z < 10 and 0 < y < 20")  # 23 rows have impossible sizes
-    columns = pd.get_dummies(table.assign(price=np.log(table.price)), dtype=float)
-    columns = (columns - columns.mean()) / columns.std()
-    inputs, prices = (torch.tensor(each.to_numpy()).float() for each in (columns.drop(columns="price"), columns.price))
-    return _shuffled_split(inputs, prices[:, None], test=10_000)
 
 
 @cache

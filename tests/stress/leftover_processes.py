@@ -1,4 +1,4 @@
-"""Find and kill the processes that a run leaves behind, for experiments that kill runs."""
+"""Find and kill the processes that a run leaves behind, for trials that kill runs."""
 
 import os
 import time

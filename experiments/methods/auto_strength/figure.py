@@ -148,8 +148,8 @@ def draw(table: pd.DataFrame) -> Figure:
 def main() -> None:
     """Write the tables and the figure."""
     results, out = parse_figure_folders(__doc__, Path(__file__).parent)
-    table, rule_2 = gains(results / "runs.csv"), gains(results / "runs-rule-2.csv")
-    tables = {"table": summary(table), "table-tasks": by_task(table), "table-rule-2": summary(rule_2)}
+    table = gains(results / "runs.csv")
+    tables = {"table": summary(table), "table-tasks": by_task(table)}
     publish_results(tables, {"figure": draw(table)}, out)
 
 

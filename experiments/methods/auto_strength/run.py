@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from structlearn.regularizers import Reve
 
-AUTO: Final = partial(methods.auto, rule=1, weight_decay=0.0, decay="weights")
+AUTO: Final = partial(methods.auto, weight_decay=0.0, decay="weights")
 """The optimizer of the tasks without a learning rate."""
 SEEDS: Final = (0, 1, 2)
 EVALUATIONS: Final = 20
@@ -139,17 +139,16 @@ def main() -> None:
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     parser.add_argument("--regularizers", nargs="+", choices=GRID_CENTERS, default=list(GRID_CENTERS))
     parser.add_argument("--sides", nargs="+", choices=["fixed", "auto"], default=["fixed", "auto"])
-    parser.add_argument("--rule", type=int, choices=[1, 2], default=1, help="of the optimizer auto; each has its file")
     parser.add_argument("--results", type=Path, default=Path(__file__).parent / "results")
     options = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # decayed weights would be slow
-    table = ResumableCsv(options.results / ("runs.csv" if options.rule == 1 else "runs-rule-2.csv"), COLUMNS, KEY)
+    table = ResumableCsv(options.results / "runs.csv", COLUMNS, KEY)
 
     def complete(task: str, regularizer: str, strength: float | str) -> None:
         for seed in SEEDS:
             if not table.has(task, regularizer, strength, seed):
-                table.append(train(options.data, task, regularizer, strength, seed, partial(AUTO, rule=options.rule)))
+                table.append(train(options.data, task, regularizer, strength, seed))
 
     for task, regularizer in product(options.tasks, options.regularizers):
         if regularizer == "reve" and task not in SEARCHED:

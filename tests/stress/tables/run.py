@@ -76,10 +76,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path)
     parser.add_argument("--out", type=Path, default=HERE / "results" / "attempts.csv")
+    parser.add_argument("--skip-missing", action="store_true", help="try only the tables that FOLDER has")
     given = parser.parse_args()
     found = []
     for table in pd.read_csv(HERE / "tables.csv", dtype=str, keep_default_na=False).to_dict("records"):
         path = given.folder / table["repository"] / table["path"]
+        if not path.is_file():
+            if not given.skip_missing:
+                parser.error(f"{path} does not exist; add it, or give --skip-missing")
+            continue
         data = {"name": "tabular", "root": str(path), "target": table["target"] or None, "task": table["task"]}
         trained, said = attempt(data)
         row = {"name": table["name"], "trains": "at once" if trained else "no", "refusal": "" if trained else said}
@@ -91,7 +96,7 @@ def main() -> None:
             row |= {"understood": said, "differs": differences(data, yaml.safe_load(f"{{{table['pandas']}}}"))}
         found.append({key: text.replace(f"{path.parent}/", "") for key, text in row.items()})
         print(" | ".join(found[-1].values()), flush=True)
-    given.out.parent.mkdir(exist_ok=True)
+    given.out.parent.mkdir(parents=True, exist_ok=True)
     frame = pd.DataFrame(found)
     frame.to_csv(given.out, index=False, lineterminator="\n")
     print(frame["trains"].value_counts().to_string())

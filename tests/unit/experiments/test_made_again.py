@@ -25,7 +25,6 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "transformer_pruning",
         "compressed_exchange",
         "slow_link",
-        "three_promises",
         "edge_of_chaos",
         "eigenvalues",
         "gossip_clock",

@@ -85,17 +85,3 @@ def test_the_engine_trains_what_the_plain_loop_trains(scripts, tmp_path, monkeyp
     assert engine.result()["steps"] == 6
     assert engine.result()["loss"] == pytest.approx(plain.result()["loss"], abs=2e-4)
     assert engine.result()["loss"] != pytest.approx(shorter.result()["loss"], abs=2e-3)
-
-
-def test_the_usual_way_takes_the_rate_by_validation_and_counts_every_run():
-    from experiments.methods.three_promises.figure import totals
-
-    rows = [
-        ("ours", "", 1, None, 65, 60, 61, 30, 5),
-        ("usual", "", 1, 0.01, 0, 58, 57, None, None),
-        ("usual", "", 1, 0.03, 0, 56, 59, None, None),
-        ("usual", "", 1, 0.01, 65, 58, 57, 40, 100),
-    ]
-    columns = ["side", "setting", "seed", "lr", "mbit", "valid", "test", "seconds", "megabytes"]
-    found = totals(pd.DataFrame(rows, columns=columns))
-    assert found[["side", "test", "seconds"]].to_numpy().tolist() == [["ours", 61, 30], ["usual", 57, 80]]
