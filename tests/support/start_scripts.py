@@ -26,10 +26,20 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 PRELOADED = (
     "torch._dynamo",
     "scipy.stats",
-    "matplotlib.figure",
+    "pandas",
+    "matplotlib.pyplot",
+    "sklearn.datasets",
+    "sklearn.model_selection",
+    "peft",
+    "transformers.models.bert.modeling_bert",
+    "transformers.models.gpt2.modeling_gpt2",
     "structlearn.analysis.experiment",
+    "structlearn.analysis.resumable_csv",
+    "structlearn.analysis.style",
     "structlearn.hpc.run",
+    "structlearn.jobs.sweep.expansion",
 )
+"""What several scripts import. Each start would otherwise load it again, which takes seconds for transformers."""
 INSTALLED_BY_HAND = ("torch_pruning",)
 """What the pages tell the reader to install first."""
 TIMEOUT_S = 300
