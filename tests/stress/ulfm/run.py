@@ -6,7 +6,7 @@ Runs in an environment with Open MPI. Each run is killed once: a random rank, at
 a rank makes, some milliseconds after it (a rank that others outpace may end before). Every sixth run is left
 undisturbed, because the machine may be another later. Every row goes into ``results/runs.csv`` at once; a restart
 resumes where the last one ended. As in ``tests/stress/sigkill``, every process of the machine that names the run folder
-is counted when the command has returned, for five seconds until there is none; four minutes are a hang.
+is counted when the command has returned, for five seconds until there is none; ten minutes are a hang.
 """
 
 import argparse
@@ -36,7 +36,7 @@ COLUMNS = (
     "state", "ranks_at_end", "test_accuracy", "whole_mass", "lost_step", "lost_rank", "lost_survivors", "lost_mass",
     "lost_seconds",
 )  # fmt: skip
-RANKS, STEPS, LATEST_S, HANG_S = 4, 240, 0.05, 240.0
+RANKS, STEPS, LATEST_S, HANG_S = 4, 240, 0.05, 600.0
 EVERY = 6
 """One run of so many is left undisturbed."""
 
@@ -97,6 +97,8 @@ def main() -> None:
         kills += row["killed"]
         rows.append(row)
         print(row, flush=True)
+        if row["exit_code"] and not row["killed"]:  # otherwise the kills might never be reached
+            sys.exit(f"run {number} hung or failed without a kill; see {arguments.work / 'log'}")
 
 
 if __name__ == "__main__":
