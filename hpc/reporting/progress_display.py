@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, TextIO, cast
 
-from structlearn.hpc.runtime.console import SafeOutput, print_line, redraw_last_line
+from structlearn.hpc.runtime.console import SafeOutput, format_loss, print_line, redraw_last_line
 
 if TYPE_CHECKING:  # a job without a terminal starts sooner without rich
     from rich.console import Console
@@ -180,7 +180,7 @@ class LineDisplay(ThrottledDisplay):
         """Print a line with the step's loss."""
         rate, left = self._rate.read(step)
         position = f"epoch {epoch}/{self._epochs}  step {step}" if self._epochs else f"step {step}/{self._rate.steps}"
-        line = f"{position}  loss {loss:.4f}"
+        line = f"{position}  loss {format_loss(loss)}"
         pace = "" if math.isnan(rate) else f"  {rate:,.0f} samples/s"
         self.message(f"{line}{pace}{_format_time_left(left)}")
 
@@ -246,7 +246,7 @@ class BarDisplay(ThrottledDisplay):
             self._task,
             completed=step,
             epoch=epoch,
-            loss=f"{loss:.4f}",
+            loss=f"{format_loss(loss)}",
             rate="?" if math.isnan(rate) else f"{rate:,.0f}",
             left=format_duration(left),
         )

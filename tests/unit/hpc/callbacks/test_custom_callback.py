@@ -164,3 +164,12 @@ def test_callbacks_are_custom_code_in_either_spelling():
     assert config == resolve_with_sgd({"callbacks": [{"name": "counting:Count"}]})
     assert config.uses_custom_code
     assert list(custom_source_checksums([config])) == ["counting"]
+
+
+@pytest.mark.parametrize(("optimizer", "notices"), [("auto", 1), ("sgd", 0)])
+def test_a_hook_that_sets_the_rate_is_told_once_if_that_is_only_a_factor(optimizer, notices, named, tmp_path, capsys):
+    def on_step_start(self, context):
+        context.optimizer.param_groups[0]["lr"] = 0.01 / context.step
+
+    train(tmp_path, named(on_step_start=on_step_start), optimizer={"name": optimizer}, epochs=1)
+    assert capsys.readouterr().err.count("which is a factor on the rate") == notices

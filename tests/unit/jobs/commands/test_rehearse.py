@@ -38,6 +38,7 @@ LAUNCH = LaunchCosts(
 def sweep(tmp_path):
     def write(**values):
         path = tmp_path / "sweep.yaml"
+        values.setdefault("optimizer", {"name": "sgd"})
         path.write_text(yaml_io.dump_yaml({"run_dir": str(tmp_path / "runs" / "sweep"), **values}))
         return path
 
@@ -117,7 +118,7 @@ def test_the_imagenet_example_has_15_kinds_with_its_resources(tmp_path, monkeypa
         {"schedule": {"name": "cosine", "warmup_epochs": 5}, "loggers": ["tensorboard"]},
         {"steps": 9000, "schedule": {"name": "wsd", "warmup_steps": 500, "decay_steps": 900}},
         {"pruning": BUDGET | {"until_step": 200}},
-        {"pruning": {"name": "scalp", "target": {"flops": 0.5, "until_step": 200}}},
+        {"pruning": {"name": "scalp", "target": {"flops": 0.5, "until_step": 200}}, "optimizer": {"name": "auto"}},
         {"pruning": {"name": "scalp", "every_epochs": 5}},
     ],
 )
