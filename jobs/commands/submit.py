@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
-from structlearn.hpc.run_folder import RECORD_LOST
+from structlearn.hpc.run_folder import RECORD_LOST, read_status
 from structlearn.hpc.runtime.console import format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states, runs_per_job
@@ -32,7 +32,7 @@ from structlearn.jobs.sweep.halving_state import HalvingState, plan_halving
 from structlearn.jobs.sweep.provenance import collect_provenance, find_edited_modules
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_kind import Run
-from structlearn.jobs.sweep.run_states import RunStatus, count_states
+from structlearn.jobs.sweep.run_states import RunStatus, count_states, derive_run_state
 from structlearn.jobs.sweep.search.drawing import advance_search, runs_needing_workers
 from structlearn.jobs.sweep.search.planning import new_search, plan_search
 from structlearn.jobs.sweep.search.state import SearchState, end_search
@@ -250,12 +250,18 @@ def _is_idle(state: RunStatus) -> bool:
     return state.kind in {*SUBMITTABLE_STATES, "paused"} or (state.kind == "pending" and not state.job)
 
 
+def _unlisted_state(folder: SweepFolder, run: Run) -> RunStatus:
+    """Return the state of a run that is not in the sweep's list. It is new, unless a purge has taken that list."""
+    planned, status = PlannedRun(run.id, run.label, run.resources), read_status(folder.run_dir(run.id))
+    return derive_run_state(planned, "", status, [], None, known=True, now=time.time())
+
+
 def _plan_submission(
     folder: SweepFolder, expanded: ExpandedSweep, search: SearchState | None
 ) -> tuple[HalvingState | None, list[PlannedRun], list[RunStatus]]:
     """Return (the halving state after the submission, the runs to submit, the states of the sweep file's runs)."""
     runs, states = expanded.runs, {state.id: state for state in query_run_states(folder)}
-    file_states = [states.get(run.id) or RunStatus(run.id, run.label, "new") for run in runs]
+    file_states = [states.get(run.id) or _unlisted_state(folder, run) for run in runs]
     if lost := sum(state.error == RECORD_LOST for state in file_states):
         print_notice(
             f"the record of {format_count(lost, 'finished run')} is missing. Submitting restores it from the last "

@@ -54,7 +54,7 @@ def run_dir(trained, tmp_path):
     return tmp_path / "tuned" / trained[1]
 
 
-@pytest.mark.parametrize("lost", [None, INPUTS_FILE, STATUS_FILE, "config.yaml"])
+@pytest.mark.parametrize("lost", [None, INPUTS_FILE, STATUS_FILE, "config.yaml", "../sweep/runs.json"])
 def test_a_moved_sweep_stays_done(run_dir, tmp_path, capsys, lost):
     if lost:
         (run_dir / lost).unlink()
