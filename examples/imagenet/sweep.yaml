@@ -1,5 +1,5 @@
 # ResNet-50 on ImageNet: five methods under three exchanges, with three seeds each. See docs/guides/imagenet.md.
-# Change data.root and resources.partition, then:
+# Change data.root, copy a preset from examples/sites/ to ~/.config/structlearn/site.yaml, then:
 #   structlearn submit sweep.yaml --rehearse
 #   structlearn submit sweep.yaml --cluster slurm
 run_dir: runs/imagenet
@@ -13,13 +13,10 @@ model: {name: resnet50}
 optimizer: {name: sgd, lr: 0.4, momentum: 0.9, weight_decay: 1.0e-4, decay: weights}   # 0.1 for each 256 images
 schedule: {name: cosine, warmup_fraction: 0.05, interval: step}
 compute: {device: cuda, precision: bfloat16, channels_last: true}
-resources:
-  partition: gpu
+resources:                  # the preset adds partition, cores and memory
   nodes: 2
   ranks: 8
   gpus_per_rank: 1
-  cpus_per_rank: 8
-  mem_gb: 64
   timeout_min: 240          # a longer run resumes in a new job
 sweep:
   seeds: 3

@@ -87,7 +87,7 @@ def configurations() -> list[Any]:
         for block in blocks(page)
         if block.language == "yaml" and (not block.file_name or is_configuration(block.code))
     ]
-    examples = sorted((ROOT / "examples").rglob("*.yaml"))
+    examples = sorted(path for path in (ROOT / "examples").rglob("*.yaml") if path.parent.name != "sites")  # presets
     return found + [pytest.param(path.read_text(encoding="utf-8"), id=str(path.relative_to(ROOT))) for path in examples]
 
 

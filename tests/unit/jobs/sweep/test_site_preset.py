@@ -1,6 +1,7 @@
 """A site's preset fills in what a sweep file leaves out."""
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,8 @@ from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.doctor.slurm_test_job import resources_for_test_job
 from structlearn.jobs.sweep.expansion import load_sweep
 from structlearn.jobs.sweep.resources import Resources
+
+EXAMPLES = Path(__file__).parents[4] / "examples"
 
 
 @pytest.fixture(autouse=True)
@@ -89,6 +92,28 @@ def test_submit_says_which_preset_it_has_read(preset, capsys) -> None:
     assert {f"site preset: {preset}", "#SBATCH --partition=gpu", "module load mpi"} <= set(lines)
     submit_sweep(sweep(), [], "slurm", dry_run=True, as_json=True)
     assert json.loads(capsys.readouterr().out)["presets"] == [str(preset)]
+
+
+@pytest.mark.parametrize(
+    ("site", "options", "python"),
+    [
+        ("jean-zay", "gres=gpu:4 cpus-per-task=24 constraint=h100 hint=nomultithread", "structlearn-h100/bin/python"),
+        ("perlmutter", "gpus-per-task=1 cpus-per-task=32 constraint=gpu qos=regular", " shifter "),
+        ("lumi", "gpus-per-node=4 cpus-per-task=7 mem-per-gpu=60G partition=small-g", " singularity run "),
+        ("alliance", "gpus-per-node=a100:4 cpus-per-task=12 mem-per-cpu=10G", " python -m "),
+        ("alps", "gpus-per-task=1 cpus-per-task=72 partition=normal", "--environment="),
+        ("generic", "gpus-per-task=1 cpus-per-task=8 mem-per-cpu=2G partition=gpu", sys.executable),
+    ],
+)
+def test_the_imagenet_example_leaves_the_sites_choices_to_its_preset(site, options, python, capsys, monkeypatch):
+    monkeypatch.setattr("structlearn.jobs.sweep.training_runs.check_config", lambda *_: None)  # it has no data
+    overrides = ["--resources.site", str(EXAMPLES / "sites" / f"{site}.yaml")]
+    submit_sweep(EXAMPLES / "imagenet" / "sweep.yaml", overrides, "slurm", dry_run=True, as_json=False)
+    text = capsys.readouterr().out
+    assert {f"#SBATCH --{option}" for option in options.split()} <= set(text.splitlines())
+    assert ("--partition" in text) == ("partition" in options)
+    assert "1440 GPU hours" in text
+    assert python in text.partition("\nsrun --ntasks=8 --nodes=2 ")[2]
 
 
 def test_the_test_job_takes_it_without_a_sweep(preset, capsys, monkeypatch) -> None:

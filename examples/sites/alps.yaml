@@ -1,0 +1,17 @@
+# Daint on Alps (CSCS), with the Container Engine. NOT TRIED THERE.
+# Sources: docs.cscs.ch (2026-08): PyTorch, Slurm, Daint and OpenMPI.
+#
+# Import an NGC PyTorch image as the page PyTorch describes, name it in alps.toml, and copy that file to the path below.
+# Then install from your clone, which must be in a mounted folder:
+#   srun -A PROJECT --environment=$SCRATCH/alps.toml python -m venv --system-site-packages $SCRATCH/structlearn
+#   srun -A PROJECT --environment=$SCRATCH/alps.toml $SCRATCH/structlearn/bin/pip install '.[train]'
+#   pip install .            # in an environment of the login node
+account: PROJECT             # change it
+partition: normal            # up to 24 hours; whole nodes, so give runs of one GPU side_by_side: 4
+cpus_per_rank: 72            # one of a node's four Grace CPUs
+mpi: pmix
+setup:
+  - ulimit -c 0
+  - unset TMPDIR             # with `stage: $TMPDIR`, the data are then read where they are
+srun: [--environment=$SCRATCH/alps.toml]   # not under sbatch: the job itself needs SLURM's commands
+python: $SCRATCH/structlearn/bin/python

@@ -1,0 +1,20 @@
+# Jean Zay (IDRIS), H100 nodes, with the site's PyTorch module. NOT TRIED THERE.
+# Sources: idris.fr/en/docs/jean-zay/slurm/slurm_partitions_gpu (only its beginning), and the course
+# github.com/IDRIS-CNRS/DLO-JZ (2025-10) for the module. The H100 options are those of users' public job scripts.
+#
+# Install twice, from your clone, because the H100 nodes have their own modules:
+#   - on a node of the partition compil_h100, after the lines of `setup`:
+#       python -m venv --system-site-packages $WORK/structlearn-h100 && $WORK/structlearn-h100/bin/pip install '.[train]'
+#   - on the login node, in any other environment: pip install .
+account: PROJECT@h100        # change it
+constraint: h100             # the default nodes have V100s
+qos: qos_gpu_h100-t3         # up to 20 hours
+cpus_per_rank: 24            # a quarter of a node
+sbatch: {gres: true, hint: nomultithread}
+setup:
+  - module purge
+  - module load arch/h100
+  - module load pytorch-gpu/py3/2.8.0
+  - export HF_HUB_OFFLINE=1  # the nodes have no internet
+  - unset TMPDIR             # with `stage: $TMPDIR`, the data are then read where they are
+python: $WORK/structlearn-h100/bin/python

@@ -1,0 +1,17 @@
+# Perlmutter (NERSC), with the site's PyTorch image under Shifter. NOT TRIED THERE.
+# Sources: submit_pm.sh of github.com/NERSC/sc25-dl-tutorial, and github.com/NERSC/nersc-ml-images, which has mpi4py.
+# `mpi` follows users' public job scripts. `qos` is not checked against docs.nersc.gov.
+#
+# Install from your clone:
+#   shifter --image=nersc/pytorch:25.06.01 --env PYTHONUSERBASE=$SCRATCH/structlearn pip install --user '.[train]'
+#   pip install .            # in an environment of the login node
+account: PROJECT             # change it
+constraint: gpu
+qos: regular                 # whole nodes: for runs of one GPU, take qos: shared or side_by_side: 4
+cpus_per_rank: 32            # a quarter of a node's hardware threads
+mpi: pmi2                    # if the image's MPI does not start, none trains all but the asynchronous exchanges
+sbatch: {image: "nersc/pytorch:25.06.01", module: "gpu,nccl-plugin"}
+setup:
+  - export FI_MR_CACHE_MONITOR=userfaultfd HDF5_USE_FILE_LOCKING=FALSE
+  - unset TMPDIR             # with `stage: $TMPDIR`, the data are then read where they are
+python: shifter --env PYTHONUSERBASE=$SCRATCH/structlearn python
