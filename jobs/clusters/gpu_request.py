@@ -67,7 +67,7 @@ def job_gpu_options(resources: Resources) -> dict[str, str | bool]:
     options = _given_options(resources)
     for option in options:
         _check_count(option, resources)
-    if resources.gpus_per_rank and not any(option.name in _PER_NODE for option in options):
+    if resources.gpus_per_rank and not _asks_per_node(options):
         options.append(_per_task(resources, options))
     unused = {name: False for name in _PER_NODE if resources.sbatch_options.get(name) is True}
     return {**unused, **{option.name: option.value for option in options}}
@@ -82,9 +82,18 @@ def step_gpu_options(resources: Resources, ranks_per_task: int = 1) -> list[str]
             if option.name not in _PER_TASK:
                 share = {gpu_type: count // resources.side_by_side for gpu_type, count in option.counts.items()}
                 options.append(GpuOption(option.name, share))
-    if resources.gpus_per_rank:
+    # GPUs of a node are visible to all ranks of the step there, and each takes its own.
+    by_node = resources.gpus_per_rank == 1 and _asks_per_node(given)
+    if resources.gpus_per_rank and not by_node:
         options.append(_per_task(resources, given, ranks_per_task))
-    return [f"--{option.name}={option.value}" for option in options]
+    words = [f"--{option.name}={option.value}" for option in options]
+    if resources.ranks_see_node_gpus and ranks_per_task == 1 and not by_node:
+        words.append("--gpu-bind=none")  # --gpus-per-task alone hides the other tasks' GPUs, also from NCCL and MPI
+    return words
+
+
+def _asks_per_node(options: list[GpuOption]) -> bool:
+    return any(option.name in _PER_NODE for option in options)
 
 
 def _per_task(resources: Resources, given: list[GpuOption], ranks_per_task: int = 1) -> GpuOption:
@@ -96,15 +105,19 @@ def _per_task(resources: Resources, given: list[GpuOption], ranks_per_task: int 
 
 def _given_options(resources: Resources) -> list[GpuOption]:
     """Return the options for GPUs in `resources.sbatch` and, without `gpus_per_rank`, in sbatch's variables."""
-    options = []
+    options, per_node = [], {"": resources.tasks_per_node * resources.gpus_per_rank}
     for name in _OPTIONS:
         inherited = None if resources.gpus_per_rank else os.environ.get(f"SBATCH_{name.upper().replace('-', '_')}")
         value = resources.sbatch_options.get(name, inherited)
         if value is True and name in _PER_NODE:
-            options.append(GpuOption(name, {"": resources.tasks_per_node * resources.gpus_per_rank}))
+            options.append(GpuOption(name, per_node))
         elif value:
             options.append(_parse_option(name, str(value)))
-    return [_with_type(option, resources.gpu_type) for option in options if option.count]
+    options = [option for option in options if option.count]
+    if resources.side_by_side > 1 and resources.ranks_see_node_gpus and not _asks_per_node(options):
+        # --gpu-bind=none would unset CUDA_VISIBLE_DEVICES, and without cgroups all runs would take the first GPUs.
+        options.append(GpuOption("gpus-per-node", per_node))
+    return [_with_type(option, resources.gpu_type) for option in options]
 
 
 def _parse_option(name: str, value: str) -> GpuOption:

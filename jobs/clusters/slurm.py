@@ -6,6 +6,7 @@ import secrets
 import shlex
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,6 +34,8 @@ _PENDING_STATES: Final = frozenset(
 
 def check_request(resources: Resources) -> None:
     """Raise ConfigError if no valid batch script has these resources."""
+    if find_spec("submitit") is None:
+        raise ConfigError("--cluster slurm needs submitit, which is missing here; pip install submitit")
     if len(resources.memory_keys) > 1:
         raise ConfigError(
             f"resources: got {' and '.join(resources.memory_keys)}, but SLURM takes one request for memory; keep one"

@@ -35,8 +35,6 @@ def srun_prefix(needs: Resources, mpi: str, variables: Variables = os.environ, n
     options = _step_options(needs, mpi, name, ranks_per_task=1)
     if needs.side_by_side > 1:
         options.append(f"--ntasks-per-node={needs.ranks // needs.nodes}")
-    if needs.ranks_see_node_gpus:  # --gpus-per-task alone hides the other tasks' GPUs, also from NCCL and MPI
-        options.append("--gpu-bind=none")
     return _with_user_options(options, needs, variables)
 
 

@@ -119,6 +119,11 @@ def test_a_job_asks_for_all_its_runs_and_each_step_for_one(dry_run):
     ) in text
 
 
+def test_runs_of_several_ranks_side_by_side_keep_their_visible_devices(dry_run):
+    text = dry_run("side_by_side: 2, ranks: 2, gpus_per_rank: 1")
+    assert re.findall(r"--gpu\S+", text) == ["--gpus-per-node=4", "--gpus-per-node=2"]
+
+
 def test_a_login_node_needs_neither_torch_nor_the_containers_modules(dry_run, monkeypatch):
     monkeypatch.setitem(sys.modules, "torch", None)
     assert "has no torch" not in dry_run("python: shifter python", keys="model: {name: 'only_inside:build'}")
