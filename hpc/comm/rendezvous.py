@@ -154,7 +154,7 @@ def start_store(comm: Communicator, deadline_s: float, limit_s: float) -> Rendez
         OSError: on all ranks, if rank 0 cannot listen.
     """
     hosts, one_machine = comm.all_gather(socket.gethostname(), "start torch.distributed"), comm.local_size == comm.size
-    store, told = None, {}
+    store, told = None, dict[str, Any]()
     if comm.rank == 0:
         try:
             store, told = serve_store(deadline_s, one_machine=one_machine, one_hostname=len(set(hosts)) == 1)

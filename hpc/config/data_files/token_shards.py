@@ -43,7 +43,7 @@ def assign_shards(
         splits[named[0] if named else ""].append(path)
     if not splits.setdefault("train", splits[""]):
         raise ConfigError(f"data.root: {root} has no file of token ids to train on, only such as {files[0].name}")
-    found = {}
+    found: dict[str, Path] = {}
     for split in split_words:
         series = sorted({re.sub(r"\d+(?![a-zA-Z\d])", "*", path.name) for path in splits[split]})
         if len(series) > 1 and not are_chosen:
