@@ -40,7 +40,13 @@ def is_recurrent(model: nn.Module) -> bool:
 # --- pt2 ---------------------------------------------------------------------------------------------------
 
 
-@torch.library.custom_op("structlearn::recurrent", mutates_args=())
+@torch.library.custom_op(
+    "structlearn::recurrent",
+    mutates_args=(),
+    # torch 2.6 cannot infer it from `list[Tensor]`.
+    schema="(str cell, Tensor x, Tensor[] states, Tensor[] weights, bool has_biases, SymInt layers, float dropout, "
+    "bool train, bool bidirectional, bool batch_first) -> Tensor[]",
+)
 def _placeholder(
     cell: str, x: Tensor, states: list[Tensor], weights: list[Tensor], has_biases: bool, layers: int,
     dropout: float, train: bool, bidirectional: bool, batch_first: bool,
