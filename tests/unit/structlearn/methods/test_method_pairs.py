@@ -76,11 +76,18 @@ def test_two_proximal_steps_of_the_same_weights_are_refused(one, other, fits):
         trained(one, other)
 
 
-@pytest.mark.parametrize("pruning", [m.norm(), m.bn_lasso(), m.shrinknets()])
+@pytest.mark.parametrize(
+    "pruning", [method(target={"flops": 0.5, "until_step": 80}) for method in (m.norm, m.bn_lasso, m.shrinknets)]
+)
 def test_scaled_layers_are_pruned_by_any_method(pruning):
     """The order of the methods does not matter."""
-    one, other = (trained(*methods).model.state_dict() for methods in ([m.scala(), pruning], [pruning, m.scala()]))
+    runs = [trained(*methods, steps=90) for methods in ([m.scala(), pruning], [pruning, m.scala()])]
+    one, other = (run.model.state_dict() for run in runs)
     assert all(torch.equal(one[name], other[name]) for name in one)
+    exported, inputs = runs[0].export_model().eval(), torch.randn(5, 6)
+    assert exported[0].weight.shape == (4, 6), "half of the FLOPs are half of the 8 units"
+    assert exported[-1].weight.shape == (3, 4)
+    torch.testing.assert_close(exported(inputs), runs[0].model.eval()(inputs))
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,8 @@ import sys
 import pytest
 import torch
 
+from structlearn.budget.cut_schedule import MAX_CUTS
+
 ALRAO = """
 import sys
 import torch
@@ -110,7 +112,7 @@ if rank == 0:
 run = structlearn.prepare(net, m.budget(flops=0.5), example=torch.randn(2, 4), steps=20)
 optimizer = run.optimizer(torch.optim.Adam)
 model = DistributedDataParallel(run.model)
-for step in range(10):
+for step in range(20):
     inputs = torch.randn(16, 4)
     run.loss(model(inputs), inputs[:, :3].argmax(1)).backward()
     optimizer.step()
@@ -123,6 +125,10 @@ distributed.destroy_process_group()
 
 def test_all_processes_prune_alike_when_only_the_first_has_pretrained_weights(tmp_path, environment):
     assert_both_ranks_save_the_same(BUDGET, tmp_path, environment)
+    weights, rules = torch.load(tmp_path / "1.pt")
+    assert weights["0.weight"].shape == (16, 4), "half of the FLOPs are half of the 32 units"
+    assert weights["3.weight"].shape == (3, 16)
+    assert rules["max_cuts"] == MAX_CUTS, "the second process follows the rules for pretrained weights"
 
 
 def test_processes_stay_identical_when_one_loads_weights_and_all_unfreeze_a_layer(tmp_path, environment):
