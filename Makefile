@@ -9,24 +9,42 @@ DEMO_INSTALLED := $(VENV)/.installed-demo
 # The other MPI library: only one of them works in an environment.
 OPENMPI := $(VENV)-openmpi
 LOWEST := $(VENV)-lowest
+NEWEST := $(VENV)-newest
+NEWEST_TORCH ?= 2.14.1
+PACKAGING := $(VENV)-packaging
+PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 FOLDER := import sysconfig; print(sysconfig.get_path("purelib"))
-TALK := tests/parallel/ -k "test_comm or chaos or rank_that_is_lost or thread and (replay or nothing_is_lost)"
-# Where coverage of every test is not wanted: make test PYTEST="-m 'not slow'"
+
+# More options for pytest: make test PYTEST="-m 'not slow'"
 PYTEST ?=
-# The part of the tests that a step runs: see suite_plugin.py.
+# The part of the tests that a step runs: all, main, extended or scheduled.
 SUITE ?= all
 # CI sets this, so that the device's tests cannot skip.
 REQUIRE_DEVICE ?=
 ON_DEVICE = --device cuda $(if $(REQUIRE_DEVICE),--require-device)
 # A step may have none of the tests that are wanted.
-NONE = $(if $(PYTEST),|| test $$? = 5)
+NONE = $(if $(PYTEST)$(filter scheduled,$(SUITE)),|| test $$? = 5)
+
+# Tests also wait, so there is one worker more than cores. A test of ranks fills two cores by itself.
+CORES ?= $(shell env -u OMP_NUM_THREADS nproc)
+# A worker takes whole files, which share their fixtures, and in their order, which has the longest tests early.
+XDIST := --dist loadfile --no-loadscope-reorder --numprocesses
+WORKERS = $(XDIST) $(shell echo $$(($(CORES) + 1)))
+RANK_WORKERS = $(XDIST) $(shell echo $$(($(CORES) < 4 ? 0 : $(CORES) / 2)))
+
+COMMUNICATION := tests/parallel -k "test_comm or chaos or rank_that_is_lost or thread and (replay or nothing_is_lost)"
+SURVIVAL := tests/parallel/test_survival.py
+# What `lowest` and `newest` run.
+VERSION_TESTS ?= -m "not slow" tests/unit $(foreach name,comm defaults stop_and_resume,tests/parallel/test_$(name).py)
+LANES := mpich-tcp openmpi-shm openmpi-tcp openmpi-device
+TEST_STEPS := ranks slurm hosts methods hpc others shrink device likely $(LANES)
 
 # Steps share the compiled files, so Python must write them. Each process uses one core.
 unexport PYTHONDONTWRITEBYTECODE
-ranks slurm hosts methods hpc others lanes shrink device test-gpu likely lowest: export OMP_NUM_THREADS = 1
+$(TEST_STEPS) test-gpu coverage lowest newest: export OMP_NUM_THREADS = 1
 
-.PHONY: demo docs reference test test-extended test-gpu quick lint types imports tests likely ranks slurm methods hpc others
-.PHONY: hosts lanes shrink device lowest format clean
+.PHONY: demo docs reference wheel test test-extended test-scheduled test-gpu quick tests coverage lowest newest
+.PHONY: lint types imports lanes format clean $(TEST_STEPS)
 
 demo: $(DEMO_INSTALLED)
 	@rm -rf runs/demo
@@ -44,14 +62,23 @@ docs: $(INSTALLED)
 reference: $(INSTALLED)
 	PYTHONPATH=docs/_tools $(BIN)/python -m website.reference
 
-# Every feature. The steps run in parallel; the static checks while torch is first imported.
-test: $(INSTALLED) $(OPENMPI)/.installed
-	SUITE=main $(BIN)/python tests/gate.py lint imports types slurm ranks hpc methods others shrink
+# The source distribution and the wheel, in dist.
+wheel: $(PACKAGING)/.installed
+	rm -rf dist
+	$(PACKAGING)/bin/pyproject-build
+	$(PACKAGING)/bin/twine check --strict dist/*
 
-# All other tests, and the repetitions with other MPI libraries, transports and devices. `hosts` mostly waits, so it
-# starts while unit tests are left to fill the cores, but after most of the other ranks have ended.
+# Every feature. The arguments of gate.py run side by side, and the steps within an argument in turn.
+test: $(INSTALLED) $(OPENMPI)/.installed
+	SUITE=main $(BIN)/python tests/gate.py "lint imports types" "slurm shrink" ranks "others hpc methods"
+
+# Long tests, more cases, the device and the site. `hosts` starts after most of the other ranks have ended.
 test-extended: $(INSTALLED) $(OPENMPI)/.installed
-	SUITE=extended $(BIN)/python tests/gate.py slurm ranks others device lanes hpc methods hosts docs
+	SUITE=extended $(BIN)/python tests/gate.py "slurm shrink" "ranks hosts" "device docs" "others hpc methods"
+
+# Repetitions: further combinations, other MPI libraries and transports, and the experiments' figures.
+test-scheduled: $(INSTALLED) $(OPENMPI)/.installed
+	SUITE=scheduled $(BIN)/python tests/gate.py "$(LANES) shrink" "ranks slurm hosts" "others hpc methods"
 
 # Every test that can use a device: on this machine's GPUs, or else on simulated ones.
 test-gpu: $(INSTALLED)
@@ -62,7 +89,11 @@ quick: $(INSTALLED)
 	$(BIN)/python tests/gate.py lint types likely
 
 tests: $(INSTALLED)
-	$(BIN)/python tests/gate.py slurm ranks methods hpc others hosts
+	$(BIN)/python tests/gate.py slurm "ranks hosts" "others hpc methods"
+
+# The lines that the main suite runs in pytest's own processes, also as pages in build/coverage.
+coverage: $(INSTALLED)
+	$(BIN)/pytest $(WORKERS) --suite main -m "not parallel and not slurm" --cov --cov-report term --cov-report html $(PYTEST)
 
 lint: $(INSTALLED)
 	$(BIN)/ruff check .
@@ -79,7 +110,7 @@ likely: $(INSTALLED)
 	  $(BIN)/pytest $(PYTEST) -m "not slow and not parallel and not slurm" --within 60 $$files $(NONE)
 
 ranks: $(INSTALLED)
-	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/parallel $(NONE)
+	$(BIN)/pytest $(RANK_WORKERS) --suite $(SUITE) $(PYTEST) tests/parallel $(NONE)
 
 slurm: $(INSTALLED)
 	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/slurm $(NONE)
@@ -88,62 +119,81 @@ hosts: $(INSTALLED)
 	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/hosts $(NONE)
 
 methods: $(INSTALLED)
-	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/unit/structlearn $(NONE)
+	$(BIN)/pytest $(WORKERS) --suite $(SUITE) $(PYTEST) tests/unit/structlearn $(NONE)
 
 hpc: $(INSTALLED)
-	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/unit/hpc $(NONE)
+	$(BIN)/pytest $(WORKERS) --suite $(SUITE) $(PYTEST) tests/unit/hpc $(NONE)
 
 others: $(INSTALLED)
-	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests $(foreach folder,parallel slurm hosts unit/structlearn unit/hpc,--ignore tests/$(folder)) $(NONE)
+	$(BIN)/pytest $(WORKERS) --suite $(SUITE) $(PYTEST) tests $(foreach folder,parallel slurm hosts unit/structlearn unit/hpc,--ignore tests/$(folder)) $(NONE)
 
 # Only Open MPI can continue without a lost rank.
 shrink: $(OPENMPI)/.installed
-	$(OPENMPI)/bin/python -m pytest 'tests/parallel/test_survival.py::test_the_others_go_on[2@Reporter.show_step:30-2]'
+	$(OPENMPI)/bin/python -m pytest --suite $(SUITE) $(PYTEST) $(SURVIVAL) $(NONE)
 
 # A selection of test-gpu.
 device: $(INSTALLED)
 	$(BIN)/pytest $(ON_DEVICE) --suite device-ci $(PYTEST) $(NONE)
 
-# The ranks' talk in the lanes that are not the default one (MPICH's shared memory).
-lanes: $(INSTALLED) $(OPENMPI)/.installed
-	$(BIN)/pytest $(TALK) --transport tcp
-	$(OPENMPI)/bin/python -m pytest $(TALK)
-	$(OPENMPI)/bin/python -m pytest $(TALK) --transport tcp
-	$(OPENMPI)/bin/python -m pytest tests/parallel/test_survival.py
-	$(OPENMPI)/bin/python -m pytest $(ON_DEVICE) 'tests/parallel/test_survival.py::test_the_others_go_on[1!Engine._evaluate:3-1]'
+# The communication tests in the lanes that are not the default one (MPICH's shared memory).
+lanes: $(LANES)
+
+mpich-tcp: $(INSTALLED)
+	$(BIN)/pytest $(RANK_WORKERS) $(COMMUNICATION) --transport tcp $(PYTEST) $(NONE)
+
+openmpi-shm openmpi-tcp: openmpi-%: $(OPENMPI)/.installed
+	$(OPENMPI)/bin/python -m pytest $(RANK_WORKERS) $(COMMUNICATION) --transport $* $(PYTEST) $(NONE)
+
+openmpi-device: $(OPENMPI)/.installed
+	$(OPENMPI)/bin/python -m pytest $(ON_DEVICE) $(PYTEST) '$(SURVIVAL)::test_the_others_go_on[1!Engine._evaluate:3-1]' $(NONE)
 
 # With the lowest versions that pyproject.toml allows, whose warnings of each other are not ours. Five tests ask more
 # than these give: matplotlib 3.8 warns when it is imported, h5py 3.12 writes the time into a file, and torch 2.6 still
 # holds a gradient in its hook, so that it is copied, cannot write an unmerged BatchNorm as ONNX, and cannot compile
 # `run.loss` with `fullgraph=True`.
 lowest: $(LOWEST)/.installed
-	$(LOWEST)/bin/pytest -W ignore::DeprecationWarning -W ignore::FutureWarning -m "not slow" $(PYTEST) \
+	$(LOWEST)/bin/pytest $(WORKERS) -W ignore::DeprecationWarning -W ignore::FutureWarning \
 	  -k "not (report_needs_neither_torch or killed_at_any_moment_it_goes_on or large_gradient_is_not_copied \
-	  or large_onnx_weights or regularizer_compiles_to_one_graph)" \
-	  tests/unit $(foreach name,comm defaults stop_and_resume,tests/parallel/test_$(name).py)
+	  or large_onnx_weights or regularizer_compiles_to_one_graph)" $(VERSION_TESTS) $(PYTEST)
+
+# With the newest supported torch, and the pinned versions of all else.
+newest: $(NEWEST)/.installed-$(NEWEST_TORCH)
+	$(NEWEST)/bin/pytest $(WORKERS) $(VERSION_TESTS) $(PYTEST)
 
 format: $(INSTALLED)
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
 clean:
-	rm -rf $(VENV) $(OPENMPI) $(LOWEST) runs build *.egg-info
+	rm -rf $(VENV) $(OPENMPI) $(LOWEST) $(NEWEST) $(PACKAGING) runs build dist *.egg-info
 
 # What is imported is compiled then, and the rest is never needed.
 $(INSTALLED): pyproject.toml constraints.txt
 	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e ".[all]"
+	$(BIN)/python $(PIP_INSTALL) -c constraints.txt -e ".[all]"
 	touch $@ $(DEMO_INSTALLED)
 
 $(DEMO_INSTALLED): pyproject.toml constraints.txt
 	test -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt -e ".[mpich,analysis]"
+	$(BIN)/python $(PIP_INSTALL) -c constraints.txt -e ".[mpich,analysis]"
 	touch $@
 
 $(LOWEST)/.installed: pyproject.toml
 	$(PYTHON) -m venv --clear $(LOWEST)
 	$(PYTHON) tests/lowest.py > $(LOWEST)/constraints.txt
-	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile -c $(LOWEST)/constraints.txt -e ".[all]"
+	$(LOWEST)/bin/python $(PIP_INSTALL) -c $(LOWEST)/constraints.txt -e ".[all]"
+	touch $@
+
+$(NEWEST)/.installed-$(NEWEST_TORCH): pyproject.toml constraints.txt
+	test -x $(NEWEST)/bin/pip || $(PYTHON) -m venv $(NEWEST)
+	rm -f $(NEWEST)/.installed-*
+	sed 's/^torch==.*/torch==$(NEWEST_TORCH)/' constraints.txt > $(NEWEST)/constraints.txt
+	$(NEWEST)/bin/python $(PIP_INSTALL) -c $(NEWEST)/constraints.txt -e ".[all]"
+	touch $@
+
+$(PACKAGING)/.installed:
+	$(PYTHON) -m venv --clear $(PACKAGING)
+	$(PACKAGING)/bin/python $(PIP_INSTALL) build twine
 	touch $@
 
 # All but the library itself is that of the first environment.

@@ -13,7 +13,6 @@ import time
 import types
 from collections.abc import Callable, Iterator
 from functools import cache
-from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -44,8 +43,6 @@ hypothesis.settings.load_profile("seeded")
 BEGUN = time.monotonic()
 OWN = pytest.StashKey[str]()
 BEFORE = pytest.StashKey[list[int]]()
-SHARING = os.environ.pop("PYTEST_SHARING", "")
-"""Set by gate.py: the step, and the direction in which this process takes its files."""
 HANDLERS = {number: signal.getsignal(number) for number in STOP_SIGNALS}
 
 
@@ -89,32 +86,6 @@ def pytest_collection_finish() -> None:
     for device in ("cuda", "mtia", "xpu"):
         if hasattr(module := sys.modules.get(f"torch.{device}"), "traceback"):
             module.traceback = types.SimpleNamespace(format_stack=list)
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtestloop(session: pytest.Session) -> bool | None:
-    """In the gate, run the files that the step's other process has not taken."""
-    if not SHARING or session.testsfailed or session.config.option.collectonly:
-        return None
-    step, direction = SHARING.split()
-    files: dict[Path, list[pytest.Item]] = {}
-    for item in session.items:
-        files.setdefault(item.path, []).append(item)
-
-    def take(path: Path) -> bool:
-        claim = Path(os.environ["PYTEST_WARM"], step, path.relative_to(ROOT))
-        try:
-            claim.mkdir(parents=True)
-        except FileExistsError:
-            return False
-        return True
-
-    taken = (item for path in list(files)[:: int(direction)] if take(path) for item in files[path])
-    for item, following in pairwise(chain(taken, [None])):
-        session.config.hook.pytest_runtest_protocol(item=item, nextitem=following)
-        if reason := session.shouldfail or session.shouldstop:
-            raise session.Failed(reason)
-    return True
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

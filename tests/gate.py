@@ -1,6 +1,8 @@
-"""Run steps of the Makefile side by side; then say how long each took, and which tests were the slowest.
+"""Run targets of the Makefile side by side; then report their times, the slowest tests and all failures.
 
-python tests/gate.py lint types methods ...
+    python tests/gate.py "lint types" ranks "hpc methods"
+
+The targets within an argument run one after the other, also after a failure. pytest-xdist distributes their tests.
 """
 
 import os
@@ -12,27 +14,31 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
-from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
-from functools import cache
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
+from itertools import chain
 from pathlib import Path
+from typing import NamedTuple
 
-AT_ONCE = 5
-"""For two cores: SLURM tests mostly wait, ranks do at times, and the three steps of unit tests should end together."""
 YIELDING = ("methods", "hpc", "others", "types", "docs")
 """They take what the others leave: ranks that are held up hold up those that wait for them."""
-SHARED = ("ranks", "methods", "hpc", "others", "device")
-"""When only one of them still runs, it is started once more, and both processes share its files: see conftest.py."""
 STATIC = ("lint", "imports", "types")
 """Steps that import none of the code."""
-FIRST_IMPORT = threading.Lock()
 SLOWEST = 20
 TAIL = 15
 """Lines of each failed step that are repeated at the end, where a shortened log keeps them."""
 DURATION = re.compile(r"^(\d+\.\d+)s (?:call|setup|teardown) +(\S.*)\n", re.MULTILINE)
-Result = tuple[str, int, float, str]
+FAILED_TEST = re.compile(r"^(?:FAILED|ERROR) \S.*", re.MULTILINE)
+FIRST_IMPORT = threading.Lock()
+STOPPED = threading.Event()
 STARTED: list[subprocess.Popen[str]] = []
-HEADING = re.compile(r"^=+ slowest .*=\n", re.MULTILINE)
+
+
+class Result(NamedTuple):
+    step: str
+    failed: bool
+    seconds: float
+    output: str
 
 
 @cache
@@ -42,17 +48,13 @@ def compile_libraries() -> None:
     subprocess.run(line, capture_output=True, timeout=600, check=False)  # the tests report what is wrong
 
 
-def run(step: str, warm: str, *, second: bool = False) -> Result:
-    """A step, what it returns, its seconds and what it says. Steps share the warm processes: see support/warm."""
-    if step not in STATIC:
-        with FIRST_IMPORT:
-            compile_libraries()
-    shown = f"{os.environ.get('PYTEST_ADDOPTS', '')} --durations={SLOWEST}"
-    sharing = {"PYTEST_SHARING": f"{step} {-1 if second else 1}"} if step in SHARED else {}
+def run_step(step: str, warm: str) -> Result:
+    """Make a target, and print its output in one piece. Steps share the warm processes: see support/warm."""
+    options = f"{os.environ.get('PYTEST_ADDOPTS', '')} --durations={SLOWEST}"
     start = time.monotonic()
     with subprocess.Popen(
         [*(("nice", "-n", "10") if step in YIELDING else ()), "make", "--no-print-directory", step],
-        env=os.environ | {"PYTEST_ADDOPTS": shown, "PYTEST_WARM": warm} | sharing,
+        env=os.environ | {"PYTEST_ADDOPTS": options, "PYTEST_WARM": warm},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -60,20 +62,21 @@ def run(step: str, warm: str, *, second: bool = False) -> Result:
         errors="replace",
     ) as process:
         STARTED.append(process)
-        said, _ = process.communicate()
-    return f"{step}, second process" if second else step, process.returncode, time.monotonic() - start, said
+        output, _ = process.communicate()
+    print(f"--- {step}\n{output}", flush=True)
+    return Result(step, process.returncode != 0, time.monotonic() - start, output)
 
 
-def results(pool: ThreadPoolExecutor, steps: list[str], warm: str) -> Iterator[Result]:
-    """Start the steps, and yield each when it ends. The last one gets a second process, or a core would be idle."""
-    running = {pool.submit(run, step, warm): step for step in steps}
-    while running:
-        for future in wait(running, return_when=FIRST_COMPLETED).done:
-            del running[future]
-            yield future.result()
-        if len(running) == 1 and (last := next(iter(running.values()))) in SHARED and last in steps:
-            running[pool.submit(run, last, warm, second=True)] = last
-            steps = [step for step in steps if step != last]
+def run_in_order(steps: str, warm: str) -> list[Result]:
+    results = []
+    for step in steps.split():
+        if step not in STATIC:
+            with FIRST_IMPORT:
+                compile_libraries()
+        if STOPPED.is_set():
+            break
+        results.append(run_step(step, warm))
+    return results
 
 
 def cold_starts(warm: str) -> Counter[str]:
@@ -82,35 +85,44 @@ def cold_starts(warm: str) -> Counter[str]:
     return Counter(re.findall(r"cold start: (.*)", logs))
 
 
-def end(number: int, _: object) -> None:
-    """End the steps as well: Ctrl-C reaches them by itself, this does not."""
-    for process in STARTED:
-        process.terminate()
+def print_summary(results: list[Result]) -> None:
+    durations = [
+        (float(seconds), test, result.step) for result in results for seconds, test in DURATION.findall(result.output)
+    ]
+    print(f"--- the slowest {SLOWEST} tests")
+    for seconds, test, step in sorted(durations, reverse=True)[:SLOWEST]:
+        print(f"{seconds:7.1f} s  {test} ({step})")
+    for result in results:
+        if result.failed:
+            tail = DURATION.sub("", result.output).splitlines()[-TAIL:]
+            earlier = [line for line in FAILED_TEST.findall(result.output) if line not in tail]
+            print(f"--- {result.step} failed", *earlier, *tail, sep="\n")
+    print("--- steps")
+    for result in results:
+        print(f"{result.seconds:7.0f} s  {result.step}{' FAILED' if result.failed else ''}")
+
+
+def stop(number: int, _: object) -> None:
+    """Start no further step, and end those that run. Ctrl-C reaches them by itself."""
+    STOPPED.set()
+    if number != signal.SIGINT:
+        for process in STARTED:
+            process.terminate()
     sys.exit(128 + number)
 
 
-def main(steps: list[str]) -> int:
-    """All steps are run, whatever one of them finds."""
-    signal.signal(signal.SIGTERM, end)
-    start, tests, lines, failed = time.monotonic(), [], [], []
+def main(sequences: list[str]) -> int:
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, stop)
+    start = time.monotonic()
     folder = tempfile.TemporaryDirectory(prefix=f"warm-{os.getpid()}-", ignore_cleanup_errors=True)
-    with folder as warm, ThreadPoolExecutor(AT_ONCE) as pool:
-        try:
-            for step, code, seconds, said in results(pool, steps, warm):
-                shown = HEADING.sub("", DURATION.sub("", said))
-                print(f"--- {step}\n{said}", flush=True)
-                tests += [(float(each), f"{test} ({step})") for each, test in DURATION.findall(said)]
-                lines.append(f"{seconds:7.0f} s  {step}{' FAILED' if code else ''}")
-                if code:
-                    failed.append("\n".join([f"--- the end of {step}, which failed", *shown.splitlines()[-TAIL:]]))
-        finally:
-            pool.shutdown(cancel_futures=True)  # where the gate is ended, no other step is started
+    with folder as warm, ThreadPoolExecutor(len(sequences)) as pool:
+        results = list(chain.from_iterable(pool.map(partial(run_in_order, warm=warm), sequences)))
         for reason, count in cold_starts(warm).most_common():
             print(f"--- {count} cold start(s) because of {reason}")
-    print(f"--- the slowest {SLOWEST} tests")
-    print("\n".join(f"{seconds:7.1f} s  {test}" for seconds, test in sorted(tests, reverse=True)[:SLOWEST]))
-    print("\n".join([*failed, "--- steps, side by side", *lines, f"{time.monotonic() - start:7.0f} s  in all"]))
-    return 1 if failed else 0
+    print_summary(results)
+    print(f"{time.monotonic() - start:7.0f} s  in all")
+    return 1 if any(result.failed for result in results) else 0
 
 
 if __name__ == "__main__":

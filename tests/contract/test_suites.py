@@ -30,6 +30,12 @@ def test_new(): ...
 @pytest.mark.parametrize("letter", "ab")
 def test_cases(letter, number): ...
 """
+MAKEFILE = """
+lint:
+\t@echo "FAILED tests/test_a.py::test_b - wrong"; seq 50; false
+types imports:
+\ttouch $@
+"""
 
 
 def run_marked(source, options, folder, cold):
@@ -52,6 +58,15 @@ def run_marked(source, options, folder, cold):
 def test_markers_choose_the_suite_and_main_has_the_rest(option, expected, tmp_path, cold):
     done = run_marked(MARKED, [option], tmp_path, cold)
     assert re.findall(r"PASSED test_marked.py::(.*)", done.stdout) == expected, done.stdout + done.stderr
+
+
+def test_the_gate_continues_after_a_failure_and_names_the_test_at_its_end(tmp_path, cold):
+    (tmp_path / "Makefile").write_text(MAKEFILE)
+    command = [sys.executable, ROOT / "tests" / "gate.py", "lint types", "imports"]
+    done = subprocess.run(command, cwd=tmp_path, env=cold, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert {path.name for path in tmp_path.iterdir()} == {"Makefile", "types", "imports"}
+    assert "--- lint failed\nFAILED tests/test_a.py::test_b - wrong\n" in done.stdout
 
 
 def test_a_marker_that_names_no_case_fails_only_its_function(tmp_path, cold):

@@ -41,7 +41,7 @@ def model(tmp_path):
 def test_a_sample_of_the_chaos_experiment(ranks):
     """Its worlds look at themselves: masses, counts, means, states; one that is wrong ends all with code 1.
 
-    The gate runs this in four lanes (`make lanes`).
+    `make lanes` repeats this with the other MPI library and transport.
     """
     done = ranks(8, str(CHAOS / "body.py"), str(CHAOS / "small.yaml"), str(FIRST), str(SAMPLE))
     assert done.returncode == 0, done.stderr[-3000:]
