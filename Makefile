@@ -76,7 +76,7 @@ test: $(INSTALLED) $(OPENMPI)/.installed
 test-extended: $(INSTALLED) $(OPENMPI)/.installed
 	SUITE=extended $(BIN)/python tests/gate.py "slurm shrink" "ranks hosts" "device docs" "others hpc methods"
 
-# Repetitions: further combinations, other MPI libraries and transports, and the experiments' figures.
+# Repetitions: further combinations, other MPI libraries and transports, and the experiments' figures and commands.
 test-scheduled: $(INSTALLED) $(OPENMPI)/.installed
 	SUITE=scheduled $(BIN)/python tests/gate.py "$(LANES) shrink" "ranks slurm hosts" "others hpc methods"
 

@@ -112,6 +112,7 @@ print(load("sweep").runs["state"].tolist())
 
 
 @pytest.mark.extended(except_for=["files"])
+@pytest.mark.scheduled(only=["folders"])
 @pytest.mark.parametrize("names", CLASHES.values(), ids=CLASHES)
 def test_what_users_call_their_files_is_what_they_import(python, names, tmp_path) -> None:
     make(tmp_path, names)
@@ -160,6 +161,7 @@ assert prepare is structlearn.prepare and Training is structlearn.Training
 
 
 @pytest.mark.extended
+@pytest.mark.scheduled(only=["the clone"])
 @pytest.mark.parametrize("folder", ["elsewhere", "the clone"])
 def test_a_module_is_found_by_its_old_name_and_loaded_once(python, folder) -> None:
     names = [f"{package}.{name}" for package, text in RELEASED.items() for name in text.split()]

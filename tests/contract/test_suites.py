@@ -75,7 +75,7 @@ def test_a_marker_that_names_no_case_fails_only_its_function(tmp_path, cold):
     assert re.findall(r"PASSED test_marked.py::(.*)", done.stdout) == ["test_new"]
 
 
-@pytest.mark.extended
+@pytest.mark.scheduled
 @pytest.mark.skipif(count_cuda_devices() > 0, reason="a GPU needs no simulation")
 @pytest.mark.parametrize(("options", "code", "word"), [([], 0, "SKIPPED"), (["--require-device"], 4, "ERROR")])
 def test_without_a_compiler_device_tests_skip_with_the_reason_except_in_ci(options, code, word, cold, tmp_path):

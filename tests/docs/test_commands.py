@@ -56,6 +56,7 @@ def test_the_files_that_commands_name_exist():
         assert all(file.is_file() for file in files), command
 
 
+@pytest.mark.scheduled
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_every_script_starts_as_documented(errors):
@@ -63,6 +64,7 @@ def test_every_script_starts_as_documented(errors):
     assert not failures, "\n".join(failures)
 
 
+@pytest.mark.scheduled
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_ranks_that_cannot_import_their_package_are_noticed(errors):

@@ -40,6 +40,7 @@ def test_many(file, number, ranks):
 
 
 @pytest.mark.extended(except_for=["bodies-2"])
+@pytest.mark.scheduled(only=["*-3"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("number", [2, 3])
 @pytest.mark.parametrize("file", BODIES)

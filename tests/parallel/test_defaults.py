@@ -43,6 +43,7 @@ def accuracy(train, *options, sgd=True):
 
 
 @pytest.mark.extended(except_for=["scala"])
+@pytest.mark.scheduled(only=["scala-adam", "l2", "alrao-*"])
 @pytest.mark.parametrize("name", ALONE)
 def test_a_method_trains_with_its_defaults(name, train):
     floor, *options = ALONE[name]
@@ -50,6 +51,7 @@ def test_a_method_trains_with_its_defaults(name, train):
 
 
 @pytest.mark.extended(except_for=["downpour"])
+@pytest.mark.scheduled(only=["alrao-*"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("name", TOGETHER)
 def test_two_ranks_train_with_the_defaults_of_their_exchange(name, train):

@@ -42,6 +42,7 @@ def test_sync_on_two_ranks_follows_one_rank_with_twice_the_batch(more, train, tm
 
 
 @pytest.mark.extended
+@pytest.mark.scheduled(only=["none", "sync"])
 @pytest.mark.parallel
 @pytest.mark.parametrize(
     "exchange", [("none",), ("sync",), ("persyn", "--exchange.tau", "7"), EASGD], ids=lambda it: it[0]

@@ -78,6 +78,7 @@ def assert_nobody_left(run_dir):
 
 
 @pytest.mark.extended(except_for=["term-thread"])
+@pytest.mark.scheduled(only=["term-inline", "kill-thread"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("progress", ["thread", "inline"])

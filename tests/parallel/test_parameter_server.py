@@ -82,6 +82,7 @@ def chaos(seed, name, master, progress):
 
 
 @pytest.mark.extended(except_for=["easgd-beside-thread"])
+@pytest.mark.scheduled(except_for=["easgd-beside-thread", "downpour-own-inline"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("progress", ["thread", "inline"])
 @pytest.mark.parametrize("master", ["beside", "own"])
@@ -125,6 +126,7 @@ def test_an_interrupted_synchronous_run_ends_bit_identical(trouble, train, tmp_p
 
 
 @pytest.mark.extended(except_for=["easgd-kill 1 27-beside"])
+@pytest.mark.scheduled(except_for=["easgd-kill*-beside", "downpour-term*-own"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("home", ["beside", "own"])

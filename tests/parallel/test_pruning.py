@@ -96,6 +96,7 @@ def live(name, method, run_dir):
 
 
 @pytest.mark.extended(except_for=["sync-2-scalp"])
+@pytest.mark.scheduled(except_for=["sync-2-*", "persyn-3-*", "gossip-4-*", "easgd, *", "downpour-2-norm*"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "size", "method"), LIVES, ids=str)

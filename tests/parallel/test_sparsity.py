@@ -82,6 +82,7 @@ def lived(ranks, tmp_path):
 
 
 @pytest.mark.extended(except_for=["persyn"])
+@pytest.mark.scheduled(except_for=["persyn", "sync", "gossip", "downpour"])
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_all_ranks_begin_each_level_alike_and_no_exchange_revives_a_weight(name, lived):
     optimizer = {"name": "alrao", "lr_max": 1.0} if name in {"sync", "gossip"} else {"name": "sgd", "lr": 0.05}

@@ -19,6 +19,7 @@ def state(run_dir):
 
 
 @pytest.mark.extended(except_for=["0-torch"])
+@pytest.mark.scheduled(only=["0-mpi4py", "1-torch"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("module", ["torch", "mpi4py"])
 @pytest.mark.parametrize("rank", [0, 1])
@@ -109,6 +110,7 @@ def test_a_run_does_not_go_on_with_other_samples(train, tmp_path):
 
 
 @pytest.mark.extended
+@pytest.mark.scheduled(only=["1-plain", "2-bar"])
 @pytest.mark.slow
 @pytest.mark.parametrize("progress", ["plain", "bar"])
 @pytest.mark.parametrize("number", ["1", "2"])

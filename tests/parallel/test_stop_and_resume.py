@@ -106,6 +106,7 @@ def assert_nobody_left(run_dir):
 
 
 @pytest.mark.extended(except_for=["sync-2-kill"])
+@pytest.mark.scheduled(except_for=["sync-2-*", "none-1-term", "sync, *-2-kill", "persyn, budget-*term", "easgd*term"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("trouble", ["kill", "term"])
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ ROOT = Path(__file__).parents[3]
 PINNED = (ROOT / "constraints.txt").read_text().split()
 
 
+@pytest.mark.scheduled(except_for=["budget_pruning"])
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",

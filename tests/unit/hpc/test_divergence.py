@@ -23,6 +23,7 @@ def spoil(factor, step):
 
 
 @pytest.mark.extended(except_for=["2-early-nan"])
+@pytest.mark.scheduled(except_for=["2-early-nan", "1-late-*", "2-last-1*"])
 @pytest.mark.parametrize("factor", ["nan", 1e6])
 @pytest.mark.parametrize("step", [10, 210, 240], ids=["early", "late", "last"])
 @pytest.mark.parametrize("rule", [1, 2])

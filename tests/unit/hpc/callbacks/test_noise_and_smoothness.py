@@ -128,6 +128,7 @@ def test_a_stopped_run_has_the_rows_of_a_whole_one(tmp_path):
 
 
 @pytest.mark.extended
+@pytest.mark.scheduled(only=["1"])
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_a_network_that_stands_still_has_the_noise_of_its_samples(accumulate, tmp_path):
     still = {"optimizer": {"name": "sgd", "lr": 1e-12}, "data": {"name": "digits", "batch_size": 8}, "epochs": 3}

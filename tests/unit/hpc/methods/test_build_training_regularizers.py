@@ -189,6 +189,7 @@ def test_a_run_does_bit_for_bit_what_a_loop_by_hand_does_and_records_the_tasks_l
 
 
 @pytest.mark.extended(except_for=["shade"])
+@pytest.mark.scheduled(only=["reve", "*dropout", "dropconnect", "*_noise", "label_smoothing"])
 @pytest.mark.parametrize("name", RUNS)
 def test_a_stopped_and_resumed_run_ends_bit_identical(name, whole, tmp_path):
     class Soon:

@@ -263,6 +263,7 @@ def test_safetensors_hold_the_weights_and_how_they_are_put_together(
 
 
 @pytest.mark.extended(except_for=["mlp"])
+@pytest.mark.scheduled(except_for=["mlp", "pruned*"])
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_safetensors_names_are_those_of_the_plain_network(name, run_of, tmp_path) -> None:

@@ -103,6 +103,7 @@ def assert_same_outputs(loaded, model, example, **tolerance):
 
 
 @pytest.mark.extended(except_for=["gpt2"])
+@pytest.mark.scheduled(except_for=["gpt2", "bert", "llama", "one key", "t5", "vit"])
 @pytest.mark.parametrize("name", ["bert", "gpt2", "llama", "one key", "t5", "vit", "swin", *OTHERS])
 def test_a_uniform_model_loads_by_from_pretrained(name, tmp_path):
     model, example = pruned(name)

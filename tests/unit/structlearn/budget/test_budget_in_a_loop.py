@@ -26,6 +26,7 @@ def hidden_widths(model):
 
 
 @pytest.mark.extended(except_for=["mlp-flops"])
+@pytest.mark.scheduled(except_for=["*-flops", "mlp-*"])
 @pytest.mark.parametrize(
     ("kind", "measure"),
     [(kind, "flops") for kind in MODELS]

@@ -180,6 +180,7 @@ def test_trainer_refuses_an_exchange(name, tmp_path):
 
 
 @pytest.mark.extended(except_for=["bert-auto"])
+@pytest.mark.scheduled(except_for=["bert-*"])
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.parametrize("kind", ["bert", "gpt2"])
 def test_trainer_gives_the_weights_of_a_plain_loop_or_the_method_is_refused(kind, name, tmp_path):

@@ -171,6 +171,7 @@ def test_without_proximal_steps_nothing_comes_after_a_step(method):
 
 
 @pytest.mark.extended(except_for=["scalp-l2-False-mlp"])
+@pytest.mark.scheduled(except_for=["scalp-l2-*", "*-residual"])
 @pytest.mark.parametrize("name", NETWORKS)
 @pytest.mark.parametrize(("method", "proximal"), STEPS)
 def test_training_continues_across_cuts(method, name, proximal):

@@ -58,6 +58,7 @@ def plain_kinds(model: nn.Module) -> list[type]:
 
 
 @pytest.mark.extended(except_for=["uniform-mlp"])
+@pytest.mark.scheduled(except_for=["uniform-*"])
 @pytest.mark.parametrize("name", MODELS)
 @SEQUENCE
 @torch.no_grad()

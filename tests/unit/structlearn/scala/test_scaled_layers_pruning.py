@@ -41,6 +41,7 @@ def plain_units(name: str) -> tuple[dict[str, int], dict[str, str]]:
 
 
 @pytest.mark.extended(except_for=["mlp-2"])
+@pytest.mark.scheduled(only=["*-64"])
 @BOTH
 @pytest.mark.parametrize("name", MODELS)
 def test_units_are_those_of_the_plain_network_and_factors_go_along(name: str, examples: int) -> None:

@@ -52,6 +52,7 @@ def with_switches(name: str, init: str) -> tuple[nn.Module, Tensor, set[str]]:
 
 
 @pytest.mark.extended(except_for=["eval-positive-mlp"])
+@pytest.mark.scheduled(except_for=["eval-positive-*", "*-mlp*"])
 @pytest.mark.parametrize("name", NETWORKS)
 @pytest.mark.parametrize("init", ["positive", "normal"])
 @pytest.mark.parametrize("mode", ["eval", "train"])

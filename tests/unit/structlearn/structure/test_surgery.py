@@ -49,6 +49,7 @@ def switched(module: nn.Module, _: object, y: Tensor) -> Tensor:
 
 
 @pytest.mark.extended(except_for=["mlp-plain"])
+@pytest.mark.scheduled(except_for=["*-plain", "lenet-*"])
 @pytest.mark.parametrize("variant", ["plain", "scala", "switches", "maxmin"])
 @pytest.mark.parametrize("name", NETS)
 def test_cutting_silent_units_changes_nothing(name: str, variant: str) -> None:

@@ -92,6 +92,7 @@ def train(
 
 
 @pytest.mark.extended(except_for=["lenet-sgd"])
+@pytest.mark.scheduled(except_for=["lenet-*", "*-adam"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("name", NETS)
 def test_the_cut_network_trains_like_the_masked_one(name: str, optimizer: str) -> None:
