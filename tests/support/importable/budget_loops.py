@@ -161,8 +161,13 @@ def count(measure, model, inputs):
     """Return a model's parameters, or the FLOPs of a batch by torch's counter, with kernels that it can count."""
     if measure == "parameters":
         return sum(each.numel() for each in model.parameters())
-    with torch.backends.mkldnn.flags(enabled=False, allow_tf32=None), sdpa_kernel(SDPBackend.MATH):
-        return plain_flops(model, inputs)
+    was_enabled = torch.backends.mkldnn.enabled  # the arguments of mkldnn.flags differ between versions of torch
+    torch.backends.mkldnn.enabled = False
+    try:
+        with sdpa_kernel(SDPBackend.MATH):
+            return plain_flops(model, inputs)
+    finally:
+        torch.backends.mkldnn.enabled = was_enabled
 
 
 def plain_flops(model, inputs):
