@@ -50,12 +50,12 @@ def train(
         bool, typer.Option("--print-schema", help="Print the JSON schema of configurations and exit.")
     ] = False,
 ) -> None:
-    """Train one run, for example: structlearn train houses.yaml --epochs 20
+    """Train one run, as in `structlearn train houses.yaml --epochs 20`.
 
-    structlearn init houses.csv writes such a file. Any of its keys can also be given as --KEY.SUBKEY VALUE.
+    `structlearn init houses.csv` writes such a file. Any of its keys can also be given as --KEY.SUBKEY VALUE.
 
     Runs as one process, with --ranks N, or under mpiexec or srun. Running it again on the same run_dir resumes.
-    """  # noqa: D415 - a full stop would be copied with the command
+    """
     from structlearn.hpc.config.loading import config_json_schema
     from structlearn.jobs.ranks.start_training import print_run_config, run_training
 
