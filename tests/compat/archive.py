@@ -1,0 +1,49 @@
+"""The archive of the files that a release wrote."""
+
+import lzma
+import shutil
+import tarfile
+from pathlib import Path
+
+RELEASES = Path(__file__).with_name("releases")
+ARCHIVE = "stored.tar.xz"
+STORED_FOLDER = "/data/example"
+"""The folder in which the stored sweeps say that they ran."""
+FILES_WITH_PATHS = ("launch.json", "submissions.jsonl", "config.yaml", "output.log")
+
+
+def pack(folder, release):
+    """Archive what a folder has beyond the release's own files. Only the newest checkpoint of each run is kept."""
+    for checkpoints in list(folder.rglob("checkpoints")):
+        for older in sorted(checkpoints.glob("step-*"))[:-1]:
+            shutil.rmtree(older)
+    _replace_paths(folder, str(folder), STORED_FOLDER)
+    with lzma.open(release / ARCHIVE, "wb") as file, tarfile.open(fileobj=file, mode="w") as archive:
+        for path in sorted(folder.iterdir()):
+            if not (release / path.name).exists() and path.name != "__pycache__":
+                archive.add(path, path.name, filter=_without_owner)
+
+
+def unpack(release, folder):
+    """Fill a folder as the release left it."""
+    shutil.copytree(release, folder, dirs_exist_ok=True)
+    with tarfile.open(release / ARCHIVE) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
+        archive.extractall(folder)
+
+
+def relocate(folder):
+    """Make the unpacked sweeps name the folder in which they are now, so that their runs can start."""
+    _replace_paths(folder, STORED_FOLDER, str(folder))
+
+
+def _replace_paths(folder, old, new):
+    for name in FILES_WITH_PATHS:
+        for path in folder.rglob(name):
+            path.write_bytes(path.read_bytes().replace(old.encode(), new.encode()))
+
+
+def _without_owner(member):
+    member.uid = member.gid = 0
+    member.uname = member.gname = ""
+    return member

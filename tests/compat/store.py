@@ -1,0 +1,97 @@
+"""Store what this version writes and offers in ``releases/VERSION``: python -m tests.compat.store"""
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+from PIL import Image
+
+from structlearn import __version__
+from structlearn.hpc.runtime.errors import EXIT_STOPPED
+from tests.compat.archive import RELEASES, pack
+from tests.compat.surface import whole_surface
+
+NEXT = Path(__file__).with_name("next")
+FINISHED = {"alrao": 2, "pruned": 2, "photos": 1, "table": 1}
+"""Runs that are stored at their end, with their numbers of ranks."""
+STOPPED = {"stopped": (2, 55), "sharded": (2, 35), "gossip": (2, 27), "frozen": (1, 50)}
+"""Runs that are stored in their middle, with their numbers of ranks and the step that asks for the stop."""
+REPRODUCIBLE = ("stopped", "frozen")
+"""Those of them whose summary without a stop is stored too."""
+
+
+def python(folder, arguments, *, code=0, **variables):
+    """Run Python on the CPU, and return its output."""
+    print("python", arguments, flush=True)
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    env = os.environ | {"PATH": path, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "STRUCTLEARN_SITE": ""}
+    command = [sys.executable, *shlex.split(arguments)]
+    done = subprocess.run(
+        command, cwd=folder, env=env | variables, capture_output=True, text=True, timeout=600, check=False
+    )
+    if done.returncode != code:
+        sys.exit(f"{done.stdout}{done.stderr}it ended with {done.returncode}, not {code}; nothing was stored")
+    return done.stdout
+
+
+def structlearn(folder, arguments, **options):
+    return python(folder, f"-m structlearn.jobs {arguments}", **options)
+
+
+def make_data(folder):
+    """Write a table and a packed file of images, both of random numbers."""
+    rng = np.random.default_rng(0)
+    area = rng.integers(40, 200, 100)
+    houses = {"area": area, "town": rng.choice(["north", "south", ""], 100), "price": rng.normal(3000 * area, 9000)}
+    pd.DataFrame(houses).to_csv(folder / "houses.csv", index=False)
+    for name, brightest in {"dark": 128, "light": 256}.items():
+        (folder / "images" / name).mkdir(parents=True)
+        for number in range(24):
+            pixels = rng.integers(0, brightest, (16, 16, 3), np.uint8)
+            Image.fromarray(pixels).save(folder / "images" / name / f"{number}.png")
+    structlearn(folder, "data pack images --out photos.h5")
+    shutil.rmtree(folder / "images")
+
+
+def make_runs(folder):
+    for name, ranks in FINISHED.items():
+        (folder / f"{name}.json").write_text(structlearn(folder, f"train {name}.yaml --ranks {ranks} --json"))
+    for name, (ranks, step) in STOPPED.items():
+        command = f"train {name}.yaml --ranks {ranks} --json"
+        if name in REPRODUCIBLE:
+            (folder / f"{name}.json").write_text(structlearn(folder, command))
+            shutil.rmtree(folder / name)
+        structlearn(folder, command, code=EXIT_STOPPED, STOP_AT=str(step))
+    structlearn(folder, "predict table houses.csv --out table-predictions.csv")
+    for name in ("sweep", "search", "scripted"):
+        structlearn(folder, f"submit {name}.yaml --cluster debug")
+    structlearn(folder, "collect sweep --out sweep.h5")
+    for program in (folder / "programs/methods.py", *folder.glob("programs/load_*.py")):
+        python(folder, f"programs/{program.name} store")
+    shutil.rmtree(folder / "objects")  # methods.py trains this run each time
+
+
+def main():
+    release = RELEASES / __version__
+    if release.exists():
+        sys.exit(f"{release} exists; set the new version first, or remove that folder if it was never released")
+    earlier = {line for file in RELEASES.glob("*/surface.txt") for line in file.read_text().splitlines()}
+    added = sorted(whole_surface() - earlier)
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = shutil.copytree(NEXT, Path(temporary, "example").resolve())
+        make_data(folder)
+        make_runs(folder)
+        shutil.copytree(NEXT, release)
+        pack(folder, release)
+    (release / "surface.txt").write_text("".join(f"{line}\n" for line in added))
+    print(f"stored {release}; now run: pytest tests/compat -k {__version__}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,92 @@
+"""The names, arguments, commands, flags and keys that the installed version offers, as lines of ``surface.txt``."""
+
+import inspect
+import pkgutil
+from importlib import import_module
+
+import typer
+from pydantic import TypeAdapter
+
+import structlearn
+from structlearn.hpc.config.loading import config_json_schema
+from structlearn.jobs.cli import app
+from structlearn.jobs.sweep.expansion import SweepFile
+from structlearn.jobs.sweep.script_runs import ScriptOptions
+
+INTERNAL = ("structlearn.hpc", "structlearn.jobs")
+
+
+def whole_surface():
+    """Return all lines."""
+    modules = [module.name for module in pkgutil.iter_modules(structlearn.__path__, "structlearn.")]
+    lines = {*command_lines(), *configuration_keys()}
+    for module in ("structlearn", *modules):
+        if module not in INTERNAL and "._" not in module:
+            lines.update(exported_names(module))
+    return lines
+
+
+def exported_names(module_name):
+    """Yield each name in a module's ``__all__``, with its arguments and, for a class, its public members."""
+    module = import_module(module_name)
+    for name in getattr(module, "__all__", ()):
+        value = getattr(module, name)
+        yield f"{module_name}:{name}"
+        yield from _arguments(f"{module_name}:{name}", value)
+        if inspect.isclass(value):
+            yield from _members(f"{module_name}:{name}", value)
+
+
+def _members(path, cls):
+    bases = [base for base in cls.__mro__ if base.__module__.startswith("structlearn")]
+    for name in {name for base in bases for name in vars(base) if not name.startswith("_")}:
+        yield f"{path}.{name}"
+        member = getattr(cls, name, None)
+        if inspect.isfunction(member):
+            yield from _arguments(f"{path}.{name}", member)
+
+
+def _arguments(path, function):
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except (TypeError, ValueError):  # it is a constant, or built in
+        return
+    for parameter in parameters:
+        if parameter.name != "self" and parameter.kind not in {parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD}:
+            yield f"{path}({parameter.name})"
+
+
+def command_lines():
+    """Yield each command, and each of its flags."""
+
+    def walk(command, path):
+        for parameter in command.params:
+            yield from (f"{path} {flag.replace('_', '-')}" for flag in parameter.opts if flag.startswith("-"))
+        for name, subcommand in getattr(command, "commands", {}).items():
+            yield f"{path} {name}"
+            yield from walk(subcommand, f"{path} {name}")
+
+    yield from walk(typer.main.get_command(app), "$ structlearn")
+
+
+def configuration_keys():
+    """Yield each key of runs, sweeps and scripts, with the choices that have it: ``key .optimizer[sgd].momentum``."""
+    sweep, script = TypeAdapter(SweepFile).json_schema(), TypeAdapter(ScriptOptions).json_schema()
+    for path, schema in {"key ": config_json_schema(), "key [sweep]": sweep, "key [script]": script}.items():
+        yield from _keys_below(path, schema, schema["$defs"])
+
+
+def _keys_below(path, node, definitions):
+    if "$ref" in node:
+        node = definitions[node["$ref"].rpartition("/")[2]]
+    for branch in (*node.get("anyOf", ()), *node.get("oneOf", ())):
+        yield from _keys_below(path, branch, definitions)
+    if isinstance(node.get("items"), dict):
+        yield from _keys_below(path, node["items"], definitions)
+    properties = node.get("properties", {})
+    name = properties.get("name", {})
+    for choice in name.get("enum") or [name.get("const")]:
+        section = f"{path}[{choice}]" if choice else path
+        for key, value in properties.items():
+            yield f"{section}.{key}"
+            yield from _keys_below(f"{section}.{key}", value, definitions)

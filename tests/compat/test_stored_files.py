@@ -1,0 +1,145 @@
+"""The programs of each release still run, and the files that it wrote open, resume and mean the same."""
+
+import json
+import runpy
+import sys
+from pathlib import Path
+
+import pandas as pd
+import pytest
+from safetensors.torch import load_file
+
+from structlearn import analysis
+from tests.compat.archive import RELEASES
+
+pytestmark = [pytest.mark.cpu("the stored results are those of a CPU"), pytest.mark.usefixtures("stored")]
+
+
+def releases_with(*patterns):
+    """Run a test for each release and each of these files that it has. ``name`` is the file's stem."""
+    cases = []
+    for release in sorted(RELEASES.glob("[0-9]*")):
+        for pattern in patterns:
+            names = sorted(file.stem for file in release.glob(pattern))
+            cases += [pytest.param(release, name, id=f"{release.name}-{name}") for name in names]
+    assert cases, patterns
+    return pytest.mark.parametrize(("release", "name"), cases)
+
+
+def read_json(path):
+    return json.loads(Path(path).read_text())
+
+
+@pytest.fixture
+def resume(structlearn):
+    """Start a stored run again, check that its recorded epochs stay, and return its summary."""
+
+    def run(name, options="", ranks=None):
+        ranks = ranks or read_json(f"{name}/status.json")["world_size"]
+        before = analysis.load(name).epochs.seconds.tolist()  # a new start would repeat all else
+        output = structlearn(f"train {name}.yaml --ranks {ranks} --json {options}")
+        assert analysis.load(name).epochs.seconds.tolist()[: len(before)] == before
+        summary = json.loads(output.splitlines()[-1])
+        assert summary["state"] == "done"
+        return summary
+
+    return run
+
+
+@releases_with("programs/methods.py", "programs/load_*.py")
+def test_a_program_runs_and_loads_what_it_stored(python, name):
+    python(f"programs/{name}.py")
+
+
+@releases_with("programs/read.py")
+def test_a_program_reads_the_records(name, monkeypatch, capsys):
+    for path, runs in {"sweep.h5": "4", "sweep": "4", "pruned": "1", "alrao": "1"}.items():
+        monkeypatch.setattr(sys, "argv", [name, path, runs])
+        runpy.run_path(f"programs/{name}.py")  # noqa: TID251
+        assert capsys.readouterr().out.startswith(f"read: {runs} runs")
+
+
+@pytest.mark.parallel
+@releases_with("stopped.yaml", "pairs.yaml", "frozen.yaml")
+def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, name):
+    # With auto and cuts, a release's own code ends up to 1.3e-4 apart on different CPUs.
+    tolerance = 5e-4 if "name: auto" in Path(f"{name}.yaml").read_text() else 1e-4
+    summary, expected = resume(name), read_json(f"{name}.json")
+    assert summary.keys() >= expected.keys()
+    assert (summary["steps"], summary["parameters"]) == (expected["steps"], expected["parameters"])
+    assert summary["test_loss"] == pytest.approx(expected["test_loss"], abs=tolerance)
+
+
+@pytest.mark.parallel
+@releases_with("sharded.yaml", "gossip.yaml", "compressed.yaml")
+def test_a_stopped_run_whose_end_varies_continues_to_learn(resume, name):
+    """The compressed run also goes from two ranks to one."""
+    ranks, accuracy = {"sharded": (2, 0.92), "gossip": (2, 0.86), "compressed": (1, 0.94)}[name]
+    assert resume(name, ranks=ranks)["test_accuracy"] >= accuracy
+
+
+@pytest.mark.parallel
+@releases_with("alrao.yaml", "pruned.yaml", "ticket.yaml", "photos.yaml", "table.yaml")
+def test_a_finished_run_gives_the_summary_that_it_gave(resume, name):
+    summary, expected = resume(name), read_json(f"{name}.json")
+    for key in ("epochs", "steps", "parameters", "test_accuracy", "test_loss"):
+        assert summary[key] == expected[key], key
+
+
+@pytest.mark.parallel
+@releases_with("alrao.yaml", "photos.yaml", "bert.yaml")
+def test_a_finished_run_takes_another_epoch(resume, name):
+    before = read_json(f"{name}.json")
+    summary = resume(name, f"--epochs {before['epochs'] + 1}")
+    assert (summary["epochs"], summary["parameters"]) == (before["epochs"] + 1, before["parameters"])
+
+
+@releases_with("pruned.yaml")
+def test_a_pruned_run_scores_as_it_did_at_each_size_and_exports(structlearn, name):
+    summary = read_json(f"{name}.json")
+    for expected in summary.get("sizes", [summary]):
+        option = f"--size {expected['size']}" if "size" in expected else ""
+        scores = json.loads(structlearn(f"evaluate {name} {option} --json"))
+        assert scores["test_loss"] == pytest.approx(expected["test_loss"], abs=1e-5)
+    structlearn(f"export {name} --format safetensors --out model.safetensors")
+    weights = [tensor for key, tensor in load_file("model.safetensors").items() if key.endswith(("weight", "bias"))]
+    merged = 96 if "scalp" in Path(f"{name}.yaml").read_text() else 0  # the parameters of its two BatchNorms
+    assert sum(tensor.numel() for tensor in weights) == summary["parameters"] - merged
+
+
+@releases_with("photos.yaml")
+def test_a_packed_file_of_images_is_whole(structlearn, name):
+    structlearn(f"data verify {name}.h5")
+
+
+@releases_with("table.yaml")
+def test_a_table_is_predicted_as_it_was(structlearn, name):
+    structlearn(f"predict {name} houses.csv --out now.csv")
+    pd.testing.assert_frame_equal(pd.read_csv("now.csv"), pd.read_csv("table-predictions.csv"), rtol=1e-4)
+
+
+@releases_with("sweep.yaml")
+def test_a_sweep_file_names_the_same_finished_runs(structlearn, name):
+    assert structlearn(f"status {name}").count(" done ") == 4
+    statuses = {path: path.read_bytes() for path in Path(name).glob("*/status.json")}
+    structlearn(f"submit {name}.yaml --cluster debug")
+    assert {path: path.read_bytes() for path in Path(name).glob("*/status.json")} == statuses
+
+
+@releases_with("sweep.yaml")
+def test_a_collected_file_gives_a_report(structlearn, name):
+    structlearn(f"report {name}.h5 --out report")
+    assert "optimizer.lr" in Path("report/index.html").read_text(encoding="utf-8")
+
+
+@releases_with("search.yaml")
+def test_the_paused_runs_of_a_search_reach_their_end(structlearn, name):
+    structlearn(f"submit {name}.yaml --cluster debug --sweep.halving null")
+    assert analysis.load(name).runs.state.tolist() == ["done"] * 4
+
+
+@releases_with("scripted.yaml")
+def test_the_paused_runs_of_a_script_resume_and_repeat_no_epoch(structlearn, name):
+    structlearn(f"submit {name}.yaml --cluster debug --sweep.halving null")
+    epochs = Path("epochs.txt").read_text().splitlines()
+    assert len(epochs) == len(set(epochs)) == 18
