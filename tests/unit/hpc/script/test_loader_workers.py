@@ -39,8 +39,9 @@ def test_workers_serve_the_rest_of_the_epoch_and_end_with_the_script(tmp_path, e
     (tmp_path / "logs").mkdir()
     (tmp_path / CONFIG_COPY).write_text("{}")
     (tmp_path / "script.py").write_text(SCRIPT)
+    options = ["-B"] if start_method == "spawn" else []  # a cold start, also for the processes of multiprocessing
     done = subprocess.run(
-        [sys.executable, str(tmp_path / "script.py"), start_method], cwd=tmp_path,
+        [sys.executable, *options, str(tmp_path / "script.py"), start_method], cwd=tmp_path,
         env=environment | {RUN_DIR_VARIABLE: str(tmp_path)},
         capture_output=True, text=True, timeout=300, check=False,
     )  # fmt: skip
