@@ -387,7 +387,7 @@ def _build_rank_components(
     )
     facts = {"run_id": identity, "epochs": config.total_epochs}
     if comm.size > 1:
-        facts["communication"] = describe_exchange(asdict(config.exchange), comm.size)
+        facts["communication"] = describe_exchange(vars(config.exchange), comm.size)
     return {
         "comm": comm,
         "loader": loader,
@@ -440,7 +440,7 @@ def _opening_line(
         if section and section.name != "none":
             choices.append(f"{key}: {section.name}")
     if comm.size > 1:
-        choices.append(f"exchange: {describe_exchange(asdict(components.config.exchange), comm.size)}")
+        choices.append(f"exchange: {describe_exchange(vars(components.config.exchange), comm.size)}")
     position = ""
     if loaded is not None:
         before = f"was done ({engine.state.progress.ended_by})" if engine.state.progress.ended_by else "resumed"

@@ -126,7 +126,7 @@ def _assign_columns(
     if key:
         runs[COLUMN] = label_runs(runs, names, [resolve_column(runs[grouping.setting_columns(runs)], key, "--columns")])
     mixes_tasks = sum(runs.loc[task.runs.index, COLUMN].nunique() for task in tasks) > runs[COLUMN].nunique()
-    task_of = {}
+    task_of: dict[str, ComparableRuns] = {}
     for task in tasks:
         labels = runs.loc[task.runs.index, COLUMN].tolist()
         if mixes_tasks:

@@ -1,7 +1,6 @@
 """Warnings about an exchange that does not do what its file suggests."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import asdict
 from typing import Any
 
 from structlearn.arguments.exchange_labels import needs_several_ranks
@@ -12,7 +11,7 @@ from structlearn.methods.exchange import ExchangeMethod
 
 def single_rank_warnings(config: Config, ranks: int) -> Iterator[str]:
     """Yield a warning if the exchange has no second rank."""
-    if ranks == 1 and needs_several_ranks(asdict(config.exchange)):
+    if ranks == 1 and needs_several_ranks(vars(config.exchange)):
         name = {"persyn": "local_sgd", "sync": "compressed sync"}.get(config.exchange.name, config.exchange.name)
         yield (
             f"exchange: {name} needs several ranks, and sends nothing on a single rank; give resources.ranks in a "
