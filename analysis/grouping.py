@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,7 @@ ARRANGED_COLUMN = "arranged"
 NO_VARIANT = "no variant"
 OUTCOMES = ("done", "paused", "running", "stopped", "failed", "diverged", "at chance")
 MODEL_AND_DATA_COLUMNS = ("config.model.name", "config.data.name")
+_METHOD_NAME = re.compile(r"config\.(pruning|sparsity|exchange|(regularizers|penalties)\.\d+)\.name")
 _STANDARDIZE_COLUMN = "config.data.standardize_targets"
 _PER_RUN_COLUMNS = {  # keys that may differ within a setting: the seed, and those without effect on training
     SEED_COLUMN,
@@ -72,9 +74,11 @@ def varied_columns(runs: pd.DataFrame) -> list[str]:
 
     In a random search, one sampled key already distinguishes all runs, but the reader needs the others too.
     """
-    chosen = distinguishing_columns(runs)
+    chosen, differing = distinguishing_columns(runs), differing_columns(runs)
+    if VARIANT not in chosen:  # a method may bring its own optimizer, whose name must not stand in for it
+        chosen += [name for name in differing if _METHOD_NAME.fullmatch(name) and name not in chosen]
     methods = [name for name in chosen if names_a_method(name)]
-    apart = [name for name in differing_columns(runs) if name in chosen or not name.startswith("config.record.")]
+    apart = [name for name in differing if name in chosen or not name.startswith("config.record.")]
     others = [name for name in apart if name in chosen or varies_within(runs, name, methods)]
     # Each method is followed by its own keys.
     method_keys = [

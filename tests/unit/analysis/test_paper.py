@@ -110,3 +110,9 @@ def test_the_report_keeps_names_as_text_and_in_order(study, tmp_path) -> None:
 def test_tensorboard_gets_a_folder_for_each_variant(study, tmp_path) -> None:
     folder = exports.write(load(study), "tensorboard", tmp_path)
     assert {path.name for path in folder.iterdir()} == {"Zeta", "=_b_50% & $x_1$_.."}
+
+
+def test_a_method_is_named_even_if_its_optimizer_tells_it_apart(tmp_path, write_run, config_of) -> None:
+    for optimizer, pruning in (("auto", "none"), ("sgd", "scalp")):
+        write_run(tmp_path / pruning, config=config_of(optimizer__name=optimizer, pruning__name=pruning))
+    assert paper.table(tmp_path)["Setting"].tolist() == ["auto, no pruning", "SGD, ScaLP"]
