@@ -41,7 +41,7 @@ def _list_files(config: DataConfig) -> dict[str, Path]:
     if isinstance(config, ImageFolders):
         root = Path(config.root).expanduser()
         places = {"images": root.parent if is_table(root) else root}  # a table only names the images beside it
-    files = {}
+    files: dict[str, Path] = {}
     for role, place in places.items():
         if is_pattern(place):
             files |= {f"{role}/{number}": path for number, path in enumerate(expand_pattern(place))}
