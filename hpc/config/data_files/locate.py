@@ -210,10 +210,15 @@ def _locate_token_pattern(pattern: Path) -> dict[str, Path]:
         raise ConfigError(f"data.root: {pattern} matches no .bin or .npy file; correct it")
     before, found, after = str(Path(*pattern.parts[-2:])).rpartition("train")
     after = re.sub(r"(\d|\{\d+\.\.\d+\}|\[[\d-]+\]|[?*])+", "*", after)  # other splits have other numbers
+    base = pattern.parent.parent
     if found:
         for word in (*SPLIT_WORDS["valid"], *SPLIT_WORDS["test"]):
-            with suppress(ConfigError):  # there is no such split
-                files.update(filter(is_token_file, expand_pattern(pattern.parent.parent / (before + word + after))))
+            for ending in (after, pattern.suffix):  # a small split may be one file, without a number
+                with suppress(ConfigError):  # there is no such split
+                    matches = list(filter(is_token_file, expand_pattern(base / (before + word + ending))))
+                    files.update(matches)
+                    if matches:
+                        break
     return assign_shards(pattern, sorted(files), SPLIT_WORDS, are_chosen=True)
 
 

@@ -126,3 +126,10 @@ WRONG = {
 def test_wrong_files_are_refused(tmp_path: Path, message: str) -> None:
     with pytest.raises(RunError, match=message):
         load(tmp_path, WRONG[message][0], **WRONG[message][1])
+
+
+def test_a_pattern_of_shards_finds_a_validation_file_without_a_number(tmp_path):
+    for name in ("train_1.bin", "train_2.bin", "val.bin"):
+        (tmp_path / name).touch()
+    files = locate_data_files(TokenFiles(root=str(tmp_path / "train_*.bin")))
+    assert files["valid"] == tmp_path / "val.bin"
