@@ -72,6 +72,7 @@ from structlearn.hpc.run_folder import (
     OutputLog,
     has_results,
     is_resumable,
+    keep_complete_record,
     last_saved_epoch,
 )
 from structlearn.hpc.run_warnings import clear_warnings, save_warnings
@@ -163,7 +164,17 @@ def _start_engine(
     if comm.rank == 0:
         _show_opening_lines(display, _opening_line(config, comm, components, engine, loaded), engine)
         _show_changes_and_warnings(display, changed, engine)
+        _keep_earlier_result(display, Path(config.run_dir), loaded)
     return engine, display
+
+
+def _keep_earlier_result(display: ProgressDisplay, run_dir: Path, loaded: LoadedCheckpoint | None) -> None:
+    """Keep a complete record whose last epochs are trained again, as when a purge has taken the last checkpoint."""
+    if loaded is None or loaded.shared["place"]["ended_by"]:
+        return
+    copy = keep_complete_record(run_dir)
+    if copy is not None:
+        display.message(f"this run had ended, and resumes from an earlier checkpoint; its record is kept as {copy}")
 
 
 def _show_opening_lines(display: ProgressDisplay, first: str, engine: Engine) -> None:

@@ -28,6 +28,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `logs/rank-0000.json`, `logs/rank-0000.err` | a rank's last heartbeat; its traceback if it crashed |
 | `logs/hosts/` | on several hosts: an empty file for each rank that runs, or was lost with its host |
 | `logs/address-STEP.json` | while the tasks of srun connect without MPI: where rank 0 listens |
+| `logs/record-TIME.h5` | a complete record, kept when a finished run resumes from an earlier checkpoint |
 | `logs/seal` | of a finished run: a checksum of the sizes and times of its files and data; safe to delete |
 | `.lock`, `.lock.owner/` | the lock of the process that trains here; its heartbeat, for other machines |
 """
@@ -165,8 +166,9 @@ def read_status(run_dir: Path) -> dict[str, Any]:
     if not isinstance(status, dict):
         return _status_from_record(run_dir)
     if status.get("state") == "done" and "ended_by" in status:
+        record = run_dir / RECORD_FILE
         with suppress(OSError):  # a failing file system is no evidence
-            if not (run_dir / RECORD_FILE).exists():
+            if not record.exists() or not record.stat().st_size:  # a copy to a full disk leaves empty files
                 return status | {"state": "lost", "error": RECORD_LOST}
     return upgrade_outcome(status)
 
@@ -183,6 +185,16 @@ def has_finished(run_dir: Path) -> bool:
     """Return whether a run has trained to its end, even if its record is gone."""
     status = read_status(run_dir)
     return status.get("state") == "done" or status.get("error") == RECORD_LOST
+
+
+def keep_complete_record(run_dir: Path) -> Path | None:
+    """Copy the run's record into `logs/` if it is complete, and return the copy's path."""
+    record = run_dir / RECORD_FILE
+    if read_finished_record(record) is None:
+        return None
+    copy = run_dir / LOGS_DIR / f"record-{record.stat().st_mtime:.0f}.h5"
+    write_atomically(copy, record.read_bytes())
+    return copy
 
 
 def write_final_status(run_dir: Path, state: str, error: str, exit_code: int) -> None:

@@ -81,7 +81,7 @@ def test_a_run_that_failed_to_learn_is_told_apart_from_others_that_are_done(tmp_
     for name, failed in {"a": {}, "b": {"failed": "chance"}, "c": {"ended_by": "diverged"}}.items():
         (tmp_path / name).mkdir()
         (tmp_path / name / "status.json").write_text(json.dumps({"state": "done"} | failed))
-        (tmp_path / name / "record.h5").touch()
+        (tmp_path / name / "record.h5").write_text("results")
     assert print_status(tmp_path, everything=False, as_json=False) == 0
     text = " ".join(capsys.readouterr().out.split())
     assert "3 runs: 3 done, 2 of them failed to learn" in text

@@ -101,3 +101,17 @@ def test_a_run_without_its_record_is_lost_until_its_checkpoint_restores_it(run_d
     assert "the record of 1 finished run is missing" in capsys.readouterr().err
     train(load_sweep(sweep_file(tmp_path)).runs[0].config)
     assert read_finished_record(run_dir / RECORD_FILE).status == before
+
+
+def test_a_run_with_an_empty_record_is_not_done(run_dir):
+    (run_dir / RECORD_FILE).write_bytes(b"")
+    assert read_status(run_dir)["state"] == "lost"
+
+
+def test_a_complete_record_is_kept_if_only_an_earlier_checkpoint_is_left(tmp_path):
+    config = resolve_run_config(SMALL | {"run_dir": str(tmp_path), "epochs": 2, "checkpoint": {"min_interval_s": 0}})
+    train(config)
+    record = (tmp_path / RECORD_FILE).read_bytes()
+    shutil.rmtree(max(tmp_path.glob("checkpoints/step-*")))
+    train(config)
+    assert [path.read_bytes() for path in tmp_path.glob("logs/record-*.h5")] == [record]
