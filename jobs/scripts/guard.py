@@ -28,7 +28,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import IO, Final
 
-from structlearn.hpc.machine.gpus import count_cuda_devices, torch_gpu_platform
+from structlearn.hpc.machine.gpus import torch_finds_no_gpu
 from structlearn.hpc.machine.job_gpus import describe_unusable_gpus, job_holds_gpus
 from structlearn.hpc.run_folder import STOP_FILE
 from structlearn.hpc.runtime.console import print_line, print_notice
@@ -207,12 +207,7 @@ def main(arguments: Sequence[str]) -> int:
         if launcher:
             words = [sys.executable if word == SAME_PYTHON else word for word in launcher]
             return guard.run_launcher(words, env | {"PATH": search_path(env)})
-        if (
-            rank == 0
-            and job_holds_gpus()
-            and find_spec("torch")
-            and not (torch_gpu_platform() and count_cuda_devices())
-        ):
+        if rank == 0 and job_holds_gpus() and find_spec("torch") and torch_finds_no_gpu():
             print_notice(f"warning: if the script uses the torch of {sys.prefix}: {describe_unusable_gpus()}")
         launch = ScriptLaunch.read(run_dir)
         if not launch.rank_variables:
