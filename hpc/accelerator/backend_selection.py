@@ -182,16 +182,18 @@ def _print_and_abort(comm: Communicator, error: Exception) -> None:
     comm.abort(EXIT_STOPPED)
 
 
-def find_transport(mpi: Any) -> str:
+def find_transport(ranks: Any) -> str:
     """Return the path that a run's tensors would take, on the ranks of ``doctor``. Collective.
 
     It chooses devices and a backend as a run with ``exchange: sync`` does, with its trials.
 
     Args:
-        mpi: the module ``mpi4py.MPI``.
+        ranks: their communicator, or the module ``mpi4py.MPI``.
     """
     config = Config(compute=Compute(deadline_s=_PROBE_DEADLINE_S))
-    comm = MpiCommunicator(mpi, mpi.COMM_WORLD.Dup(), _PROBE_DEADLINE_S)
+    comm = ranks
+    if not isinstance(ranks, Communicator):
+        comm = MpiCommunicator(ranks, ranks.COMM_WORLD.Dup(), _PROBE_DEADLINE_S)
     return select_backend(config, comm, select_device(config.compute, comm)).transport
 
 

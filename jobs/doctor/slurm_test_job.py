@@ -76,7 +76,8 @@ class Trial:
             mpi = check_rank_environment(self.resources, self.mpi, self.folder)
         except RunError as error:
             sys.exit(str(error))
-        probe = probes.python_command(probes.TEST_JOB_PROBE, RANKS_TIMEOUT_S, rank_python(self.resources))
+        program = probes.TEST_JOB_PROBE_WITHOUT_MPI if mpi in {"", "none"} else probes.TEST_JOB_PROBE
+        probe = probes.python_command(program, RANKS_TIMEOUT_S, rank_python(self.resources))
         line = [*srun_prefix(self.resources, mpi), *probe, str(self.folder)]
         env, nothing = job.environment(os.environ), subprocess.DEVNULL
         with (self.folder / OUTPUT_FILE).open("wb") as file:

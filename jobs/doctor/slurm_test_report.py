@@ -42,8 +42,7 @@ _SLURM_ADVICE: Final[Mapping[str, str]] = {
 _RANK_ADVICE: Final[Mapping[str, str]] = {
     r"mpi plugin|Invalid MPI type|plugin name for mpi": "set resources.mpi to one that srun --mpi=list shows: "
     "pmi2 (MPICH), pmix (Open MPI); if a listed one fails, the site's installation is incomplete",
-    r"No module named 'mpi4py'": "this test needs MPI: install mpi4py, or load it in resources.setup. Synchronous "
-    "exchanges train without it; structlearn submit --rehearse tests them",
+    r"No module named 'mpi4py'": "install mpi4py, load it in resources.setup, or set resources.mpi: none",
     r"No module named|No such file|command not found": "Python and its packages must be on a disk that all nodes "
     "share; load anything else they need in resources.setup: [module load ...]",
     r"cannot load MPI|shared object|undefined symbol": "load the MPI library on the nodes, too: "
@@ -102,8 +101,9 @@ def rank_findings(output: str, code: int, mpi: str, resources: Resources) -> lis
     """
     reports = [task for task in parse_rank_reports(output) if "size" in task]
     last = last_line(output) or f"srun ended with code {code} and no output"
+    how = f"under --mpi={mpi}" if mpi else "without MPI"
     if not reports:
-        message = f"they do not come up under --mpi={mpi}: {last}"
+        message = f"they do not come up {how}: {last}"
         return [Finding("ranks", "fail", message, find_advice(output, _RANK_ADVICE, _SEE_OUTPUT))]
     if all(task["size"] == 1 for task in reports):
         return [_isolated_ranks_finding(reports, mpi)]
@@ -116,8 +116,12 @@ def rank_findings(output: str, code: int, mpi: str, resources: Resources) -> lis
             Finding("ranks", "fail", f"they find each other ({locations}), but no message comes through", _TCP_ADVICE)
         ]
     library, cores = reports[0]["library"], reports[0]["cores"]
-    message = f"world size {NUM_RANKS} under --mpi={mpi}: {locations}; {library}; {format_count(cores, 'core')} each"
+    message = f"world size {NUM_RANKS} {how}: {locations}; {library}; {format_count(cores, 'core')} each"
     found = [Finding("ranks", "ok", message)]
+    if reports[0].get("without_mpi"):
+        message = "without MPI, gossip and the parameter server do not train, and the network is not measured"
+        remedy = "for those, give the ranks mpi4py, and set resources.mpi to the plugin of its library"
+        found.append(Finding("exchange", "warn", message, remedy))
     if len({task["node"] for task in reports}) < resources.nodes:
         message = f"{resources.nodes} were asked for, and all ranks are on one"
         found.append(Finding("nodes", "warn", message, "see whether resources.sbatch has an option that changes that"))

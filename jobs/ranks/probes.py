@@ -54,34 +54,48 @@ if MPI.COMM_WORLD.rank == 0:
     print(json.dumps({"transport": transport}))
 """
 
-# The program of the test job's ranks. Each result is printed at once, on its own line: a crash does not lose it.
-# Its argument is the folder in which locks are tried.
-TEST_JOB_PROBE: Final = """
+# The programs of the test job's ranks. Each result is printed at once, on its own line: a crash does not lose it.
+# Their argument is the folder in which locks are tried.
+_REPORTING: Final = """
 import socket
+from pathlib import Path
+def say(**words):
+    os.write(1, json.dumps({"task": os.environ.get("SLURM_PROCID", "0"), **words}).encode() + b"\\n")
+def introduce(world, **words):
+    say(rank=world.rank, size=world.size, node=os.environ.get("SLURMD_NODENAME") or socket.gethostname(),
+        cores=len(os.sched_getaffinity(0)), **words)
+def check_torch():
+    try:
+        import torch
+        from structlearn.hpc.machine.gpus import visible_devices_variable
+        from structlearn.hpc.accelerator.gpu_check import check_all_gpus
+        devices = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]
+        say(torch=torch.__version__, chooser=visible_devices_variable(),
+            cuda=os.environ.get(visible_devices_variable()),
+            devices=[[device.name, str(getattr(device, "uuid", ""))] for device in devices])
+        say(failures=[failure._asdict() for failure in check_all_gpus()])
+    except Exception as error:
+        say(problem=f"{type(error).__name__}: {error}")
+def check_transport(world):
+    if "torch" in sys.modules and sys.modules["torch"].cuda.device_count():
+        try:
+            from structlearn.hpc.accelerator.backend_selection import find_transport
+            say(transport=find_transport(world))
+        except Exception as error:
+            say(transport=None, transport_problem=f"{type(error).__name__}: {error}")
+"""
+
+TEST_JOB_PROBE: Final = f"""{_REPORTING}
 from structlearn.hpc.comm.pmi_relay import short_pmi_lines
 with short_pmi_lines():
     from mpi4py import MPI
 import numpy
-world, task = MPI.COMM_WORLD, os.environ.get("SLURM_PROCID", "0")
-def say(**words):
-    os.write(1, json.dumps({"task": task, **words}).encode() + b"\\n")
-say(rank=world.rank, size=world.size, node=os.environ.get("SLURMD_NODENAME") or socket.gethostname(),
-    library=" ".join(MPI.Get_library_version().split("\\n")[0].strip("\\x00 ").split()),
-    cores=len(os.sched_getaffinity(0)))
+world = MPI.COMM_WORLD
+introduce(world, library=" ".join(MPI.Get_library_version().split("\\n")[0].strip("\\x00 ").split()))
 values = numpy.ones(1 << 17)
 world.Allreduce(MPI.IN_PLACE, values)
 say(sum=float(values[-1]))
-try:
-    import torch
-    from structlearn.hpc.machine.gpus import visible_devices_variable
-    from structlearn.hpc.accelerator.gpu_check import check_all_gpus
-    devices = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]
-    say(torch=torch.__version__, chooser=visible_devices_variable(), cuda=os.environ.get(visible_devices_variable()),
-        devices=[[device.name, str(getattr(device, "uuid", ""))] for device in devices])
-    say(failures=[failure._asdict() for failure in check_all_gpus()])
-except Exception as error:
-    say(problem=f"{type(error).__name__}: {error}")
-from pathlib import Path
+check_torch()
 from structlearn.jobs.doctor.lock_check import try_locks
 from structlearn.jobs.doctor.network_benchmark import measure_link
 if world.size == 2:
@@ -90,12 +104,22 @@ if world.size == 2:
 from structlearn.hpc.machine.cores_and_mpi import slingshot_problem
 say(slingshot=slingshot_problem(MPI.Get_library_version()))
 world.Barrier()
-if "torch" in sys.modules and torch.cuda.device_count():
-    try:
-        from structlearn.hpc.accelerator.backend_selection import find_transport
-        say(transport=find_transport(MPI))
-    except Exception as error:
-        say(transport=None, transport_problem=f"{type(error).__name__}: {error}")
+check_transport(MPI)
+"""
+
+TEST_JOB_PROBE_WITHOUT_MPI: Final = f"""{_REPORTING}
+import torch
+from structlearn.hpc.comm.connect import connect_ranks
+from structlearn.jobs.doctor.lock_check import try_locks
+seconds_left, _ = signal.getitimer(signal.ITIMER_REAL)
+world = connect_ranks(0.8 * seconds_left, run_dir=Path(sys.argv[1]))
+introduce(world, library=world.transport, without_mpi=not world.has_channels)
+values = torch.ones(1 << 17)
+world.all_reduce_(values, "test a sum")
+say(sum=float(values[-1]))
+check_torch()
+say(locks=try_locks(Path(sys.argv[1]), world.rank, lambda: world.barrier("try the locks")))
+check_transport(world)
 """
 
 FILES_PROBE: Final = """

@@ -103,10 +103,8 @@ def test_a_plugin_that_does_not_suit_is_named(doctor, slurm, tmp_path):
     (tmp_path / "here").mkdir()
     (tmp_path / "here" / "sweep.yaml").write_text("run_dir: x\nresources: {mpi: none, partition: high, ranks: 6}\n")
     code, found, _ = doctor(slurm, "--test-job", "--sweep", "sweep.yaml")
-    assert code == 1
-    assert found["ranks"]["status"] == "fail"
-    assert "each finds itself alone (world size 1)" in found["ranks"]["finding"]
-    assert found["ranks"]["remedy"].startswith("set resources.mpi: pmi")
+    assert (code, found["ranks"]["status"]) == (0, "ok")
+    assert found["exchange"]["finding"].startswith("without MPI, gossip")
     code, found, _ = doctor(slurm, "--test-job", "--resources.mpi", "nonsense")
     assert (code, found["ranks"]["status"]) == (1, "fail")
     assert "srun --mpi=list" in found["ranks"]["remedy"]

@@ -410,3 +410,21 @@ Trial(Path({str(tmp_path)!r}), Resources(ranks=2, nodes=2, gpus_per_rank=1), "pm
     assert found["gpus"].finding == (
         "rank 0: 1 device (H900), CUDA_VISIBLE_DEVICES 0; rank 1: 1 device (H900), CUDA_VISIBLE_DEVICES 1"
     )
+
+
+@pytest.mark.extended
+@pytest.mark.cpu("its two ranks would share a GPU")
+def test_ranks_without_mpi_are_tested_through_gloo(fake, tmp_path):
+    fake(
+        srun="""while [ "${1#-}" != "$1" ]; do shift; done
+export SLURM_STEP_ID=0 SLURM_NTASKS=2 SLURM_STEP_NUM_NODES=1
+SLURM_PROCID=1 "$@" &
+SLURM_PROCID=0 "$@" && wait $!"""
+    )
+    needs = Resources(ranks=2)
+    with pytest.raises(SystemExit):
+        Trial(tmp_path, needs, "none")()
+    assert json.loads((tmp_path / OUTCOME_FILE).read_text())["code"] == 0
+    found = rank_findings((tmp_path / OUTPUT_FILE).read_text(), 0, "none", needs)
+    statuses = {finding.what: finding.status for finding in found}
+    assert statuses == {"ranks": "ok", "exchange": "warn", "locks": "ok", "torch": "ok"}
