@@ -12,6 +12,5 @@ cpus_per_rank: 72            # one of a node's four Grace CPUs
 mpi: pmix
 setup:
   - ulimit -c 0
-  - unset TMPDIR             # with `stage: $TMPDIR`, the data are then read where they are
 srun: [--environment=$SCRATCH/alps.toml]   # not under sbatch: the job itself needs SLURM's commands
 python: $SCRATCH/structlearn/bin/python

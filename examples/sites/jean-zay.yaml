@@ -16,5 +16,4 @@ setup:
   - module load arch/h100
   - module load pytorch-gpu/py3/2.8.0
   - export HF_HUB_OFFLINE=1  # the nodes have no internet
-  - unset TMPDIR             # with `stage: $TMPDIR`, the data are then read where they are
 python: $WORK/structlearn-h100/bin/python

@@ -13,5 +13,4 @@ mpi: pmi2                    # if the image's MPI does not start, none trains al
 sbatch: {image: "nersc/pytorch:25.06.01", module: "gpu,nccl-plugin"}
 setup:
   - export FI_MR_CACHE_MONITOR=userfaultfd HDF5_USE_FILE_LOCKING=FALSE
-  - unset TMPDIR             # with `stage: $TMPDIR`, the data are then read where they are
 python: shifter --env PYTHONUSERBASE=$SCRATCH/structlearn python
