@@ -209,6 +209,8 @@ class SlurmJob:
         kept = {key: value for key, value in outer.items() if not key.startswith(_HIDDEN_PREFIXES)}
         if self.resources.side_by_side == 1:
             kept |= _OVERLAP
+        else:
+            kept.pop("MASTER_PORT", None)  # the ranks of different runs would meet at one port
         if count_job_gpus(self.resources):
             kept[GPU_JOB_VARIABLE] = "1"
         if self.resources.python:

@@ -127,6 +127,10 @@ def _slurm_warnings(run: Run) -> Iterator[str]:
         yield f"resources.gpu_type: got {run.resources.gpu_type}, but jobs ask for no GPU; set resources.gpus_per_rank"
     if has_gpus and not run.launcher and run.config.compute.device == "cpu":
         yield "compute.device: got cpu, so the GPUs that the jobs ask for stay idle"
+    if run.resources.mpi == "none" and run.resources.ranks > 1 and not run.launcher:
+        exchange = run.config.exchange
+        if exchange.is_asynchronous:  # no error: a library that links SLURM's own PMI needs no plugin
+            yield f"resources.mpi: got none, but exchange.name: {exchange.name} needs MPI; give its library's plugin"
 
 
 def _check_torch(runs: Sequence[Run], *, dry_run: bool) -> None:

@@ -40,6 +40,8 @@ _RESERVED_SRUN_OPTIONS: Final = {
     ),
     **dict.fromkeys(("--output", "-o", "--error", "-e", "--job-name", "-J"), _SET_BY_STRUCTLEARN),
 }
+_QUOTED_VALUE: Final = re.compile(r"""^(?P<name>--[\w-]+=)?(?P<quote>["'])(?P<value>[^"']*)(?P=quote)$""")
+_SHELL_SUBSTITUTION: Final = re.compile(r"\$\(|`|\$\{(?!\w+\})")
 _MEMORY_OPTIONS: Final = ("mem-per-cpu", "mem-per-gpu")
 _LONGEST_SIGNAL_S: Final = 65535
 """Largest number of seconds in sbatch's --signal (its manual, 20.11 to 26.05)."""
@@ -170,11 +172,11 @@ class Resources:
 
     @property
     def srun_words(self) -> list[str]:
-        """`srun` as arguments: an entry `--name value` is two."""
+        """`srun` as arguments: an entry `--name value` is two. A value loses its quotes, as in a shell."""
         words = []
         for entry in map(str.strip, self.srun):
             words += entry.split(maxsplit=1) if re.match(r"-[\w-]+\s", entry) else [entry]
-        return words
+        return [_QUOTED_VALUE.sub(r"\g<name>\g<value>", word) for word in words]
 
     @property
     def srun_names(self) -> list[str]:
@@ -222,7 +224,16 @@ class Resources:
                 f"resources.gpu_type: got {self.gpu_type!r}, but it is one model, such as a100; the number goes into "
                 f"resources.gpus_per_rank"
             )
-        return found + self._python_problems() + self._srun_problems()
+        return found + self._python_problems() + self._srun_problems() + self._substitution_problems()
+
+    def _substitution_problems(self) -> list[str]:
+        texts = [("python", self.python or ""), *(("srun", entry) for entry in self.srun)]
+        return [
+            f"resources.{key}: got {text!r}, but only $NAME and ${{NAME}} are expanded; export the value in "
+            f"resources.setup"
+            for key, text in texts
+            if _SHELL_SUBSTITUTION.search(re.sub(r"\\.|'[^']*'", "", text))  # those are for an inner shell
+        ]
 
     def _python_problems(self) -> list[str]:
         if self.python is None:
@@ -247,7 +258,7 @@ class Resources:
             if " --" in word or not (word.startswith("-") or is_value):
                 found.append(
                     f"resources.srun: got {word!r}, but each entry is one option, such as --cpu-bind=cores; a program "
-                    f"goes into resources.python"
+                    f"goes into resources.python, and an entry with commas needs quotes"
                 )
         return found
 

@@ -43,7 +43,7 @@ def check_config(config: Config, local_ranks: int | None, world_size: int, insta
         *shard_problems(config, world_size),
         *(custom_module_problems(config) if installed_here else ()),
         *pretrained_problems(config),
-        *teacher_problems(config),
+        *teacher_problems(config, installed_here),
         *dataset_problems(config, count_workers(config.exchange, world_size)),
         *collect_problems(lambda: check_run_folder(config)),
     ]

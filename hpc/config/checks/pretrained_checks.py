@@ -80,13 +80,13 @@ def _check_finished_run(key: str, given: str, allowed: str) -> None:
         )
 
 
-def teacher_problems(config: Config) -> Iterator[str]:
-    """Check the teacher, which a resumed run needs, too."""
+def teacher_problems(config: Config, installed_here: bool = True) -> Iterator[str]:
+    """Check the teacher, which a resumed run needs, too. A module is looked for only if it is `installed_here`."""
     for number, each in enumerate(config.regularizers):
         if not isinstance(each, methods.distill):
             continue
         key, given = f"regularizers.{number}.teacher", str(each.teacher)
         if Path(given).resolve() == Path(config.run_dir).resolve():
             yield f"{key}: {given} is this run's own run_dir; give another run_dir"
-        else:
+        elif installed_here or not names_function(given):
             yield from collect_problems(partial(_check_teacher, key, given))

@@ -13,6 +13,7 @@ from structlearn import __version__
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.rank_environment import CHOSEN_IN_JOB, check_rank_environment
 from structlearn.jobs.clusters.setup_lines import checked_setup_lines
+from structlearn.jobs.clusters.slurmjob import SlurmJob
 from structlearn.jobs.clusters.srun_step import rank_python, srun_prefix
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.halving_state import resources_key
@@ -100,6 +101,8 @@ def test_the_sweeps_memory_replaces_the_presets(dry_run, keys, preset, option):
         ("srun: [--image=a, shifter]", "each entry is one option"),
         ("python: module load a && python", "it is one command"),
         ("python: ''", "it is one command"),
+        ("python: $(which python)", "export the value"),
+        ("srun: ['--image=${IMAGE:-a}']", "export the value"),
         ("python: a 'b", "no closing quotation"),
         ("setup: ['if true; then']", "bash cannot read"),
     ],
@@ -130,6 +133,30 @@ def test_a_login_node_needs_neither_torch_nor_the_containers_modules(dry_run, mo
     assert "has no torch" in dry_run("")
     with pytest.raises(ConfigError, match="has no torch"):
         submit_sweep(Path("sweep.yaml"), [], "slurm", dry_run=False, as_json=False)
+
+
+def test_a_teachers_module_may_be_only_in_the_container(dry_run):
+    keys = "regularizers: [{name: distill, teacher: 'only_inside:build'}]"
+    assert "#SBATCH" in dry_run("python: shifter python", keys=keys)
+    with pytest.raises(ConfigError, match="no module 'only_inside'"):
+        dry_run("", keys=keys)
+
+
+@pytest.mark.parametrize(("exchange", "warns"), [("gossip", True), ("sync", False), ("auto", False)])
+def test_an_exchange_that_needs_mpi_says_so_before_its_job_waits(dry_run, exchange, warns):
+    assert ("needs MPI" in dry_run("ranks: 2, mpi: none", keys=f"exchange: {{name: {exchange}}}")) == warns
+
+
+def test_runs_side_by_side_do_not_share_an_exported_port():
+    outer = {"MASTER_PORT": "29500"}
+    assert "MASTER_PORT" in SlurmJob([], Resources(), "").environment(outer)
+    assert "MASTER_PORT" not in SlurmJob([], Resources(side_by_side=2), "").environment(outer)
+
+
+def test_options_that_are_copied_from_a_shell_script_lose_their_quotes():
+    needs = Resources(srun=('--container-mounts="$A:$A,/b:/b"', "--image 'a b'", "--comment=it's"))
+    words = srun_prefix(needs, "", {"A": "/a"})
+    assert words[-4:] == ["--container-mounts=/a:/a,/b:/b", "--image", "a b", "--comment=it's"]
 
 
 def test_variables_are_expanded_into_single_words():
