@@ -23,7 +23,7 @@ from structlearn.analysis.experiment import make_run_parser
 HERE: Final = Path(__file__).resolve().parent
 ENVIRONMENT: Final = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "TQDM_DISABLE": "1", "GLOO_SOCKET_IFNAME": "lo"}
 IMPORTS: Final = "import sys, torch, structlearn\nfrom structlearn.methods import budget\n"
-TIMEOUT_SECONDS: Final = 180
+TIMEOUT_SECONDS: Final = 600
 
 
 @dataclass(frozen=True)

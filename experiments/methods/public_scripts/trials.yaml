@@ -117,15 +117,20 @@ diffusers:
     --train_batch_size=8 --eval_batch_size=2 --num_epochs=2 --ddpm_num_inference_steps=2 --lr_warmup_steps=0
     --checkpointing_steps=20 --output_dir=out
   resume: --resume_from_checkpoint=checkpoint-20
-  check: |
-    from safetensors.torch import load_file
-    final, ema = (load_file(f"out/{name}/diffusion_pytorch_model.safetensors") for name in ("unet", "checkpoint-40/unet_ema"))
-    print(f"check: the saved pipeline and the EMA differ by {max((final[key] - ema[key]).abs().max() for key in ema):.2g}")
+  setup:
+    '(?=    accelerator.end_training)': |2
+          from safetensors.torch import load_file
+          saved = load_file("out/unet/diffusion_pytorch_model.safetensors")
+          pairs = zip(model.named_parameters(), ema_model.shadow_params)
+          print(f"check: the saved pipeline and the EMA differ by {max((saved[name] - ema).abs().max() for (name, _), ema in pairs if ema.numel()):.2g}")
   sides:
     auto:
       'torch.optim.AdamW\((?s:.*?)\n    \)': structlearn.optimizer(model.parameters())
     budget:
-      'torch.optim.AdamW\((?s:.*?)\n    \)': structlearn.optimizer(model, budget(flops=0.5, copies=[ema_model.shadow_params]), steps=40)
+      'torch.optim.AdamW\((?s:.*?)\n    \)': 'structlearn.optimizer(model, budget(flops=0.5, copies=[lambda: ema_model.shadow_params]), steps=40)'
+      'if version.parse\(accelerate.__version__\).*': 'if False:'  # the script's hooks save through unpruned models
+      '(?=    # Initialize the optimizer)': '    accelerator.register_for_checkpointing(ema_model)\n'
+      '(?=        # Generate sample images)': '        optimizer.eval()\n'  # before the EMA is copied into the model
 moco:
   repository: facebookresearch/moco
   file: main_moco.py
