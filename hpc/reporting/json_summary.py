@@ -146,7 +146,8 @@ def summarize_learning(components: Components, record: Record, step_loss: float 
     """Return the latest scores and their curves, for the status. `step_loss` is from the unfinished epoch, if known."""
     columns, monitor = record["epochs"].columns, components.config.monitor
     series = {"train_loss": columns["train_loss"] + ([] if math.isnan(step_loss) else [step_loss])}
-    for name in [monitor.name] if monitor else ["valid_accuracy", "valid_loss"]:
+    error = "valid_rmse" if "valid_rmse" in columns else "valid_loss"
+    for name in [monitor.name] if monitor else ["valid_accuracy", error]:
         series.setdefault(name, [value for value in columns.get(name, ()) if not math.isnan(value)])  # if evaluated
     return live_scores(series, monitor.name if monitor else "")
 

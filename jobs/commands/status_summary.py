@@ -17,7 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from structlearn.hpc.run_folder import CONFIG_FILE
-from structlearn.hpc.runtime.console import format_count
+from structlearn.hpc.runtime.console import format_count, format_metric
 from structlearn.jobs.clusters.run_watcher import Snapshot
 from structlearn.jobs.commands.status_table import STATE_COLORS, displayed_state, printable
 from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER, Halving, Rung, mean_score
@@ -214,12 +214,13 @@ def describe_best(about: Mapping[str, Any]) -> str:
 
 def _format_score(best: Mapping[str, Any]) -> str:
     name = best["metric"].removeprefix("valid_")
-    return f"{100 * best['score']:.2f} %" if name == "accuracy" else f"{name} {best['score']:.4g}"
+    return f"{100 * best['score']:.2f} %" if name == "accuracy" else f"{name} {format_metric(best['score'])}"
 
 
 def summarize_search(search: SearchState, states: Sequence[RunStatus]) -> dict[str, Any]:
     """Return the progress of a search, and its best setting that is done, as plain values."""
-    labels, done = {state.id: state.label for state in states}, {state.id for state in states if state.kind == "done"}
+    labels = {state.id: state.label.removeprefix(state.variant) for state in states}  # a draw counts for all variants
+    done = {state.id for state in states if state.kind == "done"}
     results = [(search.result_of(setting), setting.runs) for setting in search.settings if setting.runs]
     scored = [(result.score, runs) for result, runs in results if result.state == "done" and result.score is not None]
     best = None
@@ -249,7 +250,7 @@ def render_search(about: Mapping[str, Any], path: Path, snapshot: Snapshot) -> T
     text.append(f", {remaining:,} to come" if remaining else "")
     text.append("; the space has no other valid one" if about["exhausted"] else "")
     if (best := about["best"]) and with_best:
-        text.append(f"\nbest so far: {best['score']:.4g}  {best['label']}  ({', '.join(best['runs'])})")
+        text.append(f"\nbest so far: {format_metric(best['score'])}  {best['label']}  ({', '.join(best['runs'])})")
         if "answer" in best:
             text.append(f"; each run counts with its {best['answer']} value")
     if about["unscored"] and not about["best"] and with_best:

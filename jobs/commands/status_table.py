@@ -13,6 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from structlearn.hpc.reporting.live_scores import shorten_curve
+from structlearn.hpc.runtime.console import format_metric
 from structlearn.jobs.sweep.run_states import RunStatus, StateKind
 
 STATE_COLORS: Final[dict[str, str]] = {
@@ -219,7 +220,9 @@ def _format_score(state: RunStatus, name: str) -> str:
     value = state.metrics.get(name)
     if name in state.latest and (value is None or state.kind != "done") and (value := state.latest[name]) is None:
         return "nan"
-    return "" if value is None else f"{value:#.4g}".removesuffix(".")
+    if value is None:
+        return ""
+    return format_metric(value) if abs(value) >= 1e3 else f"{value:#.4g}".removesuffix(".")
 
 
 def _progress_cells(state: RunStatus) -> _Row:

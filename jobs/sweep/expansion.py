@@ -79,7 +79,7 @@ class Sweep:
     **TPE** (Bergstra et al. 2011) needs Optuna wherever jobs run, and takes up to 1,000 settings and 10,000 runs.
     Settings are random until ten have a score. The objective is the metric of `halving`, else `monitor`, else
     `valid_accuracy` (`valid_loss` for a regression or a script). A run counts with its selected model, a script with
-    the value that `monitor.answer` names, and a setting with the mean over its seeds and grid.
+    the value that `monitor.answer` names, and a setting with the mean over its seeds, variants and grid.
 
     - A setting that is still training counts as poor, so that concurrent settings differ. One that halving has paused
       is a pruned trial.

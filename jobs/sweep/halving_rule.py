@@ -13,7 +13,7 @@ from typing import Annotated, Final, NamedTuple
 from pydantic import Field
 
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.metrics import CustomMetric, Mode, recorded_name
+from structlearn.hpc.config.sections.metrics import DEFAULT_REGRESSION_METRICS, CustomMetric, Mode, recorded_name
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.options import Count, Text, section
@@ -137,6 +137,8 @@ def _ranking_scores(config: Config) -> list[str]:
     """Return the scores that a run is certain to record with a direction."""
     directed = [each for each in config.metrics if not isinstance(each, CustomMetric) or each.mode]
     names = [f"valid_{name}" for name in ("accuracy", "loss", *map(recorded_name, directed))]
+    if getattr(config.data, "task", "") == "regression" and config.loss is None and config.task is None:
+        names += [f"valid_{name}" for name in DEFAULT_REGRESSION_METRICS]
     return list(dict.fromkeys([*names, *([config.monitor.name] if config.monitor else [])]))
 
 

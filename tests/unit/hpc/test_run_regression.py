@@ -38,6 +38,7 @@ def test_a_regression_trains_with_auto_and_shows_rmse_and_r2_in_place_of_its_los
     assert status["test_rmse"] == pytest.approx(np.sqrt(np.mean(errors**2)), rel=1e-4)
     assert status["test_r2"] == pytest.approx(1 - np.mean(errors**2) / PRICES[:100].var(), rel=1e-4)
     assert status["test_r2"] > 0.7
+    assert list(status["latest"]) == ["train_loss", "valid_rmse"]
     assert "optimizer: auto" in out
     assert re.search(rf"test rmse +{status['test_rmse']:,.0f} ", out)
     assert "test loss" not in out

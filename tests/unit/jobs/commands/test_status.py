@@ -159,3 +159,8 @@ def test_a_run_without_a_lock_is_lost_once_all_ranks_are_silent(silent_s, kind, 
     (tmp_path / "logs" / "rank-0001.json").write_text(json.dumps(waiting))
     print_status(tmp_path, everything=False, as_json=True)
     assert json.loads(capsys.readouterr().out)["runs"][0]["kind"] == kind
+
+
+def test_the_error_of_a_price_is_written_out() -> None:
+    run = replace(RUNS[1], accuracy=None, metrics={"test_rmse": 52834.2})
+    assert "52,834" in "".join(shown(runs_table([run], None, 80), 80))

@@ -50,6 +50,14 @@ def test_a_variant_overrides_keys_as_the_command_line_does() -> None:
     assert (replaced.resources.ranks, replaced.resources.timeout_min) == (2, 7)
 
 
+def test_halving_can_rank_the_variants_of_a_regression_by_rmse() -> None:
+    Path("t.csv").write_text("x,y\n1,2\n3,4\n")
+    base = "epochs: 3\ndata: {name: tabular, root: t.csv, target: y, task: regression}\n"
+    found = expand("variants: {A: {}, B: {accumulate: 2}}, halving: {metric: valid_rmse}", base)
+    assert found.halving.column == "valid_rmse"
+    assert [run.variant.name for run in found.runs] == ["A", "B"]
+
+
 def test_variants_of_a_script_may_have_their_own_commands() -> None:
     found = expand("variants: {A: {command: 'echo {x}', x: 1}, B: {command: echo b}}", "")
     assert [(run.label, run.describe()) for run in found.runs] == [("A", "echo 1"), ("B", "echo b")]
