@@ -25,6 +25,16 @@ def format_loss(value: float) -> str:
     return f"{value:.4f}" if value == 0 or 1e-3 <= abs(value) < 1e4 else f"{value:.2e}"
 
 
+def format_metric(value: float) -> str:
+    """Format a metric like a loss. A large one, such as the error of a price, is written out: 49,688."""
+    return format_count(value) if is_written_out(value) else format_loss(value)
+
+
+def is_written_out(value: float) -> bool:
+    """Return whether a score reads best as a whole number."""
+    return 1e3 <= abs(value) < 1e9
+
+
 def format_percent(value: float) -> str:
     """Format a fraction as a percentage with two decimals; the percent sign is in the heading."""
     return f"{100 * value:.2f}"
@@ -161,7 +171,7 @@ def column_format(name: str, names: SettingLabels | None = None) -> ColumnFormat
     if name in _COLUMN_FORMATS:
         return _COLUMN_FORMATS[name]
     if (score := re.fullmatch(r"(valid|test)_(\w+)", name)) and names:  # a metric of the runs
-        return ColumnFormat(f"{score[1]} {score[2]}", format_loss)
+        return ColumnFormat(f"{score[1]} {score[2]}", format_metric)
     if names and not name.startswith("config.") and not REPORT_TEXT_COLUMNS.fullmatch(name):
         return ColumnFormat(name, format_loss)
     # The key `epochs` is the number that a run was asked for, the column `epochs` the number that it made.
@@ -222,6 +232,9 @@ def _format_spread(name: str, value: Any, std: float, names: SettingLabels | Non
     all_agree = std == 0 and name in ("parameters", "flops", "epochs")
     if math.isnan(std) or format_cell(name, value) == MISSING or all_agree:
         return ""
-    if column_format(name, names).write is format_loss or name.endswith("_loss"):
+    write = column_format(name, names).write
+    if write is format_metric and is_written_out(value):
+        return f" ± {format_count(std)}" if std >= 10 else f" ± {std:.2g}"
+    if write in {format_loss, format_metric} or name.endswith("_loss"):
         return f" ± {std:.4f}" if "e" not in format_cell(name, value, names) else f" ± {format_cell(name, std, names)}"
     return f" ± {format_cell(name, std, names)}"

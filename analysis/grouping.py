@@ -75,8 +75,10 @@ def varied_columns(runs: pd.DataFrame) -> list[str]:
     In a random search, one sampled key already distinguishes all runs, but the reader needs the others too.
     """
     chosen, differing = distinguishing_columns(runs), differing_columns(runs)
-    if VARIANT not in chosen:  # a method may bring its own optimizer, whose name must not stand in for it
-        chosen += [name for name in differing if _METHOD_NAME.fullmatch(name) and name not in chosen]
+    named_by = [VARIANT] if VARIANT in chosen else []
+    for name in differing:  # a method may bring its own optimizer, whose name must not stand in for it
+        if _METHOD_NAME.fullmatch(name) and name not in chosen and varies_within(runs, name, named_by):
+            chosen.append(name)
     methods = [name for name in chosen if names_a_method(name)]
     apart = [name for name in differing if name in chosen or not name.startswith("config.record.")]
     others = [name for name in apart if name in chosen or varies_within(runs, name, methods)]

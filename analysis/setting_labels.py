@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 _SPELLINGS: Final = (
-    "SGD", "Adam", "AdaGrad", "RMSProp", "Alrao", "Alrao-Adam", "PerSyn", "EASGD", "Downpour",
+    "SGD", "Adam", "AdaGrad", "RMSProp", "Alrao", "Alrao-Adam", "EASGD", "Downpour",
     "ScaLa", "ScaLP", "ShrinkNets", "SHADE", "REVE", "DropConnect", "L1", "L2", "BN lasso", "group lasso",
     "reversed group lasso", "sparse group lasso", "label smoothing", "input noise", "weight noise", "label noise",
     "MLP", "CNN", "CVNN", "LSTM", "LeNet", "AlexNet", "VGG-11", "VGG-16", "VGG-19", "GoogLeNet", "MobileNetV1",
@@ -59,6 +59,8 @@ class SettingLabels:
             return self.texts[name, text]
         if name == VARIANT:
             return text or NO_VARIANT
+        if (name, text) == ("config.exchange.name", "persyn"):
+            text = "local SGD"
         if _is_self_explanatory(name):
             return (
                 f"no {self.key(name)}" if text == "none" else _SPELLING_BY_LETTERS.get(_normalize_spelling(text), text)

@@ -117,6 +117,18 @@ def score_columns(runs: pd.DataFrame) -> list[str]:
     )
 
 
+def rmse_replaces_loss(runs: pd.DataFrame) -> bool:
+    """Return whether the runs are regressions that are ranked by their squared error, and have recorded its root."""
+    if monitored(runs) or LOGGED in runs or "test_rmse" not in metric_columns(runs):
+        return False
+    if runs.filter([*ACCURACIES, "config.task.name"]).notna().to_numpy().any():
+        return False
+    finished = runs[is_averaged(runs)]
+    has_custom_loss = "config.loss.name" in runs and runs["config.loss.name"].notna().any()
+    ranks_by_custom_loss = has_custom_loss and len(set(loss_identities(runs))) == 1
+    return bool(finished["test_rmse"].notna().all() and not ranks_by_custom_loss)
+
+
 def _size_columns(runs: pd.DataFrame) -> list[str]:
     """Return the columns of the models' sizes. FLOPs are left out if no run has them."""
     return ["parameters", "flops"] if "flops" in runs and runs["flops"].notna().any() else ["parameters"]

@@ -21,7 +21,7 @@ from structlearn.analysis.metric_columns import (
 if TYPE_CHECKING:
     from structlearn.analysis.setting_labels import SettingLabels
 
-_USER_FILE_DATASETS: Final = ("images", "tabular", "text", "tokens")  # of others, the root is only where a copy lies
+USER_FILE_DATASETS: Final = ("images", "tabular", "text", "tokens")  # of others, the root is only where a copy lies
 _DATA_COLUMNS: Final = tuple(f"config.data.{key}" for key in ("name", "root", "task", "target", "options"))
 
 
@@ -89,7 +89,7 @@ def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRu
     comparable = classes | (has_common | ~scored).groupby(kind).transform("all")
     for name in data.columns:
         if name == "config.data.root":
-            data.loc[~kind.isin(_USER_FILE_DATASETS), name] = float("nan")
+            data.loc[~kind.isin(USER_FILE_DATASETS), name] = float("nan")
         elif not name.startswith(_DATA_COLUMNS):
             data[name] = data[name].astype(object).mask(comparable)
     within, whole = ["config.data.name"], data.copy()

@@ -63,7 +63,12 @@ def paired_differences(runs: pd.DataFrame, baseline: str, measure: str) -> pd.Da
 def format_differences(table: pd.DataFrame) -> pd.DataFrame:
     """Format `paired_differences` for display: accuracies in percentage points, and the interval in one cell."""
     write = "{:+.2%}" if table["measure"].iloc[0] in ACCURACIES else "{:+.3g}"
-    texts = table[["difference", "low", "high"]].map(lambda value: write.format(value).rstrip("%").replace("-", "−"))
+
+    def format_difference(value: float) -> str:
+        text = f"{value:+,.0f}" if formatting.is_written_out(value) else write.format(value)
+        return text.rstrip("%").replace("-", "−")
+
+    texts = table[["difference", "low", "high"]].map(format_difference)
     interval = (texts["low"] + " to " + texts["high"]).where(table["pairs"] > 1, formatting.MISSING)
     verdicts = [_explain_verdict(row) for _, row in table.iterrows()]
     return table[["group", "pairs"]].assign(paired=texts["difference"], between=interval, verdict=verdicts)

@@ -25,6 +25,7 @@ from structlearn.analysis.plots.smoothness_bands import MAX_BANDS, smoothness_fi
 from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, level_table
 from structlearn.analysis.plots.time_profile import folds, time_profile
 from structlearn.analysis.style import PAGE_WIDTH
+from structlearn.analysis.tables import rmse_replaces_loss
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -138,13 +139,14 @@ def _difference_sections(study: ReportData, task: ComparableRuns) -> Iterator[Se
             yield Section(f"{task.name}: differences", f"No finished setting has {' and '.join(asked)}.")
         return
     baseline = candidates[0]
-    table = paired_differences.paired_differences(task.runs, baseline, task.tested)
+    score = "test_rmse" if rmse_replaces_loss(task.runs) else task.tested
+    table = paired_differences.paired_differences(task.runs, baseline, score)
     if not (table["pairs"] > (0 if asked else 1)).any():
         return
     why = f", the best of {len(candidates)} by {metric_name(task.chosen_by)}" if len(candidates) > 1 else ""
     unit = " in percentage points" * task.in_percent
     caption = (
-        f"{metric_name(task.tested, capital=True)}{unit}, each setting minus the baseline"
+        f"{metric_name(score, capital=True)}{unit}, each setting minus the baseline"
         f" ({baseline}{why}), paired by seed: mean and Student's 95 % interval, not corrected for the number of"
         " settings. An interval that includes zero does not mean equal: with few seeds, even a large gap has one."
     )

@@ -123,11 +123,14 @@ def _drop_wide_columns(settings: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFra
     """Drop columns of the settings table until it fits the page; the table's files keep all columns."""
     dropped = ["runs", "finished", "epochs", "epochs_std"]
     surplus, ranking = _surplus_metrics(runs), monitored(runs)
-    if ranking:
+    if tables.rmse_replaces_loss(runs):
+        surplus = [name for name in surplus if name not in {"valid_rmse", "test_rmse"}]
+        surplus += ["valid_loss", "test_loss", "valid_task_loss", "test_task_loss"]
+    elif ranking:
         surplus += {"valid_loss", "valid_accuracy"} - {ranking.column, *logged_modes(runs)}
     elif settings["valid_accuracy"].notna().any():
         surplus.append("valid_loss")
-    dropped += [f"{name}{ending}" for name in surplus for ending in ("", "_std")]
+    dropped += [f"{name}{ending}" for name in surplus if name in settings for ending in ("", "_std")]
     if (settings["left_out"] == "").all():
         dropped.append("left_out")
     return settings.drop(columns=dropped)
@@ -291,13 +294,19 @@ def _describe_best_setting(task: ComparableRuns) -> str:
         name: cells[formatting.column_format(name, names).heading] + " %" * task.in_percent
         for name in (tested, chosen_by)
     }
-    if len(task.settings) == 1:
-        return f" {metric_name(tested, capital=True)}: {values[tested]}."
     seeds = formatting.describe_seeds(best["seeds"])
-    text = f" Best {metric_name(chosen_by)}: {values[chosen_by]} ({best.index[0]}; {seeds})"
-    if tested != chosen_by:
-        text += f", with a {metric_name(tested)} of {values[tested]}"
-    elif chosen_by.startswith("test"):
+    if tables.rmse_replaces_loss(task.runs) and "test rmse" in cells:
+        scores = f"RMSE {cells['test rmse']}" + (f", R² {cells['test r2']}" if "test r2" in cells else "")
+        if len(task.settings) == 1:
+            return f" Test {scores}."
+        text = f" Best by {metric_name(chosen_by)}: {best.index[0]} ({seeds}), with test {scores}"
+    elif len(task.settings) == 1:
+        return f" {metric_name(tested, capital=True)}: {values[tested]}."
+    else:
+        text = f" Best {metric_name(chosen_by)}: {values[chosen_by]} ({best.index[0]}; {seeds})"
+        if tested != chosen_by:
+            text += f", with a {metric_name(tested)} of {values[tested]}"
+    if chosen_by.startswith("test"):
         text += "; chosen by the test, as there is no validation score"
     best_runs = task.runs.loc[is_averaged(task.runs) & (task.runs["group"] == best.index[0]), "run"].tolist()
     return f"{text}. Run{'s' * (len(best_runs) > 1)}: {', '.join(best_runs[:3])}{' and others' * (len(best_runs) > 3)}."

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from structlearn.analysis import grouping
-from structlearn.analysis.compare.comparable_runs import ComparableRuns, split_by_task
+from structlearn.analysis.compare.comparable_runs import USER_FILE_DATASETS, ComparableRuns, split_by_task
 from structlearn.analysis.html_report.report_options import OptionError, read_options
 from structlearn.analysis.html_report.run_selection import arrange_records, label_runs, resolve_column
 from structlearn.analysis.load import Records, load
@@ -30,7 +30,7 @@ COLUMN = "config:column"
 
 @dataclass(frozen=True)
 class Comparison:
-    """Settings in rows and columns, with at most one setting in a cell.
+    """Settings in rows and columns, with at most one finished setting in a cell.
 
     Attributes:
         records: The selected records.
@@ -71,8 +71,17 @@ class Comparison:
         text = ""
         for word, key in zip(("of", "on"), grouping.MODEL_AND_DATA_COLUMNS, strict=True):
             if key in self.runs and not grouping.varies(self.runs[key]):
-                text += f" {word} {self.names.value(key, self.runs[key].iloc[0])}"
+                text += f" {word} {self._shared_name(key)}"
         return text
+
+    def _shared_name(self, key: str) -> str:
+        """Name the model or the data. The user's data go by their file, as `tabular` is only a format."""
+        name = self.names.value(key, self.runs[key].iloc[0])
+        if name in USER_FILE_DATASETS and "config.data.root" in self.runs:
+            roots = self.runs["config.data.root"]
+            if not grouping.varies(roots):
+                return Path(str(roots.iloc[0])).stem or name
+        return name
 
 
 def load_comparison(
@@ -153,6 +162,9 @@ def _keep_best_settings(runs: pd.DataFrame, tasks: dict[str, ComparableRuns]) ->
     kept, choices, measures = [], [], set()
     for (_, column), cell in runs.groupby([ROW, COLUMN], sort=False):
         task, settings = tasks[str(column)], list(cell["group"].unique())
+        if not grouping.is_averaged(cell).any():  # none is best, and all count as left out
+            kept += settings
+            continue
         best = next((setting for setting in task.ranked.index if setting in settings), settings[0])
         kept.append(best)
         if len(settings) > 1:

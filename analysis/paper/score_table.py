@@ -20,7 +20,7 @@ from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.seed_statistics import summarize_by_setting
 from structlearn.analysis.table_writers import csv_text, escape_tex, tex_row
-from structlearn.analysis.what_ran import OPTIMIZER_COLUMN, fact_columns
+from structlearn.analysis.what_ran import OPTIMIZER_COLUMN
 from structlearn.arguments.exchange_labels import NO_EXCHANGE
 
 if TYPE_CHECKING:
@@ -238,9 +238,11 @@ def _has_rank_column(comparison: Comparison) -> bool:
 def _describe_what_ran(comparison: Comparison) -> list[str]:
     """Return sentences with the optimizers, ranks and exchanges that the table's labels do not show."""
     runs, sentences = comparison.runs, []
-    if OPTIMIZER_COLUMN in fact_columns(runs) and OPTIMIZER_COLUMN not in comparison.row_keys:
+    if OPTIMIZER_COLUMN in runs and OPTIMIZER_COLUMN not in comparison.row_keys:
         optimizers = runs[OPTIMIZER_COLUMN].map(lambda name: comparison.names.value(OPTIMIZER_COLUMN, name))
-        optimizers = optimizers.mask(optimizers == runs[ROW])
+        optimizers = optimizers.mask(runs[OPTIMIZER_COLUMN].isna())
+        if grouping.varies(optimizers):
+            optimizers = optimizers.mask(optimizers == runs[ROW])
         if optimizers.notna().any():
             sentences.append(f"Optimizer: {_describe_values(runs, optimizers)}.")
     if runs["world_size"].max() > 1 and not _has_rank_column(comparison):

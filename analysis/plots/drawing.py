@@ -29,6 +29,7 @@ LOSS_TITLES = {"train_loss": "training loss", "valid_loss": "validation loss", "
 ACCURACY_TITLES = {"valid_accuracy": "validation accuracy (%)", "test_accuracy": "test accuracy (%)"}
 _TASK_LOSS_TITLES = {"valid_task_loss": "validation MSE", "test_task_loss": "test MSE"}  # select models in regressions
 METRIC_TITLES = {**LOSS_TITLES, **_TASK_LOSS_TITLES, **ACCURACY_TITLES, **STRENGTH_COLUMNS, "parameters": "parameters"}
+_SPELLINGS = {"rmse": "RMSE", "r2": "R²"}
 _LOG_SCALE_RATIO = 15  # a loss that spans more than this factor is shown on a logarithmic scale
 CHARS_PER_INCH = 16
 """Approximate number of characters per inch of text."""
@@ -40,13 +41,13 @@ def metric_title(measure: str) -> str:
     """Return the title of a column of scores: "validation f1" for `valid_f1`. A logged name stays as it is."""
     part, _, name = measure.partition("_")
     split = {"valid": "validation", "test": "test"}.get(part) if name else None
-    return METRIC_TITLES.get(measure) or (f"{split} {name}" if split else measure)
+    return METRIC_TITLES.get(measure) or (f"{split} {_SPELLINGS.get(name, name)}" if split else measure)
 
 
 def metric_name(measure: str, *, capital: bool = False) -> str:
     """Return the name of a metric for use in a sentence. With `capital` it begins one; a user's name stays as it is."""
     name = metric_title(measure).removesuffix(" (%)")
-    return name.capitalize() if capital and name != measure else name
+    return name[0].upper() + name[1:] if capital and name != measure else name
 
 
 def grow_figure(figure: Figure, inches: float) -> None:

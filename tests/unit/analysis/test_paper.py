@@ -61,6 +61,9 @@ def test_a_variant_that_diverged_keeps_its_row_and_is_named(study, caplog) -> No
     records.runs.loc[records.runs["variant"] == "Zeta", ["failed", "averaged"]] = ["diverged", False]
     assert paper.table(records, only="lr=0.1").iloc[0].tolist() == ["Zeta", "1", "–"]
     assert "Runs left out of Zeta: 3 diverged." in caplog.messages
+    paper.table(records, rows="variant")
+    assert "Runs left out of Zeta: 6 diverged." in caplog.messages
+    assert "Zeta, lr 0.1 (best of 2)" not in caplog.text
 
 
 @pytest.mark.parametrize("option", ["score", "rows", "columns", "out"])
@@ -116,3 +119,48 @@ def test_a_method_is_named_even_if_its_optimizer_tells_it_apart(tmp_path, write_
     for optimizer, pruning in (("auto", "none"), ("sgd", "scalp")):
         write_run(tmp_path / pruning, config=config_of(optimizer__name=optimizer, pruning__name=pruning))
     assert paper.table(tmp_path)["Setting"].tolist() == ["auto, no pruning", "SGD, ScaLP"]
+    for pruning in ("none", "scalp"):
+        (tmp_path / pruning / "variant.json").write_text(json.dumps({"name": "A", "position": 0}))
+    assert paper.table(tmp_path)["Method"].tolist() == ["A, auto, no pruning", "A, SGD, ScaLP"]
+
+
+def test_local_sgd_is_labeled_so_without_a_variant(study) -> None:
+    for file in study.glob("*/variant.json"):
+        file.unlink()
+    assert paper.table(study, only="lr=0.1")["Setting"].tolist() == ["local SGD", "sync"]
+
+
+@pytest.fixture
+def prices(tmp_path, write_run, config_of, columns_of) -> Path:
+    """A regression under `auto`, with two variants of two seeds."""
+    data = {"name": "tabular", "root": "data/houses.csv", "task": "regression"}
+    for position, name in enumerate(["SGD", "Other"]):
+        for seed in range(2):
+            rmse, columns = 50_000.0 + 2000 * position + 100 * seed, columns_of(3, seed, 0.4, 2)
+            for score, value in {"rmse": rmse, "loss": rmse**2, "r2": 0.8, "accuracy": np.nan}.items():
+                columns["epochs"] |= {f"{part}_{score}": np.full(3, value) for part in ("valid", "test")}
+            config = config_of(seed=seed, data=data, optimizer={"name": "auto", "lr_scale": 1 + position})
+            folder = tmp_path / "runs" / f"{name}-{seed}"
+            write_run(folder, config=config, columns=columns, metrics=json.dumps({"rmse": "min", "r2": "max"}))
+            (folder / "variant.json").write_text(json.dumps({"name": name, "position": position}))
+    return tmp_path / "runs"
+
+
+def test_a_caption_names_the_users_data_and_an_optimizer_that_all_share(prices, tmp_path) -> None:
+    assert paper.table(prices, tmp_path / "t.tex")["Test RMSE"].tolist() == ["50,050 ± 71", "52,050 ± 71"]
+    assert " on houses: " in (tmp_path / "t.tex").read_text()
+    assert "Optimizer: auto." in (tmp_path / "t.tex").read_text()
+    paper.figure(prices, tmp_path / "f.pdf", label="data:tabular=Sales")
+    assert "Validation RMSE of MLP on Sales" in (tmp_path / "f.tex").read_text()
+
+
+@pytest.mark.usefixtures("unrendered")
+def test_the_report_of_a_regression_shows_rmse_and_r2(prices, tmp_path) -> None:
+    page = report(prices, tmp_path / "out", figure="differences").read_text()
+    assert "SGD (2 seeds), with test RMSE 50,050 ± 71, R² 0.8000" in page
+    assert "+2,000" in (tmp_path / "out" / "differences.md").read_text()
+    assert (
+        "Best validation loss"
+        in report(prices, tmp_path / "out", figure="differences", metric="valid_loss").read_text()
+    )
+    assert "test_loss" in pd.read_csv(tmp_path / "out" / "settings.csv")
