@@ -66,14 +66,14 @@ def step_cost(case: Case, rounds: int) -> str:
     run = structlearn.prepare(case.model(), methods.budget(flops=0.1), example=inputs[:2], steps=10**6)
     optimizer = run.optimizer(torch.optim.AdamW, lr=1e-5, fused=True)
     assert run.pruner is not None
-    gather = run.pruner.regularise
+    gather = run.pruner.before_step
 
     def timed_gather() -> None:
         start = time.perf_counter()
         gather()
         spent[0] += time.perf_counter() - start
 
-    run.pruner.regularise = timed_gather  # type: ignore[method-assign]
+    run.pruner.before_step = timed_gather  # type: ignore[method-assign]
     gathering, rest = [], []
     for _ in range(rounds + 1):
         spent[0], start = 0.0, time.perf_counter()

@@ -59,7 +59,7 @@ def sides(name: str, batch: int, *, with_methods: bool) -> dict[str, Callable[[]
             loss = cross_entropy(net(images), labels)
             (loss + shade.loss(labels) if acting else loss).backward()
             for each in acting:
-                each.regularise()
+                each.before_step()
             theirs.step()
             for each in acting:
                 each.after_step(theirs)

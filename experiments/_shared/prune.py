@@ -113,7 +113,7 @@ class PruneAndFineTune:
             self.optimizer.zero_grad()
             loss.backward()
             if pruning:
-                self.pruner.regularise()
+                self.pruner.before_step()
             self.optimizer.step()
             if pruning:
                 self.pruner.after_step(self.optimizer)

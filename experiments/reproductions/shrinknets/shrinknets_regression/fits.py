@@ -167,7 +167,7 @@ def train(splits: list[Split], setting: Setting, descent: Descent) -> list[Fit]:
             optimizer.param_groups[0]["lr"] = rate
             optimizer.zero_grad()
             objective(network(inputs[rows, index]), targets[rows, index]).sum().backward()
-            pruner.regularise()
+            pruner.before_step()
             optimizer.step()
             if after_step:
                 pruner.after_step(optimizer)

@@ -99,7 +99,7 @@ def train(plan: dict[str, Any], splits: Splits, run: Run) -> dict[str, Any]:
             optimizer.zero_grad()
             cross_entropy(network(images[batch]), classes[batch]).backward()
             if pruner:
-                pruner.regularise()
+                pruner.before_step()
             optimizer.step()
             if pruner:
                 pruner.after_step(optimizer)
