@@ -89,7 +89,7 @@ def varied_columns(runs: pd.DataFrame) -> list[str]:
     return list(dict.fromkeys([*method_keys, *(name for name in chosen if name == "world_size"), *others]))
 
 
-def varies(values: pd.Series[Any]) -> bool:
+def differs(values: pd.Series[Any]) -> bool:
     """Return whether a column has several values. A missing value counts as one."""
     return len(values.unique()) > 1
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from structlearn.analysis.grouping import varies
+from structlearn.analysis.grouping import differs
 from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT, WARNINGS
 
 if TYPE_CHECKING:
@@ -21,12 +21,12 @@ def fact_columns(runs: pd.DataFrame) -> list[str]:
     columns = ["world_size", COMMUNICATION]
     if VARIANT in runs:  # a name does not show which optimizer the defaults have chosen
         columns.insert(0, OPTIMIZER_COLUMN)
-    return [column for column in columns if column in runs and varies(runs[column])]
+    return [column for column in columns if column in runs and differs(runs[column])]
 
 
 def describe_shared_exchange(runs: pd.DataFrame) -> str:
     """Return a sentence with the exchange if all runs have the same; otherwise nothing."""
-    if COMMUNICATION not in runs or varies(runs[COMMUNICATION]) or runs[COMMUNICATION].isna().any():
+    if COMMUNICATION not in runs or differs(runs[COMMUNICATION]) or runs[COMMUNICATION].isna().any():
         return ""
     return f"Communication: {runs[COMMUNICATION].iloc[0]}."
 

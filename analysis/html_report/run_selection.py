@@ -172,7 +172,7 @@ def _split_answer(text: str) -> tuple[str, str]:
 def label_runs(runs: pd.DataFrame, names: SettingLabels, keys: Sequence[str]) -> list[str]:
     """Return a label for each run that names its values of these keys; without keys, the model and the data."""
     if not keys:
-        shared = [name for name in grouping.MODEL_AND_DATA_COLUMNS if name in runs and not grouping.varies(runs[name])]
+        shared = [name for name in grouping.MODEL_AND_DATA_COLUMNS if name in runs and not grouping.differs(runs[name])]
         return [" on ".join(names.value(name, runs[name].iloc[0]) for name in shared) or "all runs"] * len(runs)
     identities = grouping.row_identities(runs, keys)
     rows = dict(zip(identities, _label_values(runs, keys), strict=True))

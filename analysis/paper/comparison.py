@@ -70,7 +70,7 @@ class Comparison:
         """The model and the data as far as all runs share them, to follow a noun: " of MLP on digits"."""
         text = ""
         for word, key in zip(("of", "on"), grouping.MODEL_AND_DATA_COLUMNS, strict=True):
-            if key in self.runs and not grouping.varies(self.runs[key]):
+            if key in self.runs and not grouping.differs(self.runs[key]):
                 text += f" {word} {self._shared_name(key)}"
         return text
 
@@ -79,7 +79,7 @@ class Comparison:
         name = self.names.value(key, self.runs[key].iloc[0])
         if name in USER_FILE_DATASETS and "config.data.root" in self.runs:
             roots = self.runs["config.data.root"]
-            if not grouping.varies(roots):
+            if not grouping.differs(roots):
                 return Path(str(roots.iloc[0])).stem or name
         return name
 
@@ -149,7 +149,7 @@ def _row_keys(runs: pd.DataFrame, names: SettingLabels, given: Sequence[str]) ->
     """Return the given keys, or all that differ within a column."""
     if not given:
         keys = [key for key in names.keys if grouping.varies_within(runs, key, [COLUMN])]
-        return [VARIANT, *keys] if VARIANT in runs and not grouping.varies(runs[VARIANT]) else keys
+        return [VARIANT, *keys] if VARIANT in runs and not grouping.differs(runs[VARIANT]) else keys
     keys = [resolve_column(runs[grouping.setting_columns(runs)], word, "--rows") for word in given]
     for word, key in zip(given, keys, strict=True):
         if grouping.varies_within(runs, key, []) and not grouping.varies_within(runs, key, [COLUMN]):

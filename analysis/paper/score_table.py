@@ -147,7 +147,7 @@ def _default_scores(comparison: Comparison, block: str) -> list[str]:
     scores = [task.tested]
     if task.score_name == "loss" and "test_rmse" in metric_columns(task.runs):
         scores = ["test_rmse"]
-    if len(comparison.tasks) == 1 and grouping.varies(comparison.finished["parameters"]):
+    if len(comparison.tasks) == 1 and grouping.differs(comparison.finished["parameters"]):
         scores.append("parameters")
     return scores
 
@@ -177,7 +177,7 @@ def _score_column(comparison: Comparison, block: str, score: str, summary: pd.Da
         cells.append(text)
     shown = pd.Series([float(format(mean, style).replace(",", "")) for mean in means])
     bold = []
-    if direction and grouping.varies(shown.dropna()):
+    if direction and grouping.differs(shown.dropna()):
         bold = np.flatnonzero(shown == shown.agg(direction)).tolist()
     return TableColumn(block, capitalize_first(heading), cells, bold, is_score=True)
 
@@ -232,7 +232,7 @@ def _label_columns(comparison: Comparison) -> list[TableColumn]:
 
 def _has_rank_column(comparison: Comparison) -> bool:
     runs = comparison.runs
-    return grouping.varies(runs["world_size"]) and not grouping.varies_within(runs, "world_size", [ROW])
+    return grouping.differs(runs["world_size"]) and not grouping.varies_within(runs, "world_size", [ROW])
 
 
 def _describe_what_ran(comparison: Comparison) -> list[str]:
@@ -241,7 +241,7 @@ def _describe_what_ran(comparison: Comparison) -> list[str]:
     if OPTIMIZER_COLUMN in runs and OPTIMIZER_COLUMN not in comparison.row_keys:
         optimizers = runs[OPTIMIZER_COLUMN].map(lambda name: comparison.names.value(OPTIMIZER_COLUMN, name))
         optimizers = optimizers.mask(runs[OPTIMIZER_COLUMN].isna())
-        if grouping.varies(optimizers):
+        if grouping.differs(optimizers):
             optimizers = optimizers.mask(optimizers == runs[ROW])
         if optimizers.notna().any():
             sentences.append(f"Optimizer: {_describe_values(runs, optimizers)}.")
@@ -256,7 +256,7 @@ def _describe_what_ran(comparison: Comparison) -> list[str]:
 
 def _describe_values(runs: pd.DataFrame, values: pd.Series[str]) -> str:
     """List the distinct values, each with the rows, the columns or else the cells that have it."""
-    if not grouping.varies(values):
+    if not grouping.differs(values):
         return str(values.iloc[0])
     places = pd.Series(list(map(cell_name, runs[ROW], runs[COLUMN])), index=runs.index)
     for key in (COLUMN, ROW):

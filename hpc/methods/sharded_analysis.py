@@ -75,7 +75,7 @@ class ShardedAnalysis(ModelAnalysis):
         """Count once for each size of the model. This needs the full length, but not the values of the products."""
 
         def count() -> dict[str, float]:
-            with SkipWideProducts():
+            with SkipWideProducts():  # type: ignore[no-untyped-call]  # torch's base class
                 return flops_by_module(model, example)
 
         return self.result(f"flops {hash_identity(_shapes(model, example))}", count)

@@ -25,7 +25,7 @@ def sums_if_predicted(task: SupervisedTask, batch: Predictions) -> Tensor:
 def mean_rmse(sums: Tensor) -> Tensor:
     """Return the mean over the targets of their root mean squared errors."""
     residual, _, _, count = sums
-    return (residual / count).sqrt().mean()
+    return torch.sqrt(residual / count).mean()
 
 
 def mean_r2(sums: Tensor) -> Tensor:

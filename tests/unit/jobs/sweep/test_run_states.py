@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.attempts import RETRIED, Attempt, append_attempt
 from structlearn.jobs.sweep.expansion import SweepRun
@@ -86,7 +87,7 @@ def test_why_a_job_ended_before_its_run_began_is_told(tmp_path) -> None:
     ]
 
 
-def test_what_is_told_of_a_run() -> None:
+def test_what_is_told_of_a_run(tmp_path) -> None:
     run = PlannedRun("a", "lr=1", Resources())
     status = {
         "state": "running", "epoch": 3, "epochs": 9, "samples_per_second": 35.1, "seconds_left": 170.0, "error": "no",
@@ -104,7 +105,9 @@ def test_what_is_told_of_a_run() -> None:
         ({"failed": "chance"}, "chance"),
         ({"ended_by": "diverged"}, "diverged"),
     ]:  # once without failed
-        assert derive_run_state(run, "7", {"state": "done"} | said, past, None, known=True, now=NOW).failed == failed
+        (tmp_path / "record.h5").write_text("a record")
+        (tmp_path / "status.json").write_text(json.dumps({"state": "done"} | said))
+        assert derive_run_state(run, "7", read_status(tmp_path), past, None, known=True, now=NOW).failed == failed
 
 
 def runs(folder: Path, *names: str) -> list[SweepRun]:
