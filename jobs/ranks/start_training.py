@@ -138,7 +138,7 @@ def summary_from_status(run_dir: Path) -> dict[str, Any]:
     """Return the summary of a run from its status file, with the keys of ``structlearn train --json``."""
     status = read_status(run_dir)
     elsewhere = {"state", "epoch", "epochs", "step", "total_steps", "run_id", "host", "pid", "started", "heartbeat"}
-    elsewhere.update(LIVE_SCORE_KEYS)
+    elsewhere.update(LIVE_SCORE_KEYS, ["communication"])
     about = {key: value for key, value in status.items() if key not in elsewhere}
     progress = {"epochs": status.get("epoch"), "steps": status.get("step")}
     return {"run_dir": str(run_dir), "state": status.get("state"), **progress, **about}
