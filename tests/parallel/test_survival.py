@@ -145,7 +145,7 @@ def test_the_others_meet_a_budget_if_a_rank_is_lost_in_a_cut(ranks, tmp_path):
 def test_auto_recovers_before_and_after_the_loss_of_a_rank(ranks, tmp_path):
     config, run_dir = tmp_path / "small.yaml", tmp_path / "run"
     spoils = ", ".join(f"{{name: 'auto_runs:Spoil', rank: 1, factor: nan, {when}}}" for when in ("step: 1", "epoch: 3"))
-    config.write_text(f"{CONFIG}optimizer: {{name: auto}}\ncallbacks: [{spoils}]\n")
+    config.write_text(f"{CONFIG.replace('name: sgd', 'name: auto')}callbacks: [{spoils}]\n")
     done = ranks(3, str(MORTAL), str(config), str(run_dir), "2@Engine._evaluate:3", tolerant=True)
     _, tables = told(done, run_dir)
     assert tables["lost"]["rank"] == [2]
@@ -200,7 +200,7 @@ def test_the_best_network_outlives_the_rank_that_writes_it(ranks, tmp_path):
 
     config, run_dir = tmp_path / "small.yaml", tmp_path / "run"
     config.write_text(
-        f"{CONFIG.replace('[32]', '[16, 16, 16]')}optimizer: {{name: sgd, clip_norm: 1.0}}\n"
+        f"{CONFIG.replace('[32]', '[16, 16, 16]').replace('name: sgd', 'name: sgd, clip_norm: 1.0')}"
         f"schedule: {{name: step, milestones: [3], factor: 1000.0}}\n"
     )
     summary, tables = told(

@@ -102,8 +102,9 @@ def test_accounts_are_told_where_there_is_accounting(doctor, slurm_accounting):
 def test_a_plugin_that_does_not_suit_is_named(doctor, slurm, tmp_path):
     (tmp_path / "here").mkdir()
     (tmp_path / "here" / "sweep.yaml").write_text("run_dir: x\nresources: {mpi: none, partition: high, ranks: 6}\n")
-    code, found, _ = doctor(slurm, "--test-job", "--sweep", "sweep.yaml")
-    assert (code, found["ranks"]["status"]) == (0, "ok")
+    _, found, _ = doctor(slurm, "--test-job", "--sweep", "sweep.yaml")
+    assert {name: check["status"] for name, check in found.items() if check["status"] != "ok"} == {"exchange": "warn"}
+    assert "rank 0 on n1, rank 1 on n2; gloo" in found["ranks"]["finding"]
     assert found["exchange"]["finding"].startswith("without MPI, gossip")
     code, found, _ = doctor(slurm, "--test-job", "--resources.mpi", "nonsense")
     assert (code, found["ranks"]["status"]) == (1, "fail")
