@@ -184,7 +184,7 @@ class Cases:
 
         path, lengths = self.folder.with_suffix(".bin"), CountsPasses.lengths
         if self.comm.rank == 0:
-            path.write_bytes(bytes(byte for token in range(3300) for byte in (token % 11, 0)))
+            path.write_bytes(bytes(byte for token in range(6600) for byte in (token % 11, 0)))
         self.comm.barrier("write the tokens")
         model = {"name": "test_sharded_runs:CountsPasses"}
         sections = {
@@ -353,7 +353,8 @@ class Cases:
         pytest.param("auto_and_budget other_shards", id="core"),
         pytest.param("habits frozen_weights optimizers batch_norm_scales removed_blocks bfloat16", id="models"),
         pytest.param("views_and_experts channels_last custom_task callback lost_teacher different_blocks", id="custom"),
-        pytest.param("pretrained_transformer never_whole analyzed_once", id="transformer"),
+        pytest.param("pretrained_transformer never_whole", id="transformer"),
+        pytest.param("analyzed_once", id="analysis"),
         pytest.param("local_sgd local_sgd_with_other_shards compressed_local_sgd powersgd divergence", id="groups"),
     ],
 )
