@@ -69,16 +69,17 @@ wheel: $(PACKAGING)/.installed
 	$(PACKAGING)/bin/twine check --strict dist/*
 
 # Every feature. The arguments of gate.py run side by side, and the steps within an argument in turn.
+# `methods` comes first, because its short tests suffer least while ranks fill the cores.
 test: $(INSTALLED) $(OPENMPI)/.installed
-	SUITE=main $(BIN)/python tests/gate.py "lint imports types" "slurm shrink" ranks "others hpc methods"
+	SUITE=main $(BIN)/python tests/gate.py "lint imports types" "slurm shrink" ranks "methods others hpc"
 
 # Long tests, more cases, the device and the site. `hosts` starts after most of the other ranks have ended.
 test-extended: $(INSTALLED) $(OPENMPI)/.installed
-	SUITE=extended $(BIN)/python tests/gate.py "slurm shrink" "ranks hosts" "device docs" "others hpc methods"
+	SUITE=extended $(BIN)/python tests/gate.py "slurm shrink" "ranks hosts" "device docs" "methods others hpc"
 
 # Repetitions: further combinations, other MPI libraries and transports, and the experiments' figures and commands.
 test-scheduled: $(INSTALLED) $(OPENMPI)/.installed
-	SUITE=scheduled $(BIN)/python tests/gate.py "$(LANES) shrink" "ranks slurm hosts" "others hpc methods"
+	SUITE=scheduled $(BIN)/python tests/gate.py "$(LANES) shrink" "ranks slurm hosts" "methods others hpc"
 
 # Every test that can use a device: on this machine's GPUs, or else on simulated ones.
 test-gpu: $(INSTALLED)
@@ -89,7 +90,7 @@ quick: $(INSTALLED)
 	$(BIN)/python tests/gate.py lint types likely
 
 tests: $(INSTALLED)
-	$(BIN)/python tests/gate.py slurm "ranks hosts" "others hpc methods"
+	$(BIN)/python tests/gate.py slurm "ranks hosts" "methods others hpc"
 
 # The lines that the main suite runs in pytest's own processes, also as pages in build/coverage.
 coverage: $(INSTALLED)

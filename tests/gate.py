@@ -22,6 +22,8 @@ from typing import NamedTuple
 
 YIELDING = ("methods", "hpc", "others", "types", "docs")
 """They take what the others leave: ranks that are held up hold up those that wait for them."""
+YIELDING_TIMEOUT_S = 1200
+"""The limit for one of their tests, which takes up to ten times as long beside the ranks as alone."""
 STATIC = ("lint", "imports", "types")
 """Steps that import none of the code."""
 SLOWEST = 20
@@ -51,6 +53,8 @@ def compile_libraries() -> None:
 def run_step(step: str, warm: str) -> Result:
     """Make a target, and print its output in one piece. Steps share the warm processes: see support/warm."""
     options = f"{os.environ.get('PYTEST_ADDOPTS', '')} --durations={SLOWEST}"
+    if step in YIELDING:
+        options += f" --timeout={YIELDING_TIMEOUT_S}"
     start = time.monotonic()
     with subprocess.Popen(
         [*(("nice", "-n", "10") if step in YIELDING else ()), "make", "--no-print-directory", step],
