@@ -12,9 +12,10 @@ ROOT = Path(__file__).parent.parent.parent
 PACKAGE = {"structlearn", "structlearn._compat", "structlearn._compat.old_names"}
 OPTIONS = {
     f"structlearn.arguments{name}"
-    for name in ("", ".exchange_labels", ".method_defaults", ".option_error", ".prior_data", ".sizes", ".spellings")
+    for name in ("", ".method_defaults", ".option_error", ".prior_data", ".sizes", ".spellings")
 }
 OPTIONS |= {"structlearn.interfaces", "structlearn.interfaces.step_hook", "structlearn.interfaces.weight_average"}
+LABELS = {"structlearn.arguments.exchange_labels"}
 
 
 def loaded_by(*modules: str) -> set[str]:
@@ -43,7 +44,8 @@ def modules_of(*packages: str) -> list[str]:
 def methods(names: set[str]) -> set[str]:
     """Of the modules, those that a network is trained with: structlearn without options and the rest of the house."""
     rest = {"hpc", "jobs", "analysis", "methods", "training", "_compat", "huggingface", "lightning"}
-    return {name for name in names - OPTIONS if name.startswith("structlearn.") and name.split(".")[1] not in rest}
+    names = names - OPTIONS - LABELS
+    return {name for name in names if name.startswith("structlearn.") and name.split(".")[1] not in rest}
 
 
 def test_the_help_does_not_wait_for_the_schema() -> None:
