@@ -24,7 +24,7 @@ concurrency:
 
 env:
   # torch's builds for CPUs are small, and the simulation of CUDA needs one.
-  PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+  PIP_EXTRA_INDEX_URL: ${{ vars.TORCH_CPU_INDEX }}
 
 jobs:
   tests:
