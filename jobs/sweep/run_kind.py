@@ -31,7 +31,7 @@ class Run(Protocol):
 
     @property
     def variant(self) -> Variant | None:
-        """Its variant, if the sweep has any."""
+        """The run's variant, if the sweep has any."""
 
     @property
     def config(self) -> Any:
