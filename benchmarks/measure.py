@@ -20,6 +20,7 @@ from structlearn.hpc.trained.latency import processor_name
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 
 RESULTS = Path(__file__).parent / "results"
+SIMULATION = Path(__file__).parents[1] / "tests" / "support" / "cuda"
 _WAYS = runpy.run_path(str(Path(__file__).parent.parent / "tests" / "support" / "transports.py"))
 TRANSPORTS: dict[str, dict[str, str]] = {"shared memory": _WAYS["TRANSPORTS"]["shm"], "TCP": _WAYS["TRANSPORTS"]["tcp"]}
 loopback: Callable[[], int] = _WAYS["loopback"]
@@ -47,6 +48,13 @@ def run_on_ranks(ranks: int, program: Sequence[str], *, limit_s: float, transpor
     env = rank_environment(ranks) | TRANSPORTS[transport] | cores
     done = subprocess.run(line, env=env, stdout=subprocess.PIPE, text=True, check=True, timeout=limit_s)
     return json.loads(done.stdout.splitlines()[-1])
+
+
+def simulate_cuda() -> None:
+    """Give the processes that start from now on the simulated device, unless there is a GPU."""
+    if not torch.cuda.is_available():
+        library = runpy.run_path(str(SIMULATION / "simulated_cuda" / "build.py"))["build_library"]()
+        os.environ.update(SIMULATED_CUDA_LIBRARY=str(library), PYTHONPATH=str(SIMULATION))
 
 
 def is_rank() -> bool:

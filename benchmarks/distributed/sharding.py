@@ -26,8 +26,16 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import structlearn
-from benchmarks.measure import format_median, format_ratio, make_parser, pin_rank, publish_section, run_on_ranks
-from benchmarks.training.memory import GPTS, LIMIT_S, PHASES, Peaks, build_model, simulate_cuda
+from benchmarks.measure import (
+    format_median,
+    format_ratio,
+    make_parser,
+    pin_rank,
+    publish_section,
+    run_on_ranks,
+    simulate_cuda,
+)
+from benchmarks.training.memory import GPTS, LIMIT_S, PHASES, Peaks, build_model
 from structlearn.hpc.callbacks.callback import Callback, CallbackContext
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.config.loading import resolve_config

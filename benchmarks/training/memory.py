@@ -15,9 +15,7 @@ compression, and resume on one rank. The figures are those of rank 0.
 
 import argparse
 import json
-import os
 import re
-import runpy
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -32,7 +30,7 @@ import transformers
 from torch import nn
 
 import structlearn
-from benchmarks.measure import publish_table, run_on_ranks
+from benchmarks.measure import publish_table, run_on_ranks, simulate_cuda
 from structlearn.hpc import run
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.config.loading import resolve_config
@@ -43,7 +41,6 @@ from structlearn.hpc.trained.export_model import export_run
 from structlearn.models import build
 
 MODULE = "benchmarks.training.memory"
-SIMULATION = Path(__file__).parents[2] / "tests" / "support" / "cuda"
 GPTS: dict[str, dict[str, Any]] = {
     "gpt2": {"vocab_size": 50257},
     "small": {"vocab_size": 8000, "n_embd": 384, "n_head": 6, "n_layer": 4, "n_positions": 16},
@@ -199,13 +196,6 @@ def measure_row(kind: str, case: str, place: str) -> str:
     highest = max(peak for name, peak in found.items() if name not in {"plain loop", "files"})
     ratios = f"{highest / found['plain loop']:.2f} | {highest / found['step']:.2f}"
     return f"| {kind} | {case} | {place} | {' | '.join(cells)} | {ratios} |"
-
-
-def simulate_cuda() -> None:
-    """Give the processes that start from now on the simulated device, unless there is a GPU."""
-    if not torch.cuda.is_available():
-        library = runpy.run_path(str(SIMULATION / "simulated_cuda" / "build.py"))["build_library"]()
-        os.environ.update(SIMULATED_CUDA_LIBRARY=str(library), PYTHONPATH=str(SIMULATION))
 
 
 def main() -> None:
