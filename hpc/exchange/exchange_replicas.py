@@ -20,6 +20,7 @@ class ExchangeReplicas(RankProcesses):
         self._exchange = exchange
         self.replicated = exchange.replicated
         self.has_other_weights = exchange.has_other_weights
+        self.mixing_steps = exchange.mixing_steps
         self.has_server = exchange.num_workers < exchange.comm.size
         self.divides_work = exchange.sends_whole_gradients and exchange.comm.size > 1
 

@@ -17,7 +17,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.exchange import Gossip as GossipConfig
 from structlearn.hpc.exchange import push_sum
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
-from structlearn.hpc.exchange.gossip_peers import GossipDraws, build_peer_selector, matrix_checksum
+from structlearn.hpc.exchange.gossip_peers import GossipDraws, build_peer_selector, matrix_checksum, push_mixing_steps
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
     averages_by_parameter,
@@ -113,6 +113,8 @@ class GossipStrategy(AsynchronousExchange):
         self.push_sum_weights = [push_sum.INITIAL_WEIGHT] * len(self._origins)
         self._draws = GossipDraws(seed, comm.rank)
         self._peers = build_peer_selector(config, comm.rank, comm.size) if comm.size > 1 else None
+        if comm.size > 1:
+            self.mixing_steps = push_mixing_steps(config, comm.size)
         self._matrix_checksum = matrix_checksum(config, comm.size) if comm.size > 1 else 0
         self._transport: GossipTransport | None = None
         self.events: list[tuple[EventKind, int, int, int, int]] | None = None

@@ -7,6 +7,7 @@ import numpy as np
 
 from structlearn.hpc.config.gossip_matrix import read_gossip_matrix
 from structlearn.hpc.config.sections.exchange import Gossip
+from structlearn.hpc.exchange.gossip_mixing import mixing_steps_of_distances, mixing_steps_of_matrix
 from structlearn.torch_utils.seeding import make_generator
 
 _DRAWS_PER_BLOCK = 1024  # creating a generator in every step would cost as much as a small step
@@ -43,12 +44,16 @@ class RingPeers:
         return self._next
 
 
+def _exponential_distances(size: int) -> list[int]:
+    return [1 << power for power in range((size - 1).bit_length())]
+
+
 class ExponentialPeers:
     """The ranks at distances 1, 2, 4, ... in turn: information reaches all ranks in log2(size) pushes."""
 
     def __init__(self, rank: int, size: int) -> None:
         self._rank, self._size = rank, size
-        self._hops = [1 << power for power in range((size - 1).bit_length())]
+        self._hops = _exponential_distances(size)
 
     def choose(self, draw: float, pushes: int) -> int:
         """Return the rank at the next distance in turn."""
@@ -79,6 +84,15 @@ def build_peer_selector(config: Gossip, rank: int, size: int) -> PeerSelector:
         case "matrix":
             assert config.matrix is not None  # structlearn.hpc.config.checks.all_checks makes sure of it
             return MatrixPeers(read_gossip_matrix(config.matrix, size)[rank])
+
+
+def push_mixing_steps(config: Gossip, size: int) -> float:
+    """Return the steps in which the pushes of a configuration mix the ranks."""
+    rho = config.rho / config.slices
+    if config.matrix is not None:
+        return mixing_steps_of_matrix(read_gossip_matrix(config.matrix, size), rho)
+    distances = {"uniform": list(range(1, size)), "ring": [1], "exponential": _exponential_distances(size)}
+    return mixing_steps_of_distances(distances[config.peers], size, rho)
 
 
 def matrix_checksum(config: Gossip, size: int) -> int:

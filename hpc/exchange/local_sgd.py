@@ -116,6 +116,8 @@ class LocalSgdStrategy(SynchronousExchange):
         super().__init__(comm, model, pause_schedule, seed=seed, consensus_every=config.consensus_every)
         self._optimizer, self._momentum = optimizer, config.momentum
         self._rate = Fraction(1, config.tau) if config.tau is not None else Fraction(str(config.rate))  # 0.1 exactly
+        if not config.has_outer_step:  # which sets the length of the mean step itself
+            self.mixing_steps = float(1 / self._rate)
         self._buffer: CoalescedTensors | None = None
         self._options, self._needs_anchor = config, config.has_outer_step
         self._outer: OuterOptimizer | None = None

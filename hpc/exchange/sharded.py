@@ -46,6 +46,7 @@ class ShardedExchange(Exchange):
         self.shard_comm, self._groups, self._build = groups.within, groups, build
         self._inner = self._build_inner()
         self._inner.counters = self.counters
+        self.mixing_steps = self._inner.mixing_steps
 
     @abstractmethod
     def _build_inner(self) -> Exchange:

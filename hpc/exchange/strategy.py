@@ -22,6 +22,7 @@ A new collective goes into ``hpc/comm/communicator.py`` and each communicator th
 ``tests/parallel/programs/bodies.py``, which runs on one, two and three ranks, and over gloo.
 """
 
+import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -110,6 +111,10 @@ class Exchange(ABC):
         """Number of ranks that train."""
         self.is_worker = True
         """Whether this rank trains. A dedicated parameter server calls :meth:`serve` instead of making steps."""
+        self.mixing_steps = math.inf
+        """The ``tau`` of the local SGD that keeps the ranks' weights as close together; `auto` derives its factor for
+        the ranks from it. Only a strategy whose consensus moves by the plain mean of the ranks' own steps sets it.
+        """
         self.structure_version = 0
         """Number of times that the model has been pruned."""
         self.loss_scale = 1.0

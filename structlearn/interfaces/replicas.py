@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, ClassVar, Self
 
@@ -33,6 +34,8 @@ class Replicas(Collectives):
     """Whether all ranks hold the same model after every step."""
     has_other_weights = False
     """Whether training depends on weights that differ from this rank's, so that it can restart only at a pause."""
+    mixing_steps = math.inf
+    """The steps in which an exchange averages the weights of ranks that take their own steps; infinite if none does."""
     has_server = False
     """Whether rank 0 is a dedicated parameter server, which takes no steps."""
     divides_work = False

@@ -10,6 +10,7 @@ from structlearn.arguments import method_defaults as defaults
 from structlearn.methods.method import Setting
 from structlearn.methods.optimizer_method import OptimizerMethod, mark_auto_decay
 from structlearn.methods.options import (
+    Count,
     Flag,
     Fraction,
     Int,
@@ -145,6 +146,9 @@ class auto(ScheduleFreeMethod):
     """Whether the model trains against another one, as in a GAN. null: in your own loop, this is detected."""
     lr_scale: Positive = 1.0
     """A factor on all the learning rates that `auto` chooses."""
+    averaged_ranks: Count | None = None
+    """The number of ranks that take their own steps and average their weights, in place of what the exchange says. The
+    factor for the ranks is then its root, however slowly they mix; 1 turns it off. null: it follows the exchange."""
     rule: Annotated[Int, Field(ge=1, le=3)] = 3
     """1 and 2 are for trainings that began with them; a stored run or state brings its own rule. 2 judges the model
     as a whole, by the majority of its weights. 1 also has Adam's direction, no default weight decay, and a rate from
@@ -175,7 +179,7 @@ class auto(ScheduleFreeMethod):
         from structlearn.schedule_free import AutoRate
         from structlearn.schedule_free.rules.base import Declarations
 
-        declared = Declarations(self.pretrained, self.adversarial, self.lr_scale)
+        declared = Declarations(self.pretrained, self.adversarial, self.lr_scale, self.averaged_ranks)
         return AutoRate(model, pretrained=setting.trained, ranks=setting.ranks, declared=declared, rule=self.rule)
 
 

@@ -200,6 +200,14 @@ class AutoRate(LastGoodState, RateControl):
         rate, self.optimizer.factors = self.rule.rates(self.steps)
         self.optimizer.scale = self._scaled(rate)
 
+    def _follow_ranks(self) -> None:
+        """Adapt the rates to the present ranks. Only a step does, so the account outlasts the end of an exchange."""
+        change = self.rule.follow_ranks(self._all_ranks)
+        if change:
+            self._set_rate()
+            if self.steps and self._all_ranks.is_first:
+                self.report(NOTICE, f"auto: the learning rate is {self.rate:.2g} from now on. {change}")
+
     def describe_rate(self) -> str:
         """Return a few lines that state the learning rates in use."""
         return self.rule.summary()
@@ -244,6 +252,7 @@ class AutoRate(LastGoodState, RateControl):
 
     def before_step(self) -> None:
         """Measure the gradient, if that is due. This hook runs after penalties and masks, and before clipping."""
+        self._follow_ranks()
         if not self.steps:  # a wrapper may have broadcast the weights; the buffers have seen a batch, which may be bad
             for name, each in self.model.named_parameters():
                 if name in self.values:

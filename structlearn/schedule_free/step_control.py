@@ -75,10 +75,15 @@ class StepControl:
         if not self.optimizer.rows:
             self.row_counter.attach()
 
-    def before_step(self, ranks: Collectives) -> None:
-        """Give the optimizer the rows of its first step. Collective in that step."""
+    def before_step(self, ranks: Collectives, averaged_ranks: int = 1) -> None:
+        """Give the optimizer the rows of its first step. Collective in that step.
+
+        Args:
+            ranks: The ranks that have the same gradients.
+            averaged_ranks: So many of these groups average their weights. None waits to hear the rows of the others.
+        """
         if not self.optimizer.rows:
-            self.optimizer.rows = self.row_counter.finish(ranks)
+            self.optimizer.rows = averaged_ranks * self.row_counter.finish(ranks)
 
     # --- beta ------------------------------------------------------------------------------------------
 

@@ -100,8 +100,8 @@ def optimizer(
             methods' hooks, and is returned.
         steps: Number of optimizer steps that the training will take. Methods that prune to a size need it.
         **options: Only with parameters, and without an optimizer among the methods. `weight_decay`, `pretrained`,
-            `adversarial` and `lr_scale` go to `auto`. It replaces `lr`, `eps`, `betas`, `momentum` and the like, and a
-            warning names them.
+            `adversarial`, `lr_scale` and `averaged_ranks` go to `auto`. It replaces `lr`, `eps`, `betas`, `momentum`
+            and the like, and a warning names them.
 
     Raises:
         TypeError: an option is not one of these.

@@ -342,6 +342,7 @@ class Cases:
 
         run.parts.optimizer.register_step_post_hook(spoil_one_shard)
         run.train().assert_recovered(1, accuracy=0)
+        assert "because 2 ranks average" in run.parts.optimizer.explain()  # each group counts once
 
 
 @pytest.mark.extended(except_for=["core"])

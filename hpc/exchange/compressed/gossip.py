@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
+from structlearn.hpc.exchange.gossip_mixing import mixing_steps_of_distances
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, chunks, frozen_names
 from structlearn.hpc.exchange.messages.gossip_transport import GossipTransport
@@ -186,6 +187,9 @@ class CompressedGossipStrategy(AsynchronousExchange):
         super().__init__(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)
         self._codec, self._rho = CODECS[config.compress], config.rho
         self._neighbors = neighbors_of(comm.rank, comm.size, ring=config.peers == "ring")
+        if comm.size > 1:
+            distances = [(neighbor - comm.rank) % comm.size for neighbor in self._neighbors]
+            self.mixing_steps = mixing_steps_of_distances(distances, comm.size, config.rho)
         self._schedule = OfferSchedule(self._neighbors)
         self._frozen = frozen_names(model)
         self._weights: FlatWeights | None = None

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 PLAIN_RULE: Final = 1
 """The rule that takes the steps of `ScheduleFreeAdamW`, and so the rule for an optimizer of that class."""
-_FIRST_RULE_WITH: Final = {"pretrained": 3, "adversarial": 2}
+_FIRST_RULE_WITH: Final = {"pretrained": 3, "adversarial": 2, "averaged_ranks": 3}
 
 
 def unsupported_options(rule: int, options: object) -> list[str]:
@@ -21,6 +21,7 @@ def has_special_steps(rule: int) -> bool:
 def upgrade_optimizer(attributes: dict[str, Any]) -> None:
     """Complete the attributes of an optimizer that was unpickled or has loaded a state. Its groups show only rule 1."""
     attributes.setdefault("decayed_tables", set())
+    attributes.setdefault("rank_factors", {})
     is_plain = "lead_share" not in attributes["param_groups"][0]
     attributes["rule"] = PLAIN_RULE if is_plain else max(attributes.get("rule", 2), 2)
 

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from structlearn.interfaces.process_group import Collectives
+    from structlearn.interfaces.replicas import Replicas
     from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
     from structlearn.schedule_free.step_control import StepControl
 
@@ -44,6 +45,7 @@ class Declarations:
     pretrained: bool | tuple[str, ...] | None = None
     adversarial: bool | None = None
     lr_scale: float = 1.0
+    averaged_ranks: int | None = None
 
 
 class Rule(ABC):
@@ -91,6 +93,10 @@ class Rule(ABC):
 
     def configure_steps(self) -> None:
         """Set what depends on the rates, such as the warm-up."""
+
+    def follow_ranks(self, replicas: Replicas) -> str:
+        """Take note of the ranks of the coming step. If that changes the rates, return a sentence that says how."""
+        return ""
 
     def meet_opponent(self) -> bool:
         """Take note of an opponent, and return whether that changes the steps."""

@@ -26,6 +26,7 @@ from structlearn.schedule_free.layer_facts import (
     typical_inputs,
     typical_weights,
 )
+from structlearn.schedule_free.rank_factor import RankFactor, choose_rank_factor
 from structlearn.schedule_free.rate_probe import RateProbe, has_layer_norm
 from structlearn.schedule_free.rate_rule import (
     DECAY_STEPS,
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from structlearn.interfaces.process_group import Collectives
+    from structlearn.interfaces.replicas import Replicas
     from structlearn.schedule_free.rules.base import Declarations
 
 TABLE_RATE: Final = 0.001
@@ -83,7 +85,8 @@ class LayerRule(ControlledRule):
         self._linear_probe_rate = 0.0
         """The rate of a linear probe; 0 for other models."""
         self._rows = 0.0
-        """The rows that a matrix multiplied in the first step; 0 before that."""
+        """The rows that a matrix multiplied in the first step, for this rank's gradient; 0 before that."""
+        self._rank_factor = RankFactor()
 
     # --- the layers ------------------------------------------------------------------------------------
 
@@ -116,8 +119,8 @@ class LayerRule(ControlledRule):
             if has_sparse_rows(parameter):  # a table, also if no nn.Embedding holds it
                 facts.is_table, facts.width, facts.inputs = True, 0, len(parameter)
         self._count_batch_norms()
-        self.control.before_step(ranks)
-        self._rows = self.control.optimizer.rows
+        self.control.before_step(ranks, self._rank_factor.ranks)
+        self._rows = self._rows or self.control.optimizer.rows / self._rank_factor.ranks
         layer, norm = linear_probe(self.model), self.control.row_counter.input_norm
         is_all_new = all(facts.is_frozen or not facts.is_trained for facts in self._facts.values())
         if layer is not None and norm and is_all_new:
@@ -165,6 +168,16 @@ class LayerRule(ControlledRule):
         fine_tunes = any(facts.is_trained and not facts.is_frozen for facts in self._facts.values())
         self.probe = self._typical_of(trained=fine_tunes)
         super().configure_steps()
+        self.control.optimizer.rank_factors = dict.fromkeys(self._facts, self._rank_factor.value)
+
+    def follow_ranks(self, replicas: Replicas) -> str:
+        """Choose the factor for the ranks. Against an opponent, which needs short steps, it must be declared."""
+        before, declared = self._rank_factor, self.declared.averaged_ranks
+        if declared is None and self.probe.has_opponent:
+            self._rank_factor = RankFactor()
+        else:
+            self._rank_factor = choose_rank_factor(replicas, declared)
+        return "" if self._rank_factor == before else self._rank_factor.describe()
 
     @property
     def _opponent_factor(self) -> float:
@@ -208,6 +221,7 @@ class LayerRule(ControlledRule):
         rates |= self._table_rates() | self._adapter_rates()
         main = first[self.probe.pretrained]
         factors = {parameter: rate / main for parameter, rate in rates.items() if rate != main}
+        main *= self._rank_factor.value
         return main / math.sqrt(1 + step / DECAY_STEPS) * self.control.rate_factor, factors
 
     def warmup_steps(self) -> int:
@@ -239,8 +253,11 @@ class LayerRule(ControlledRule):
         return decisions
 
     def summary(self) -> str:
-        """Return at most five lines: the trained and the new modules, their rates, and the options."""
-        return summarize(self._decisions())
+        """Return at most six lines: the trained and the new modules, their rates, the options, and the ranks."""
+        text = summarize(self._decisions())
+        if self._rank_factor.ranks > 1:
+            text += f"\n  {self._rank_factor.describe()}"
+        return text
 
     def details(self) -> list[str]:
         """Return the settings that all layers share, and a table of the parameters."""
@@ -248,6 +265,7 @@ class LayerRule(ControlledRule):
         return [
             f"The rates rise over the first {self.warmup_steps()} steps, and fall with sqrt(1 + step / {DECAY_STEPS}).",
             f"Schedule-Free's beta is {1 - optimizer.lead_share:.3g}.",
+            f"The matrix steps are chosen for {optimizer.rows:.0f} rows, as counted in the first step.",
             "A parameter group with a fraction of the highest `lr` gets that fraction of its rates.",
             "",
             *describe_layers(self._decisions()),
@@ -262,6 +280,7 @@ class LayerRule(ControlledRule):
             "rule": self.number,
             "parameters": facts,
             "rows": self._rows,
+            "rank_factor": asdict(self._rank_factor),
             "lr_scale": self.declared.lr_scale,
             "linear_probe_rate": self._linear_probe_rate,
         }
@@ -271,6 +290,7 @@ class LayerRule(ControlledRule):
         super().load_state_dict(state)
         self._load_facts(state["parameters"])
         self._rows, self._linear_probe_rate = state["rows"], state["linear_probe_rate"]
+        self._rank_factor = RankFactor(**state["rank_factor"])
         self._apply_declaration()
 
     def resume(self, state: dict[str, Any]) -> None:

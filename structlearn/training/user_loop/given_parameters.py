@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 Group = dict[str, Any]
 
-AUTO_OPTIONS: Final = ("weight_decay", "pretrained", "adversarial", "lr_scale")
+AUTO_OPTIONS: Final = ("weight_decay", "pretrained", "adversarial", "lr_scale", "averaged_ranks")
 """The keywords that are passed on to `methods.auto`."""
 REPLACED_OPTIONS: Final = (
     *("lr", "betas", "eps", "amsgrad", "momentum", "dampening", "nesterov", "alpha", "centered"),

@@ -36,7 +36,8 @@ def script(warnings=0):
         yield
         for call in arm.call_args_list[::-1]:
             call.args[0].end_script()
-    alarms = [text for text in seen if "rank" in text or "run." in text or "diverged" in text]
+    others = [text for text in seen if not text.startswith(("auto: chose", "auto: the learning rate is"))]
+    alarms = [text for text in others if "rank" in text or "run." in text or "diverged" in text]
     assert len(alarms) == (0 if RANK else warnings), alarms
     assert all("identical batches" in text and "structlearn.rank()" in text for text in alarms)
 
@@ -63,6 +64,15 @@ def check_saved_is_evaluated(model):
 
 def body_a_script_learns_its_rank():
     assert (structlearn.rank(), structlearn.world_size()) == (RANK, WORLD.size)
+
+
+def body_auto_knows_the_ranks_and_still_says_so_after_the_last_step():
+    for exchange in EXCHANGES:
+        with script():
+            model = network()
+            optimizer = structlearn.optimizer(model, exchange, steps=2)
+            train(model, optimizer, range(2))
+            assert "because 2 ranks average their steps" in optimizer.explain()
 
 
 def body_all_hold_one_model_after_the_last_step_and_can_go_on():
