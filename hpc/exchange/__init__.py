@@ -1,7 +1,7 @@
 """Distributed training strategies: what ranks send each other, and when.
 
 Each strategy is one file, and ``strategy.py`` defines their interface. ``messages/`` has the transports and message
-formats, and ``compressed/`` local SGD and gossip with compression. ``study/`` has strategies as mixing matrices.
+formats, and ``compressed/`` the strategies that compress changes. ``study/`` has strategies as mixing matrices.
 """
 
 from functools import partial
@@ -13,6 +13,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.shard_groups import ShardGroups
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Downpour, Easgd, Gossip, NoExchange, PerSyn, Sync
+from structlearn.hpc.exchange.compressed.async_mean import AsyncMeanStrategy
 from structlearn.hpc.exchange.compressed.gossip import CompressedGossipStrategy
 from structlearn.hpc.exchange.compressed.local_sgd import CompressedLocalSgdStrategy
 from structlearn.hpc.exchange.downpour import DownpourStrategy
@@ -28,6 +29,7 @@ from structlearn.hpc.exchange.powersgd import PowerSgdStrategy
 from structlearn.hpc.exchange.sharded import ShardedLocalSgd, ShardedSync
 from structlearn.hpc.exchange.strategy import Exchange as Exchange
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
+from structlearn.methods.exchange import async_mean
 from structlearn.torch_utils.model_traits import ModelTraits
 
 
@@ -59,6 +61,8 @@ def build_exchange(  # noqa: PLR0911  one case for each strategy
                 comm, model, optimizer, gossip, pause_schedule, seed=seed, deadline_s=deadline_s,
                 shrinks=config.pruning.removes_units or config.optimizer.drops_heads or config.sparsity is not None,
             )  # fmt: skip
+        case async_mean() as mean:
+            return AsyncMeanStrategy(comm, model, optimizer, mean, pause_schedule, seed=seed, deadline_s=deadline_s)
         case Easgd() as elastic:
             return build_easgd(comm, model, elastic, pause_schedule, seed=seed, deadline_s=deadline_s)
         case Downpour() as downpour:

@@ -43,7 +43,7 @@ from structlearn.training.wrappers import WrappedModel
 
 
 class DistributedTraining(Training):
-    """A training whose ranks each train a model of their own, and share weights by `local_sgd` or `gossip`.
+    """A training whose ranks each train a model of their own, under `local_sgd`, `gossip` or `async_mean`.
 
     It joins the ranks of ``mpiexec``, ``srun`` or ``torchrun``; without a launcher it trains alone. :meth:`optimizer`
     gives all ranks the weights of rank 0, and the optimizer's hooks do the rest.

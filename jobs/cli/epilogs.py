@@ -49,7 +49,7 @@ Under srun: give `--kill-on-bad-exit`. Otherwise, if one rank cannot load torch 
 `compute.deadline_s`. If MPI finds another number of ranks than the launcher started, that is an error.
 
 Under torchrun, or any launcher that sets `RANK`, `WORLD_SIZE`, `MASTER_ADDR` and `MASTER_PORT`: MPI is not loaded, so
-gossip and parameter servers are refused. torchrun kills its processes 30 s after a SIGTERM, and turns every nonzero
+asynchronous exchanges are refused. torchrun kills its processes 30 s after a SIGTERM, and turns every nonzero
 exit code into 1. mpiexec and srun take precedence over these variables. A run resumes under any launcher.
 
 Locks: one process at a time trains in a folder or submits a sweep, even where flock does not work between nodes. After

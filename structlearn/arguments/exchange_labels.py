@@ -4,7 +4,13 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 NO_EXCHANGE: Final = "none"
-_NAMES: Final = {"sync": "all-reduce", "persyn": "local SGD", "easgd": "EASGD", "downpour": "Downpour"}
+_NAMES: Final = {
+    "sync": "all-reduce",
+    "persyn": "local SGD",
+    "easgd": "EASGD",
+    "downpour": "Downpour",
+    "async_mean": "asynchronous mean",
+}
 _FORMATS: Final = {"float32": "uncompressed", "bf16": "bfloat16", "sign": "1-bit sign compression"}
 
 

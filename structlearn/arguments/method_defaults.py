@@ -83,7 +83,12 @@ VARIATIONAL_SAMPLES: Final = 10
 # Compressed exchanges.
 CODEC_BLOCK: Final = 256
 """The numbers that share a scale."""
-CODEC_BLOCK_BYTES: Final = {"bf16": 2 * CODEC_BLOCK, "int8": 4 + CODEC_BLOCK, "sign": 1 + CODEC_BLOCK // 8}
+CODEC_BLOCK_BYTES: Final = {
+    "bf16": 2 * CODEC_BLOCK,
+    "int8": 4 + CODEC_BLOCK,
+    "int4": 1 + CODEC_BLOCK // 2,
+    "sign": 1 + CODEC_BLOCK // 8,
+}
 
 IGNORE_INDEX: Final = -100
 """The label that torch's losses ignore."""

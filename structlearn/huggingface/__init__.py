@@ -84,7 +84,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
       Trainer chooses DataParallel if one process sees several GPUs: set ``CUDA_VISIBLE_DEVICES=0``.
     - A rate, schedule or optimizer in `args` beside `auto` or `schedule_free`.
     - Activation checkpointing with `shade`, `variational` or a regularizer of weights.
-    - Several processes with `alrao`, `ticket` or structured pruning; `local_sgd` and `gossip`.
+    - Several processes with `alrao`, `ticket` or structured pruning; `local_sgd`, `gossip` and `async_mean`.
     - Structured pruning with `load_best_model_at_end`, or with neither a size nor evaluations.
 
     Args:
@@ -102,7 +102,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if run.exchanges_weights:
             raise ValueError(
                 "Trainer connects its processes with DistributedDataParallel, and saves on one of them; leave "
-                "local_sgd and gossip out, or write the loop yourself"
+                "local_sgd, gossip and async_mean out, or write the loop yourself"
             )
         if not hasattr(transformers.Trainer, "get_batch_samples"):
             raise ImportError(OLD_TRANSFORMERS)

@@ -1,4 +1,4 @@
-"""The `local_sgd` and `gossip` methods: ranks train their own copies of a model, and exchange weights now and then."""
+"""`local_sgd`, `gossip` and `async_mean`: ranks train their own copies of a model, and exchange weights."""
 
 import logging
 from collections.abc import Mapping
@@ -48,10 +48,10 @@ class ExchangeMethod(ExchangeOptions, Method):
     """
 
     momentum: Literal["keep", "mix", "reset"] = "keep"
-    compress: Compression = "none"
+    compress: Compression | Literal["int4"] = "none"
     with_compression: ClassVar[dict[str, tuple[object, ...]]] = {"momentum": ("keep",)}
     """The options that `compress` restricts, with the values that it allows."""
-    frequency_options: ClassVar[tuple[str, ...]]
+    frequency_options: ClassVar[tuple[str, ...]] = ()
     """The options that say how often weights are sent. If the first is 1, that is after every step."""
 
     @model_validator(mode="before")
@@ -64,7 +64,7 @@ class ExchangeMethod(ExchangeOptions, Method):
         20 %.
         """
         given = (values.kwargs or {}) if isinstance(values, ArgsKwargs) else values
-        if not isinstance(given, dict):
+        if not isinstance(given, dict) or not cls.frequency_options:
             return values
         option = cls.option_that_disables_compression(given)
         if option and isinstance(values, ArgsKwargs):  # a call in Python; a configuration warns by its own keys
@@ -277,3 +277,39 @@ class gossip(ExchangeMethod, AsynchronousOptions):
         optimizer = context.optimizer
         if other.masks_weights and optimizer is not None and not optimizer.is_elementwise:
             yield "momentum", f"mix sends the state of {optimizer.name}, which {other.name} discards; take keep"
+
+
+@section
+class async_mean(ExchangeMethod, AsynchronousOptions):
+    """Average the compressed steps of all ranks in the background, without waiting for slow ranks.
+
+    Each rank owns a slice of the weights. In a round, it receives that slice of the other ranks' new steps, and returns
+    their mean. A round takes about one step. On a slow link it takes longer, and carries several steps of each rank.
+
+    - No step waits for a round. If a rank has no new step, its background thread answers for it. A process that is
+      frozen as a whole stops the rounds, though not the other ranks' steps, until it continues or the deadline passes.
+    - Results are not deterministic. An epoch ends when the ranks together have made its steps. It needs MPI, so it
+      does not run under torchrun.
+    - In a round, a rank sends two messages to every other rank. Together they are an eighth of a float32 all-reduce.
+      What compression leaves out is sent later.
+    - Buffers, such as BatchNorm statistics, are averaged only for evaluation. The optimizer's state stays local. In a
+      run, do not unfreeze a weight during training.
+    - It needs about 6 bytes per weight on the device, or 8 with momentum, and 3 in host memory. A rank that falls
+      behind by many rounds needs up to 8 more on the host.
+    """
+
+    name: Literal["async_mean"] = "async_mean"
+    compress: Literal["int4", "int8"] = "int4"
+    """Send each change in 4 or 8 bits, with a scale for every 256 weights."""
+    lookahead: Annotated[float, Strict(), Field(ge=0, le=10)] = 2.0
+    """With an optimizer that has momentum, such as SGD or Adam, gradients are taken this many mean steps ahead of the
+    weights. That makes up for the delay of a round. `auto` and `schedule_free` have no momentum.
+    """
+    progress: Literal["thread", "inline"] = "thread"
+    """What makes the rounds. thread: a background thread; inline: the training loop, between its steps, so that a round
+    takes two or three steps of the slowest rank.
+    """
+    consensus_every: Count | None = 100
+    """Steps between two estimates of the distance between the ranks' models, for the record's /consensus; null:
+    never.
+    """

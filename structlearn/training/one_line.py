@@ -62,7 +62,7 @@ def optimizer(
       together.
     - torch.distributed.checkpoint resumes `auto` and `schedule_free`, sharded or not. To load an unsharded checkpoint
       into shards, give it ``planner=DefaultLoadPlanner(allow_partial_load=True)``.
-    - With `gossip` or `local_sgd`, the ranks hold one model after `steps`; see :class:`DistributedTraining`.
+    - With an exchange, like `gossip`, the ranks hold one model after `steps`; see :class:`DistributedTraining`.
     - Methods that replace layers, change the loss, or need data or validation scores are refused. So are `ema` and
       `swa`: `auto` averages the weights itself. They work with :func:`prepare`.
 

@@ -47,7 +47,7 @@ def prepare(
 ) -> Training:
     """Prepare a model for training with any methods of :mod:`structlearn.methods`.
 
-    The order of the methods does not matter. With `local_sgd` or `gossip`, start the script with mpiexec or srun, and
+    The order of the methods does not matter. With an exchange like `gossip`, start the script with mpiexec or srun, and
     call ``run.finish()`` after the loop (:class:`~structlearn.DistributedTraining`).
 
     - Methods that conflict with each other, with the model or with the optimizer are refused. So is an option that
@@ -84,7 +84,7 @@ def prepare(
         seed: Seed for the methods' random numbers; by default they come from torch's global generator.
         inplace: Modify the given model instead of a copy.
         resuming: Do not prune weights now, because :meth:`Training.load_state_dict` will load the masks.
-        deadline_s: With `local_sgd` or `gossip`, the longest wait for another rank in seconds; by default 600.
+        deadline_s: With an exchange, like `gossip`, the longest wait for another rank in seconds; by default 600.
 
     Raises:
         ValueError: a method is incompatible with the model, or with another method.
@@ -126,7 +126,7 @@ def prepare(
     if any(isinstance(each, ExchangeMethod) for each in methods):
         create = partial(structlearn.DistributedTraining, deadline_s=deadline_s)  # imported on first use
     elif deadline_s is not None:
-        raise ValueError("deadline_s is for the ranks of methods.local_sgd(...) or methods.gossip(...); leave it out")
+        raise ValueError("deadline_s is for the ranks of an exchange such as methods.gossip(); leave it out")
     inplace = inplace or is_under_fsdp(model)
     run = create(model if inplace else deep_copy(model, model), methods, setting, criterion=loss, seed=seed)
     if run.sparsifier is not None and not resuming:

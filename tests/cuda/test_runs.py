@@ -124,6 +124,7 @@ EXCHANGES = {
     "DiLoCo, int8": {"name": "local_sgd", "tau": 5, "compress": "int8", "outer_lr": 0.7, "outer_momentum": 0.5},
     "gossip, sign": {"name": "gossip", "rho": 1, "compress": "sign"},
     "gossip, int8": {"name": "gossip", "rho": 0.2, "payload": "int8"},
+    "async_mean": {"name": "async_mean"},
     "easgd": {"name": "easgd", "tau": 5},
     "synchronous easgd": {"name": "easgd", "tau": 5, "mode": "sync"},
     "downpour": {"name": "downpour", "tau": 5},

@@ -23,6 +23,7 @@ CHANCE = math.log(10)
 SIGN = {"name": "persyn", "tau": 2, "compress": "sign"}
 DILOCO = {"name": "persyn", "tau": 3, "outer_lr": 0.7, "outer_momentum": 0.5}
 GOSSIP = {"name": "gossip", "rho": 1, "compress": "sign"}
+ASYNC_MEAN = {"name": "async_mean"}
 BUDGET = {"name": "budget", "flops": 0.5, "until_step": 11}
 RESUMED = {  # all are stopped after step 8, with a round pending
     "budget": {"exchange": SIGN, "pruning": BUDGET},
@@ -108,13 +109,13 @@ def fewer_ranks_inherit_the_residuals_and_another_exchange_follows(comm, folder)
     train(engine_of(comm, folder, sections | {"exchange": GOSSIP}))
 
 
-def gossip_is_pruned_stopped_and_resumed(comm, folder):
-    sections = {"exchange": GOSSIP, "pruning": BUDGET | {"until_step": 20}, "epochs": 4}
+def asynchronous_ranks_are_pruned_stopped_and_resumed(comm, folder, exchange):
+    sections = {"exchange": exchange, "pruning": BUDGET | {"until_step": 20}, "epochs": 4}
     full = len(weights(engine := engine_of(comm, folder, sections, stop=5)))
     train(engine, "stopped")
     engine = train(engine_of(comm, folder, sections))
     sent, received = (sum(engine.state.record["exchange"].columns[key]) for key in ("sent", "received"))
-    assert sent == received > 0
+    assert sent == received > 0 if exchange is GOSSIP else 0 < sent <= received
     assert len(weights(engine)) < 0.55 * full
 
 
@@ -141,9 +142,10 @@ def main(folder):
     comm = connect_ranks(120.0)
     resumed_runs_end_with_the_same_bits(comm, folder)
     fewer_ranks_inherit_the_residuals_and_another_exchange_follows(comm, folder / "resized")
-    gossip_is_pruned_stopped_and_resumed(comm, folder / "gossip")
+    for exchange in (GOSSIP, ASYNC_MEAN):
+        asynchronous_ranks_are_pruned_stopped_and_resumed(comm, folder / exchange["name"], exchange)
+        auto_recovers(comm, folder / f"exploded {exchange['name']}", exchange)
     auto_recovers(comm, folder / "exploded sign", SIGN)
-    auto_recovers(comm, folder / "exploded gossip", GOSSIP)
     if comm.rank == 0:
         auto_recovers(SingleProcess(), folder / "exploded alone", DILOCO)
         print("all hold")

@@ -27,7 +27,7 @@ LIVES = [
     *((name, 3 if "by itself" in name else 2, "scalp") for name in EXCHANGES if name != "gossip of slices"),
     *((name, 4, "scalp") for name in ("sync", "persyn", "gossip", "gossip of slices")),
     *((name, 3, "shrinknets") for name in ("persyn", "gossip", "easgd")),
-    *((name, 2, "norm, absorbed") for name in ("gossip of slices", "easgd in step", "downpour")),
+    *((name, 2, "norm, absorbed") for name in ("gossip of slices", "async_mean", "easgd in step", "downpour")),
 ]
 
 
@@ -96,7 +96,7 @@ def live(name, method, run_dir):
 
 
 @pytest.mark.extended(except_for=["sync-2-scalp"])
-@pytest.mark.scheduled(except_for=["sync-2-*", "persyn-3-*", "gossip-4-*", "easgd, *", "downpour-2-norm*"])
+@pytest.mark.scheduled(except_for=["sync-2-*", "persyn-3-*", "gossip-4-*", "easgd, *", "downpour-2-norm*", "async*"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "size", "method"), LIVES, ids=str)

@@ -27,6 +27,7 @@ EXCHANGES = {
     "gossip of Alrao": {"name": "gossip", "rho": 0.5, "slices": 2},
     "persyn, pruned": {"name": "persyn", "tau": 7, "momentum": "mix"},
     "gossip, pruned": {"name": "gossip", "rho": 0.5, "slices": 2},
+    "async_mean, pruned": {"name": "async_mean"},
     "downpour by itself, pruned": {"name": "downpour", "tau": 3, "master": "own"},
 }
 IN_STEP = {"none", "sync", "persyn", "easgd in step", "persyn, pruned"}
@@ -124,7 +125,7 @@ def live(name, run_dir, steps):
 
 
 @pytest.mark.extended(except_for=["gossip"])
-@pytest.mark.scheduled(except_for=["gossip", "sync", "easgd", "persyn, pruned", "downpour by itself, pruned"])
+@pytest.mark.scheduled(except_for=["gossip", "sync", "easgd", "persyn, pruned", "downpour by itself, pruned", "async*"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXCHANGES)

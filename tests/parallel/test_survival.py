@@ -111,6 +111,19 @@ def test_the_others_go_on(kills, lost, ranks, tmp_path):
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm
+def test_the_survivors_of_async_mean_divide_the_slice_of_a_lost_rank(ranks, tmp_path):
+    config, run_dir = tmp_path / "small.yaml", tmp_path / "run"
+    config.write_text(CONFIG.replace("gossip, rho: 0.5, slices: 2", "async_mean"))
+    done = ranks(3, str(MORTAL), str(config), str(run_dir), "1@Reporter.show_step:20", tolerant=True)
+    summary, tables = told(done, run_dir)
+    assert (tables["lost"]["rank"], summary["world_size"]) == ([1], 2)
+    assert summary["test_accuracy"] > 0.5
+
+
+@pytest.mark.extended
+@pytest.mark.parallel
+@pytest.mark.slow
+@needs_ulfm
 def test_the_mean_of_swa_and_the_smoothness_go_on(ranks, tmp_path):
     """Rank 0 dies while the ranks evaluate their first mean."""
     config, run_dir = tmp_path / "small.yaml", tmp_path / "run"

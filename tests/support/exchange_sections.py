@@ -5,6 +5,7 @@ EXCHANGES = {
     "persyn": {"name": "persyn", "tau": 7, "momentum": "mix"},
     "gossip": {"name": "gossip", "rho": 0.5},
     "gossip of slices": {"name": "gossip", "rho": 0.5, "slices": 2, "momentum": "mix", "payload": "int8"},
+    "async_mean": {"name": "async_mean"},
     "easgd in step": {"name": "easgd", "tau": 3, "mode": "sync"},
     "easgd": {"name": "easgd", "tau": 3},
     "easgd, a master by itself": {"name": "easgd", "tau": 3, "master": "own"},

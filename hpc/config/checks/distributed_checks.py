@@ -58,12 +58,13 @@ def gossip_matrix_problems(config: Config, world_size: int, key: str = "exchange
 def fault_tolerance_problems(config: Config) -> Iterator[str]:
     """Check that the exchange strategy can continue after a rank dies."""
     exchange = config.exchange
-    if config.compute.fault_tolerance == "none":
+    if config.compute.fault_tolerance == "none" or exchange.name == "async_mean":
         return
     needs = "compute.fault_tolerance: shrink needs exchange.name: gossip"
     if not isinstance(exchange, Gossip):
         yield (
-            f"{needs}, which waits for nobody, but it is {exchange.name}; use gossip, or compute.fault_tolerance: none"
+            f"{needs} or async_mean, which wait for nobody, but it is {exchange.name}; use one of these, or "
+            f"compute.fault_tolerance: none"
         )
     elif exchange.peers == "matrix":
         yield f"{needs} with peers that any number of ranks has, but exchange.matrix is for one number; use uniform"

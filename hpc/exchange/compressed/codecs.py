@@ -83,6 +83,29 @@ class Int8Codec(Codec):
         return rows[:, 4:].view(torch.int8).float().mul_(rows[:, :4].view(torch.float32))
 
 
+class Int4Codec(Codec):
+    """Rounds to 15 even steps around zero. One byte gives the size of a block's step, as it does for signs."""
+
+    name = "int4"
+
+    def encode(self, blocks: Tensor) -> Tensor:
+        """Return the logarithm of the step, followed by its multiples. A byte has one from each half of the block."""
+        code = blocks.abs().amax(1, keepdim=True).div_(7).log2_().mul_(_CODES_PER_OCTAVE).add_(_CODE_OF_ONE)
+        code = code.ceil_().clamp(1, _NAN_CODE - 1).where(code < math.inf, _NAN_CODE).to(torch.uint8)
+        low, high = blocks.div(self._steps(code)).round_().clamp_(-7, 7).to(torch.int8).chunk(2, 1)
+        return torch.cat([code, low.bitwise_and_(15).add_(high, alpha=16).view(torch.uint8)], 1)
+
+    def decode(self, rows: Tensor) -> Tensor:
+        """Return the multiples times their step."""
+        pairs = rows[:, 1:].view(torch.int8)
+        multiples = torch.cat([pairs << 4, pairs], 1).bitwise_right_shift_(4)
+        return multiples.float().mul_(self._steps(rows))
+
+    @staticmethod
+    def _steps(rows: Tensor) -> Tensor:
+        return _sign_tables(rows.device)[0].index_select(0, rows[:, 0].int())[:, None]
+
+
 class SignCodec(Codec):
     """Keeps one bit of each number, and one byte for the magnitude of the block (after Karimireddy et al. 2019)."""
 
@@ -112,5 +135,5 @@ def _sign_tables(device: torch.device) -> tuple[Tensor, Tensor]:
     return torch.tensor(magnitudes, dtype=torch.float32).to(device), torch.tensor(signs, dtype=torch.float32).to(device)
 
 
-CODECS: Final = {codec.name: codec for codec in (Bfloat16Codec(), Int8Codec(), SignCodec())}
+CODECS: Final = {codec.name: codec for codec in (Bfloat16Codec(), Int8Codec(), Int4Codec(), SignCodec())}
 """The codecs, by their value of ``exchange.compress``."""

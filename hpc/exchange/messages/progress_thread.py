@@ -92,6 +92,8 @@ class Transport(ABC):
         self._wakeup.acquire()
         self._halt = self._waiting = False
         self._busy_until = 0.0
+        self._min_sleep_s = 0.0
+        """A subclass sets it while more frequent polls would gain nothing."""
         self._error: BaseException | None = None
 
     # --- the trainer's side ----------------------------------------------------------------------------
@@ -182,7 +184,7 @@ class Transport(ABC):
             cost, before = _INITIAL_POLL_COST_S, time.thread_time()
             while not self._halt:
                 duty_cycle = self.progress()
-                self._wakeup.acquire(timeout=min(max(cost / duty_cycle, POLL_S), _MAX_SLEEP_S))
+                self._wakeup.acquire(timeout=min(max(cost / duty_cycle, POLL_S, self._min_sleep_s), _MAX_SLEEP_S))
                 now = time.thread_time()
                 if duty_cycle != DUTY_TRANSFERRING:  # during a transfer, the thread does more than poll
                     cost += (now - before - cost) / 8

@@ -26,7 +26,7 @@ import structlearn
 from structlearn import methods as m
 from structlearn.hpc.own_loop.exit_guard import ExitGuard
 
-EXCHANGES = [m.local_sgd(), m.gossip()] if WORLD.has_channels else [m.local_sgd()]
+EXCHANGES = [m.local_sgd(), m.gossip(), m.async_mean()] if WORLD.has_channels else [m.local_sgd()]
 
 
 @contextmanager

@@ -35,6 +35,7 @@ GOSSIP = [
     m.gossip(rho=0.5, consensus_every=5),
     m.gossip(rho=1.0, momentum="mix", slices=2, progress="inline"),
     m.gossip(rho=1.0, compress="sign"),
+    m.async_mean(),
 ]
 ALL = LOCAL_SGD + (GOSSIP if WORLD.has_channels else [])
 PLAIN = [each for each in (LOCAL_SGD[0], GOSSIP[0]) if each in ALL]

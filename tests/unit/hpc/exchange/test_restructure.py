@@ -124,6 +124,7 @@ STRATEGIES = {
     "downpour, a master by itself": Downpour(tau=5, master="own", progress="inline"),
     "gossip": Gossip(rho=0.5, consensus_every=5),
     "gossip, compressed": Gossip(rho=1, compress="sign", consensus_every=5),
+    "async_mean": methods.async_mean(consensus_every=5),
     "gossip of slices": Gossip(rho=0.7, slices=3, progress="inline", consensus_every=5),
     "gossip of momentum": Gossip(rho=0.7, slices=2, momentum="mix", payload="int8"),
 }

@@ -58,7 +58,7 @@ METHODS = {
     "variational": m.variational(),
     "weight_noise": m.weight_noise(),
 }
-EXCHANGES = {"gossip": m.gossip(rho=0.5), "local_sgd": m.local_sgd(tau=2)}
+EXCHANGES = {"async_mean": m.async_mean(), "gossip": m.gossip(rho=0.5), "local_sgd": m.local_sgd(tau=2)}
 NEVER = {"bn_lasso", "bn_lasso_penalty", "input_noise", "maxmin", "norm_noise"}
 CHECKPOINTING = "activation_checkpointing"
 if not hasattr(transformers.TrainingArguments, CHECKPOINTING):  # its earlier name
@@ -175,7 +175,7 @@ def test_all_methods_are_tried():
 
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_trainer_refuses_an_exchange(name, tmp_path):
-    with pytest.raises(ValueError, match="leave local_sgd and gossip out, or write the loop yourself"):
+    with pytest.raises(ValueError, match="leave local_sgd, gossip and async_mean out, or write the loop yourself"):
         trainer_of(prepared("bert", EXCHANGES[name]), "bert", tmp_path)
 
 

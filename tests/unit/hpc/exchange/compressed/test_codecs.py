@@ -22,7 +22,7 @@ def round_trip(name, values):
     return CODECS[name].decode(CODECS[name].encode(values))
 
 
-@pytest.mark.parametrize(("name", "bits"), [("bf16", 16), ("int8", 8.125), ("sign", 1.03125)])
+@pytest.mark.parametrize(("name", "bits"), [("bf16", 16), ("int8", 8.125), ("int4", 4.03125), ("sign", 1.03125)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_a_number_takes_its_bits_and_encoding_leaves_it_alone(name, bits, dtype):
     values = blocks(dtype=dtype)
@@ -40,6 +40,14 @@ def test_int8_is_off_by_at_most_half_a_step():
     values = blocks()
     half_step = values.abs().amax(1, keepdim=True) / 254
     assert ((round_trip("int8", values) - values).abs() <= 1.0001 * half_step).all()
+
+
+def test_int4_is_off_by_at_most_half_a_step_and_keeps_the_zeros_of_a_mask():
+    values = blocks()
+    values[:, ::3] = 0
+    decoded, half_step = round_trip("int4", values), values.abs().amax(1, keepdim=True) / 14 * 2**0.25
+    assert ((decoded - values).abs() <= 1.0001 * half_step).all()
+    assert not decoded[:, ::3].any()
 
 
 def test_sign_packs_as_numpy_does_and_has_the_scale_that_is_unbiased_for_normal_numbers():

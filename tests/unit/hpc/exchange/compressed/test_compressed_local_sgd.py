@@ -110,7 +110,7 @@ def test_the_ranks_follow_the_algorithm_written_by_hand(size, tau, compress, del
 
 @pytest.mark.extended(except_for=["bf16-2"])
 @pytest.mark.parametrize("size", [2, 5])
-@pytest.mark.parametrize("compress", list(CODECS))
+@pytest.mark.parametrize("compress", ["bf16", "int8", "sign"])
 def test_all_progress_arrives_in_the_end_and_the_anchors_have_the_same_bits(size, compress, monkeypatch):
     monkeypatch.setattr(flat_weights, "BUCKET_NUMEL", 1000)  # two buckets, both padded
     monkeypatch.setattr(flat_weights, "CPU_CHUNK_NUMEL", 1000)

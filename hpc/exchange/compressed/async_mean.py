@@ -1,0 +1,249 @@
+"""A compressed mean of all ranks' changes, for which no rank waits (``async_mean``).
+
+``mean_transport.py`` gives the order of the messages.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from structlearn.hpc.comm.communicator import Communicator
+from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.compressed.codecs import CODECS
+from structlearn.hpc.exchange.compressed.mean_transport import Arrivals, MeanTransport
+from structlearn.hpc.exchange.compressed.slice_owner import SliceOwner
+from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.exchange.messages.flat_weights import Bucket, FlatWeights, chunks, frozen_names
+from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
+from structlearn.hpc.exchange.messages.progress_thread import TransportOptions
+from structlearn.methods.exchange import async_mean
+from structlearn.torch_utils.optimizer_traits import optimizer_traits
+
+
+def momentum_of(optimizer: Optimizer) -> float:
+    """Return the share of a step that the next one repeats: the lowest momentum, or first beta, of the groups."""
+    if optimizer_traits(optimizer).exchanged_state:  # Schedule-Free, whose beta interpolates weights
+        return 0.0
+    return min(float(group.get("momentum") or (group.get("betas") or [0])[0] or 0) for group in optimizer.param_groups)
+
+
+@dataclass(frozen=True)
+class _Offer:
+    """A change of this rank that has not returned in a mean."""
+
+    rows: Tensor
+    steps: int
+
+
+class AsyncMeanStrategy(AsynchronousExchange):
+    """Local steps, which the mean of all ranks' steps replaces as soon as that has arrived.
+
+    A rank's weights are::
+
+        x = anchor + pending + offset
+
+    The *anchor* is the sum of all means so far, and the same on all ranks. *Pending* are the rank's steps that no mean
+    contains yet. It offers them, compressed. When a mean contains the offer, exactly what was sent leaves `pending`,
+    so what compression has missed is offered again: that is the error feedback.
+
+    The *offset* moves the point at which gradients are taken, and is never sent. With momentum b, a pending step
+    repeats b U of the rank's own last step U, where the mean will repeat b M of the last mean step M. So it is::
+
+        offset = b (M - U) + lookahead M
+
+    A pause removes the offset, and moves each owner's residual into its weights. The mean of the ranks' weights is then
+    the initial weights plus the mean of all steps. So a checkpoint needs nothing else, and any number of ranks can
+    continue from it, with new slices.
+
+    Args:
+        comm: the communicator of all ranks.
+        model: this rank's model.
+        optimizer: its optimizer, whose momentum is read.
+        config: the section ``exchange``.
+        pause_schedule: when the ranks pause.
+        seed: the run's seed.
+        deadline_s: longest wait for another rank, in seconds.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        model: nn.Module,
+        optimizer: Optimizer,
+        config: async_mean,
+        pause_schedule: PauseSchedule,
+        *,
+        seed: int,
+        deadline_s: float,
+    ) -> None:
+        super().__init__(comm, model, config, pause_schedule, seed=seed, deadline_s=deadline_s)
+        self._optimizer, self._codec, self._lookahead = optimizer, CODECS[config.compress], config.lookahead
+        self.mixing_steps = 1.0
+        self._frozen = frozen_names(model)
+        self._weights: FlatWeights | None = None
+        self._owner: SliceOwner | None = None
+        self._anchor = torch.empty(0)
+        self._offset: Tensor | None = None
+        self._rounds_weights = False
+        self._offer: _Offer | None = None
+        self._unsent_steps = 0
+        self._transport: MeanTransport | None = None
+
+    def resume(self, epoch: int, step: int) -> None:
+        """Start training, or resume after a pause. Collective."""
+        if self._weights is None and self.comm.size > 1:
+            self._weights = weights = FlatWeights(self.model, frozen=self._frozen)
+            self._anchor = weights.common(self.comm)
+            self._rounds_weights = any(each.dtype != weights.dtype for part in weights.buckets for each in part.weights)
+            self._owner = SliceOwner(weights, self._codec, self.comm.rank, self.comm.size)
+            if self._transport is not None:
+                self._transport.owner = self._owner
+        super().resume(epoch, step)
+
+    def _open_transport(self, options: TransportOptions) -> MeanTransport:
+        assert self._owner is not None
+        return MeanTransport(options, self.comm.rank, self._owner)
+
+    # --- one step --------------------------------------------------------------------------------------
+
+    def _communicate(self, step: int) -> None:
+        """Apply the means that have arrived, and offer the pending steps unless an offer is in flight."""
+        transport, weights = self._transport, self._weights
+        assert transport is not None
+        assert weights is not None
+        transport.note_step()
+        self._unsent_steps += 1
+        if self._inline:
+            transport.progress()  # what has arrived during this step
+        arrivals = transport.take_arrivals()
+        rows = None
+        if self._offer is None or arrivals.include_offer:
+            weights.check_frozen()
+            rows = self._anchor.new_zeros((weights.blocks, self._codec.block_bytes), dtype=torch.uint8)
+        if arrivals.rounds or rows is not None:
+            self._update_weights(arrivals, self._offset_factors(arrivals), rows)
+        if rows is None:
+            self.counters.skipped += 1
+            return
+        transport.offer(rows, self._unsent_steps)
+        self._offer, self._unsent_steps = _Offer(rows, self._unsent_steps), 0
+
+    def _apply_received(self) -> None:
+        """Leave the means to the next step or pause. They block no message meanwhile."""
+
+    def _offset_factors(self, arrivals: Arrivals) -> tuple[float, float]:
+        """Return the factors of (the last mean, this rank's offer) in the offset."""
+        momentum = momentum_of(self._optimizer)
+        if not momentum or self._offer is None:
+            return 0.0, 0.0
+        age = (self._offer.steps + 1) / 2
+        repeated = sum(momentum ** (age + each) for each in range(self._unsent_steps))
+        steps_of_mean = max(1.0, arrivals.last_steps / self.comm.size)
+        return (repeated + self._lookahead) / steps_of_mean, -repeated / self._offer.steps
+
+    def _update_weights(self, arrivals: Arrivals, factors: tuple[float, float], new_offer: Tensor | None) -> None:
+        """Add the means to the anchor, renew the offset, and encode the pending steps into ``new_offer``."""
+        weights, codec = self._weights, self._codec
+        assert weights is not None
+        if self._offset is None and (any(factors) or self._rounds_weights):
+            self._offset = weights.zeros(torch.bfloat16)
+        for bucket in weights.buckets:
+            blocks = weights.difference(bucket, self._anchor)
+            for chunk in chunks(blocks):
+                pending = blocks[chunk]
+                first = bucket.rows.start + chunk.start
+                rows = slice(first, first + len(pending))
+                mean = self._move_anchor(arrivals, rows)
+                own = None if self._offer is None else codec.decode(self._offer.rows[rows])
+                if own is not None and arrivals.include_offer:
+                    pending.sub_(own)
+                if self._offset is not None:
+                    pending.sub_(self._offset[rows])
+                if new_offer is not None:
+                    new_offer[rows] = codec.encode(pending)
+                if self._offset is not None:
+                    pending.add_(_write_offset(self._offset[rows], mean, own, factors))
+                pending.add_(self._anchor[rows])
+            self._assign(bucket, blocks)
+        self._update_spectral_norms()
+        self.counters.sent += arrivals.include_offer
+        self.counters.received += arrivals.rounds
+        self.counters.bytes_sent += arrivals.bytes_sent
+
+    def _move_anchor(self, arrivals: Arrivals, rows: slice) -> Tensor | None:
+        """Add the means to some blocks of the anchor, and return the last."""
+        anchor, mean = self._anchor[rows], None
+        if arrivals.older_sum is not None:
+            anchor.add_(arrivals.older_sum[rows].to(anchor.device, non_blocking=True))
+        for encoded in arrivals.means:
+            mean = self._codec.decode(encoded[rows].to(anchor.device, non_blocking=True))
+            anchor.add_(mean)
+        return mean
+
+    def _assign(self, bucket: Bucket, blocks: Tensor) -> None:
+        """Overwrite weights. The error of rounding them to 16 bits joins the offset, or it would be sent as a step."""
+        assert self._weights is not None
+        self._weights.assign_(bucket, blocks)
+        if self._rounds_weights:
+            assert self._offset is not None
+            exact = blocks.clone()
+            self._offset[bucket.rows].add_(self._weights.difference(bucket).sub_(exact))
+
+    # --- pauses ----------------------------------------------------------------------------------------
+
+    def quiesce(self) -> None:
+        """Complete the round in flight, and move all state into the weights. Collective."""
+        super().quiesce()
+        self._settle()
+
+    def abandon_communication(self) -> None:
+        """Apply the complete means. The rank keeps its own steps of a round that is not complete."""
+        super().abandon_communication()
+        self._settle()
+
+    def _settle(self) -> None:
+        weights, owner = self._weights, self._owner
+        if self._transport is None or weights is None or owner is None:
+            return
+        arrivals = self._transport.take_arrivals()
+        if not arrivals.rounds and self._offer is None:
+            return
+        self._update_weights(arrivals, (0.0, 0.0), None)
+        self._offer, self._offset, self._unsent_steps = None, None, 0
+        _add_blocks(weights, owner.take_residual().mul_(self.comm.size), owner.slices[self.comm.rank])
+
+    def restructure(self, carry: CutTransform) -> None:
+        """Divide the pruned weights into new slices, at the next :meth:`resume`."""
+        super().restructure(carry)
+        self.reset_to_model()
+
+    def reset_to_model(self) -> None:
+        """Start the anchor from the ranks' mean, at the next :meth:`resume`."""
+        self._weights, self._anchor = None, torch.empty(0)
+
+    def state_after_rank_loss(
+        self, states: Sequence[dict[str, Any]], rank: int, ranks: int
+    ) -> tuple[dict[str, Any], float]:
+        """Give the survivors equal masses again. Their new exchange divides the slices among them."""
+        return {"counters": {**states[rank]["counters"], "mass": 1 / len(states)}}, 1 - len(states) / ranks
+
+
+def _write_offset(into: Tensor, mean: Tensor | None, own: Tensor | None, factors: tuple[float, float]) -> Tensor:
+    if mean is None or own is None:
+        return into.zero_()
+    return into.copy_(mean.mul_(factors[0]).add_(own, alpha=factors[1]))
+
+
+def _add_blocks(weights: FlatWeights, blocks: Tensor, rows: slice) -> None:
+    """Add blocks to the weights that ``rows`` covers, in whichever buckets these are."""
+    for bucket in weights.buckets:
+        start, stop = max(rows.start, bucket.rows.start), min(rows.stop, bucket.rows.stop)
+        if start < stop:
+            move = weights.scratch(bucket).zero_()
+            target = move[start - bucket.rows.start : stop - bucket.rows.start]
+            target.copy_(blocks[start - rows.start : stop - rows.start])
+            weights.add_(bucket, move)

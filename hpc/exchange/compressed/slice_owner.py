@@ -1,0 +1,83 @@
+"""The arithmetic of one slice of ``async_mean``, which its owner's progress thread does beside the training."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from structlearn.arguments.method_defaults import CODEC_BLOCK
+from structlearn.hpc.exchange.compressed.codecs import Codec
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, chunks
+
+
+class HostCopy:
+    """A tensor on its way to host memory, behind the kernels of the current stream."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self.tensor = tensor.to("cpu", non_blocking=tensor.is_cuda)
+        self._event = torch.cuda.current_stream(tensor.device).record_event() if tensor.is_cuda else None
+
+    def is_ready(self) -> bool:
+        """Return whether :attr:`tensor` can be read. This does not wait for the device."""
+        return self._event is None or bool(self._event.query())
+
+
+class SliceOwner:
+    """Averages the ranks' encoded changes of one slice of the blocks, and encodes the mean with error feedback.
+
+    On a GPU it has a stream of its own, so that a mean is not queued behind the kernels of a whole step.
+
+    Args:
+        weights: the layout and the device of the blocks.
+        codec: the compression.
+        rank: this rank.
+        size: the number of ranks.
+
+    Attributes:
+        slices: the blocks of each rank. With more ranks than blocks, some have none.
+        changes: host memory for each rank's change of this rank's slice, (ranks, blocks, bytes).
+    """
+
+    def __init__(self, weights: FlatWeights, codec: Codec, rank: int, size: int) -> None:
+        self.codec, self._device = codec, weights.device
+        self.slices = [
+            slice(weights.blocks * each // size, weights.blocks * (each + 1) // size) for each in range(size)
+        ]
+        length = self.slices[rank].stop - self.slices[rank].start
+        self._stream = torch.cuda.Stream(self._device) if self._device.type == "cuda" else None
+        self.changes = self.host_rows(size, length)
+        with self._on_stream():
+            self._residual = weights.zeros(blocks=length)
+
+    def host_rows(self, *shape: int) -> Tensor:
+        """Return host memory for encoded blocks, from which the device copies without blocking."""
+        is_pinned = self._stream is not None
+        return torch.empty((*shape, self.codec.block_bytes), dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
+
+    def start_mean(self) -> HostCopy:
+        """Return the encoded mean of :attr:`changes`, which must not be written until it is ready."""
+        size = len(self.changes)
+        with self._on_stream():
+            changes = self.changes.to(self._device, non_blocking=True)
+            mean = torch.empty_like(changes[0])
+            for chunk in chunks(self._residual, size):
+                decoded = self.codec.decode(changes[:, chunk].flatten(0, 1).contiguous())
+                blocks = self._residual[chunk].add_(decoded.view(size, -1, CODEC_BLOCK).mean(0))
+                mean[chunk] = self.codec.encode_with_feedback_(blocks)
+            return HostCopy(mean)
+
+    def take_residual(self) -> Tensor:
+        """Return what compression has left out of the means so far, on the host, and reset it. This waits."""
+        with self._on_stream():
+            residual = self._residual.to("cpu", copy=True)
+            self._residual.zero_()
+        return residual
+
+    @contextmanager
+    def _on_stream(self) -> Iterator[None]:
+        if self._stream is None:
+            yield
+        else:
+            with torch.cuda.stream(self._stream):
+                yield
