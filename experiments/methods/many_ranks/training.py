@@ -1,0 +1,117 @@
+"""The two training loops: all-reduce in one model, and one rank of an exchange, real or simulated."""
+
+from __future__ import annotations
+
+import random
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+
+from experiments.methods.many_ranks.learner import Learner
+from experiments.methods.many_ranks.plan import EXCHANGES, SLOWDOWN, Run
+from experiments.methods.many_ranks.simulation import SimulatedRank
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.exchange import Exchange, PauseSchedule, build_exchange
+from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
+
+if TYPE_CHECKING:
+    from experiments.methods.many_ranks.tasks import Splits
+    from structlearn.hpc.comm.communicator import Communicator
+
+JITTER: Final = 0.1
+"""A step's length is drawn evenly from within this fraction of its pace."""
+OVERRUN: Final = 1.25
+"""A step has overrun if, with its optimizer and its exchange, it took this many times its drawn length."""
+SNAPSHOT_EVERY: Final = 40
+"""In paces; for a baseline, in steps."""
+
+
+def train_baseline(run: Run, splits: Splits) -> dict[str, Any]:
+    """Compute what all-reduce computes. With a look-ahead, gradients are taken further along the last step."""
+    learner = Learner(run, splits, range(run.ranks))
+    weights = [parameter.detach() for parameter in learner.parameters]
+    previous, snapshots = [weight.clone() for weight in weights], {}
+    for step in range(run.steps):
+        if run.slow and step and step % SNAPSHOT_EVERY == 0:
+            snapshots[step] = learner.snapshot()
+        current = [weight.clone() for weight in weights]
+        torch._foreach_lerp_(weights, previous, -run.lookahead)
+        learner.backward()
+        torch._foreach_copy_(weights, current)
+        learner.step(step)
+        previous = current
+    return learner.scores(learner.finish(), snapshots) | {"steps_made": run.steps, "time": run.steps}
+
+
+def _start_exchange(run: Run, learner: Learner, comm: Communicator) -> Exchange:
+    section: dict[str, Any] = {"name": EXCHANGES[run.side]}
+    if run.side != "all_reduce":
+        section["consensus_every"] = None
+    is_polled = isinstance(comm, SimulatedRank) and run.side in {"gossip", "async_mean"}
+    if is_polled:
+        section["progress"] = "inline"
+    config = validate_config({"seed": run.seed, "exchange": section, "optimizer": {"name": learner.task.optimizer}})
+    exchange = build_exchange(config, comm, learner.model, learner.optimizer, PauseSchedule(run.steps, None, comm.size))
+    learner.core.connect(ExchangeReplicas(exchange))
+    exchange.resume(0, 0)
+    return exchange
+
+
+def train_rank(run: Run, splits: Splits, pace_s: float, comm: Communicator) -> dict[str, Any]:
+    """Train as one rank, which sleeps until each gradient has taken its time. Rank 0 returns the row. Collective."""
+    learner = Learner(run, splits, [comm.rank])
+    exchange = _start_exchange(run, learner, comm)
+    clock = comm.clock if isinstance(comm, SimulatedRank) else time
+    timing = random.Random(f"{run.seed} {comm.rank}")
+    own_pace_s = pace_s * SLOWDOWN if run.slow and comm.rank % 4 == 3 else pace_s
+    step, overruns, pause, snapshots = 0, 0, None, []
+    start = clock.monotonic()
+    if isinstance(exchange, AsynchronousExchange):
+        if isinstance(comm, SimulatedRank):
+            comm.poll(exchange.transport.progress, until=lambda: pause is not None)
+        clock.sleep(timing.uniform(0, pace_s))
+    while pause is None:
+        began, length = clock.monotonic(), own_pace_s * timing.uniform(1 - JITTER, 1 + JITTER)
+        exchange.before_backward(last=True)
+        learner.backward()
+        clock.sleep(max(0.0, began + length - clock.monotonic()))
+        # Before the step, so that a snapshot has nothing that was learned after its time.
+        while run.slow and clock.monotonic() - start >= (len(snapshots) + 1) * SNAPSHOT_EVERY * pace_s:
+            snapshots.append(learner.snapshot())
+        exchange.after_backward()
+        learner.step(exchange.global_step(step))
+        step += 1
+        exchange.after_step(step)
+        overruns += clock.monotonic() - began > OVERRUN * length
+        pause = exchange.check_pause(step, requested=False)
+    exchange.quiesce()
+    seconds = max(comm.all_gather(clock.monotonic() - start, "compare the times"))
+    final, means = learner.finish(), _mean_snapshots(snapshots, comm)
+    row = _count(exchange, step, overruns) | {"pace_s": pace_s, "time": seconds / pace_s}
+    exchange.close()
+    return row | learner.scores(final, means) if comm.rank == 0 else {}
+
+
+def _mean_snapshots(snapshots: list[torch.Tensor], comm: Communicator) -> dict[int, torch.Tensor]:
+    means = {}
+    for index in range(min(comm.all_gather(len(snapshots), "count the snapshots"))):
+        comm.all_reduce_(snapshots[index], "average a snapshot")
+        means[(index + 1) * SNAPSHOT_EVERY] = snapshots[index] / comm.size
+    return means
+
+
+def _count(exchange: Exchange, own_steps: int, own_overruns: int) -> dict[str, float]:
+    comm = exchange.comm
+    counts = comm.all_gather([own_steps, own_overruns, exchange.counters.bytes_sent], "add up the counts")
+    steps, overruns, sent = map(sum, zip(*counts, strict=True))
+    ring = 2 * (comm.size - 1) / comm.size
+    if not isinstance(exchange, AsynchronousExchange):
+        sent *= ring  # the counter has the values of an all-reduce once
+    model_bytes = sum(parameter.nbytes for parameter in exchange.model.parameters())
+    return {
+        "steps_made": steps / comm.size,
+        "bytes_fraction": sent / (steps * ring * model_bytes),
+        "overrun_fraction": overruns / steps,
+    }
