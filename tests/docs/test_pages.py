@@ -4,7 +4,7 @@ The blocks of a page run in order, in one temporary folder:
 
 - A block whose first line is ``# NAME.py``, ``# NAME.yaml`` or ``# NAME.sh`` is saved as that file.
 - Other ``python`` blocks run in one session, and ``bash`` blocks in one shell. Every command must succeed.
-- ``yaml`` blocks are validated (``test_snippets.py``). ``text`` blocks are output.
+- ``yaml`` blocks are validated (``test_snippets.py``). ``text`` blocks are output, and ``math`` blocks formulas.
 - A block after ``<!-- needs: cluster -->`` or ``<!-- needs: gpu -->`` is not run. The site shows a note.
 - A block after ``<!-- tested-by: PATH -->`` installs or calls ``make``, and the file PATH does that.
 
@@ -27,6 +27,7 @@ from doc_pages import ROOT, RUNNABLE, Block, blocks, page_id
 from doc_reader import Reader
 
 FIXTURES = Path(__file__).parent / "fixtures"
+LANGUAGES = ("bash", "python", "yaml", "text", "math")
 NUMBER = re.compile(r"\d[\d._]*")
 SETUP = re.compile(r"(make|pip install|uv|git clone|cd|python3? -m (venv|pip install)|\.|source|\.ci/run)( |$)")
 
@@ -68,7 +69,7 @@ def test_the_page_runs(page: Path, tmp_path: Path, environment: dict[str, str]) 
 @pytest.mark.parametrize("page", RUNNABLE, ids=page_id)
 def test_each_block_is_run_or_marked(page: Path) -> None:
     for block in blocks(page):
-        assert block.language in {"bash", "python", "yaml", "text"}, f"{block}: fence it as bash, python, yaml or text"
+        assert block.language in LANGUAGES, f"{block}: fence it as one of {LANGUAGES}"
         assert block.needs in {None, "cluster", "gpu"}, f"{block}: a block can need a cluster or a gpu"
         if block.tested_by:
             assert (ROOT / block.tested_by).is_file(), f"{block}: there is no {block.tested_by}"

@@ -44,9 +44,10 @@ def build(tmp_path: Path, cold: dict[str, str]) -> Callable[[str], subprocess.Co
     return run
 
 
-def test_links_out_of_docs_work_in_the_site(build: Callable, tmp_path: Path) -> None:
+def test_links_out_of_docs_and_formulas_work_in_the_site(build: Callable, tmp_path: Path) -> None:
     links = "[a](../experiments/speed/README.md#result) [b](../examples/) [c](keys.md#data)"
-    done = build(f"{links}\n\n<!-- needs: gpu -->\n```bash\nnvidia-smi\n```")
+    formulas = "$x_i$, but $HOME or $USER\n\n```math\n\\frac{a}{b}\n```"
+    done = build(f"{links}\n\n{formulas}\n\n<!-- needs: gpu -->\n```bash\nnvidia-smi\n```")
     assert done.returncode == 0, done.stderr
     site = tmp_path / "build" / "html"
     for page in site.rglob("*.html"):
@@ -54,7 +55,8 @@ def test_links_out_of_docs_work_in_the_site(build: Callable, tmp_path: Path) -> 
         assert not re.search(r'(src=|<link [^>]*href=)"(https?:)?//', text), "the site must work offline"
         for target in re.findall(r'(?:href|src)="([^":#?]+)[#?"]', text):
             assert (page.parent / target).exists(), f"{page.name}: {target}"
-    assert "This needs a GPU" in (site / "index.html").read_text()
+    for expected in ("This needs a GPU", "<msub>", "<mfrac>", "$HOME or $USER"):
+        assert expected in (site / "index.html").read_text()
     assert "a loop" in (site / "examples" / "loop.py.html").read_text()
     assert "<table" in (site / "experiments" / "speed" / "table.html").read_text()
     assert [path.name for path in site.rglob("*.csv")] == ["raw.csv"]

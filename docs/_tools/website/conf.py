@@ -6,13 +6,16 @@ from structlearn import __version__
 
 project = html_title = "structlearn"
 release = __version__
-extensions = ["myst_parser", "sphinx_copybutton", "website.entries", "website.sidebar"]
+extensions = ["myst_parser", "sphinx_copybutton", "website.entries", "website.formulas", "website.sidebar"]
 
-myst_enable_extensions = ["colon_fence", "html_image"]
+myst_enable_extensions = ["colon_fence", "dollarmath", "html_image"]
+myst_fence_as_directive = ["math"]
+myst_dmath_allow_space = myst_dmath_allow_digits = False  # so that "$HOME or $USER" stays text
 myst_heading_anchors = 4
 smartquotes = False  # it would turn --flag into a dash
 highlight_language = "text"
 
+html_math_renderer = "mathml"
 html_theme = "furo"
 html_theme_options = {"top_of_page_buttons": []}
 html_static_path = ["static"]

@@ -19,7 +19,9 @@ NAVIGATION = {
             *("diagnostics", "troubleshooting"),
         )
     ),
-    "Concepts": ("concepts/run", "concepts/learning-rate", "concepts/pruning", "concepts/exchange"),
+    "Concepts": tuple(
+        f"concepts/{name}" for name in ("run", "learning-rate", "pruning", "alrao", "scalp", "shade", "exchange")
+    ),
     "Results": ("results", "Experiments <experiments/README>", "Benchmarks <benchmarks/README>", "references"),
     "Reference": tuple(f"reference/{name}" for name in ("configuration", "commands", "python", "formats", "defaults")),
     "Project": ("CHANGELOG", "upgrading", "compatibility", "ARCHITECTURE", "CONTRIBUTING", "assumptions"),
