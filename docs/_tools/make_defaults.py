@@ -22,7 +22,7 @@ prints the values that a run gets.
 def describe(entry: Changed | Derived) -> str:
     """Return one change as a sentence."""
     if isinstance(entry, Derived):
-        return f"A new rule: {inspect.cleandoc(RULES[entry.rule].__doc__ or entry.rule)}"
+        return f"New in this set: {inspect.cleandoc(RULES[entry.rule].__doc__ or entry.rule)}"
     choices = f" of {', '.join(f'`{name}`' for name in entry.names)}" if entry.names else ""
     return f"`{entry.key}`{choices} was `{json.dumps(entry.before)}`."
 

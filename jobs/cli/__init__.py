@@ -27,7 +27,11 @@ __all__ = ["Cluster", "Progress", "app", "data", "data_info", "data_pack", "data
 app = PathExpandingTyper(
     name="structlearn",
     cls=FlagHelpGroup,
-    help="Train PyTorch models on MPI ranks and in SLURM sweeps.",
+    help=(
+        "structlearn is a PyTorch package for researchers who compare training methods, on one machine or with MPI on "
+        "a SLURM cluster. It provides the published methods Alrao, ScaLP, SHADE and gossip SGD, an optimizer that "
+        "chooses its own learning rate, and pruning to a given size."
+    ),
     pretty_exceptions_enable=False,
     context_settings={
         "help_option_names": ["--help", "-h"],

@@ -3,6 +3,7 @@
 import ast
 import re
 import shlex
+import tomllib
 from collections.abc import Iterator
 from dataclasses import fields
 from functools import cache
@@ -109,3 +110,10 @@ def test_python_blocks_parse(page: Path) -> None:
     found = [block for block in blocks(page) if block.language == "python"]
     for block in found:
         ast.parse(block.code, str(block))
+
+
+def test_the_package_is_described_in_the_same_words_everywhere() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    pages = [(ROOT / name).read_text(encoding="utf-8") for name in ("README.md", "docs/index.md", "CITATION.cff")]
+    for text in (*pages, project["readme"]["text"], str(app.info.help)):
+        assert project["description"] in " ".join(text.split())

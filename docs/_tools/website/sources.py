@@ -10,7 +10,7 @@ import re
 from pathlib import Path, PurePosixPath
 
 NAVIGATION = {
-    "Get started": ("Overview <README>", "tutorial", "which-method"),
+    "Get started": ("Overview <README>", "install", "tutorial", "which-method"),
     "Guides": tuple(
         f"guides/{name}"
         for name in (
