@@ -150,9 +150,10 @@ class auto(ScheduleFreeMethod):
     """The number of ranks that take their own steps and average their weights, in place of what the exchange says. The
     factor for the ranks is then its root, however slowly they mix; 1 turns it off. null: it follows the exchange."""
     rule: Annotated[Int, Field(ge=1, le=3)] = 3
-    """1 and 2 are for trainings that began with them; a stored run or state brings its own rule. 2 judges the model
-    as a whole, by the majority of its weights. 1 also has Adam's direction, no default weight decay, and a rate from
-    the first losses (those of `run.loss`) and gradients, for which one step waits for the device."""
+    """Set this only to repeat an experiment of version 0.1.3 (give 2) or 0.1.2 (give 1). A resumed training keeps its
+    value by itself. With 2, the whole model counts as new or as trained, by the majority of its weights. With 1, there
+    are also no matrix steps and no default weight decay. The rate then comes from the first gradients and losses (those
+    of `run.loss`), for which one step waits for the device."""
 
     chooses_lr = True
 
