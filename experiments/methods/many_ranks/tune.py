@@ -19,7 +19,8 @@ from experiments.methods.many_ranks.plan import AUTO_TASK, FIRST_RATES, LOOKAHEA
 from experiments.methods.many_ranks.tasks import load_splits
 from experiments.methods.many_ranks.training import train_baseline
 
-RANKS_WITH_CURVE = 16
+MAIN_RANKS = 16
+"""These ranks have the closest comparison, so they get a finer search, and a curve."""
 
 
 def validation_loss(run: Run, data: Path, results: Results) -> float:
@@ -31,13 +32,15 @@ def validation_loss(run: Run, data: Path, results: Results) -> float:
 
 
 def tune_rate(run: Run, data: Path, results: Results) -> None:
-    """Climb to the best rate in factors of 2, and from there in factors of 1.4."""
+    """Climb to the best rate in factors of 2, and for the main ranks from there in factors of 1.4."""
     grid = [float(f"{run.rate * 2 ** (power / 2):.2g}") for power in range(-12, 13)]
 
     def score(rate: float) -> float:
         return math.exp(-validation_loss(run._replace(rate=rate), data, results))
 
-    climb(grid, climb(grid[::2], run.rate, score), score)
+    best = climb(grid[::2], run.rate, score)
+    if run.ranks == MAIN_RANKS:
+        climb(grid, best, score)
 
 
 def main() -> None:
@@ -58,8 +61,8 @@ def main() -> None:
             tune_rate(first._replace(lookahead=LOOKAHEAD), options.data, results)
         runs = [results.best_baseline(task, ranks)]
         if task == AUTO_TASK:
-            runs.append(first)
-        if ranks == RANKS_WITH_CURVE:
+            runs.append(first._replace(rate=1.0))
+        if ranks == MAIN_RANKS:
             runs.append(runs[0]._replace(slow=True))
         for run, seed in itertools.product(runs, options.seeds):
             validation_loss(run._replace(seed=seed), options.data, results)
