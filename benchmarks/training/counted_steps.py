@@ -82,8 +82,13 @@ def count_sgd(counter: OperatorCounter, model: nn.Module, batch: Batch, *, shade
     """Count a whole step with fused SGD: forward, backward and update."""
     options = {"lr": 1e-6, "momentum": 0.9, "fused": True}
     counts = Counts()
-    # A custom operator would hide SHADE's work from the counter.
-    with patch.multiple(variance, _compile_or_eager=counter.as_compiled, _needs_operator=lambda _: False):
+    # SHADE must not take the counter for a tracer, nor hide its work in a custom operator.
+    with patch.multiple(
+        variance,
+        is_in_torch_dispatch_mode=lambda: False,
+        _needs_operator=lambda _: False,
+        _compile_or_eager=counter.as_compiled,
+    ):
         if shade:
             example = torch.randn_like(batch[0][:2, :, :64, :64])
             run = structlearn.prepare(model, methods.shade(), example=example, steps=STEPS, trained=False, inplace=True)
@@ -123,6 +128,7 @@ def count_local_sgd(counter: OperatorCounter, model: nn.Module) -> Counts:
         exchange.synchronize(1)
         with counter.counting(counts):
             exchange.synchronize(2)
+        exchange.close()
     return counts
 
 

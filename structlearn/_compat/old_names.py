@@ -1142,7 +1142,8 @@ RENAMED_ATTRIBUTES: Final = {
         "calls": "find_rectifier_calls",
     },
     "structlearn.regularizers.shade.shade": {
-        "MEMORY": "EMA_DECAY",
+        "EMA_DECAY": "structlearn.regularizers.shade.average_updates:EMA_DECAY",
+        "MEMORY": "structlearn.regularizers.shade.average_updates:EMA_DECAY",
         "_Watch": "_ForwardHooks",
         "_look": "_input_hook",
         "_look_at_logits": "_logits_hook",

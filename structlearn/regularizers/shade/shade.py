@@ -15,8 +15,9 @@ from torch import Tensor, nn
 from structlearn.arguments.checks import check_positive
 from structlearn.regularizers.output_layer import find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, remove_hooks
+from structlearn.regularizers.shade.average_updates import AverageUpdate, UpdateQueue
 from structlearn.regularizers.shade.rectifiers import RectifierFunctionMode, find_rectifier_calls
-from structlearn.regularizers.shade.variance import Moments, latent_variance
+from structlearn.regularizers.shade.variance import is_traced, latent_variance
 from structlearn.torch_utils.buffer_pool import BufferPool
 from structlearn.torch_utils.model_traits import model_traits
 from structlearn.torch_utils.reductions import upcast
@@ -30,11 +31,6 @@ if TYPE_CHECKING:
 
 NAME: Final = "shade"
 """Name of a rectifier's running averages: `features.1` has `features.1.shade.0.mean1`."""
-
-EMA_DECAY: Final = 0.8
-"""lambda of Blot 2018, algorithm 5: the fraction of a running average that is kept at each batch."""
-
-_TINY: Final = 1e-12
 
 
 class Averages(nn.Module):
@@ -51,6 +47,8 @@ class Averages(nn.Module):
     """[C]: mu^0, E[Y | B = 0]."""
     mean1: Tensor
     """[C]: mu^1, E[Y | B = 1]."""
+    queue: UpdateQueue | None = None
+    """Takes the updates of all layers; None: each is applied at once."""
 
     def __init__(self, units: int, axis: int) -> None:
         super().__init__()
@@ -75,23 +73,12 @@ class Averages(nn.Module):
         seen = latent_variance(
             y, self.axis, self.mean0, self.mean1, scale=strength, overwritten=overwritten, room=self._room
         )
-        self._update_averages(seen.moments, y.numel() / len(self.present))
+        update = AverageUpdate((self.present, self.mean0, self.mean1), seen.moments, y.numel() / len(self.present))
+        if is_traced(y) or self.queue is None:  # Structure must see which units each average belongs to
+            update.apply()
+        else:
+            self.queue.add(update)
         return seen.y, seen.loss
-
-    @torch.no_grad()
-    def _update_averages(self, sums: Moments, samples: float) -> None:
-        """Update the averages (Blot 2018, algorithm 5).
-
-        If a unit never finds its pattern, p^1 goes to 0, and so does mu^1, where 0 / 0 would be undefined. A unit whose
-        sums are not finite keeps its averages: unlike BatchNorm's, these averages act in training.
-        """
-        p0, p0_y, p1_y = (each / samples for each in sums)
-        finite = (p0 + p0_y + p1_y).isfinite()
-        self.present.lerp_(torch.where(finite, 1 - p0, self.present), 1 - EMA_DECAY)
-        absent = p0_y / (1 - self.present).clamp(min=_TINY)
-        self.mean0.lerp_(torch.where(finite, absent, self.mean0), 1 - EMA_DECAY)
-        present = p1_y / self.present.clamp(min=_TINY)
-        self.mean1.lerp_(torch.where(finite, present, self.mean1), 1 - EMA_DECAY)
 
 
 class Sites(nn.ModuleList):
@@ -208,6 +195,7 @@ class Shade(Regularizer):
         watch = self._register_hooks(found)
         if output is not None:
             self._attach_to_logits(output, watch)
+        self._queue_updates()
         if factors is not None:
             for name, sites in self.sites.items():
                 sites.factors = [0.0 if layer is None else float(factors.get(layer, 0)) for layer in layers[name]]
@@ -252,6 +240,15 @@ class Shade(Regularizer):
             remove_hooks(layer, _logits_hook)
         for module in self.model.modules():
             remove_hooks(module, _ForwardHooks)
+            remove_hooks(module, UpdateQueue)
+
+    def _queue_updates(self) -> None:
+        queue = UpdateQueue()
+        for module in self.model.modules():
+            if isinstance(module, Averages):
+                module.queue = queue
+        self.model.register_forward_pre_hook(queue.begin)
+        self.model.register_forward_hook(queue.end, always_call=True)
 
     def _attach_to_logits(self, output: OutputLayer, watch: _ForwardHooks) -> None:
         weight = output.layer.weight

@@ -9,7 +9,7 @@ import functools
 import logging
 import math
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, library
@@ -28,6 +28,7 @@ CPU_CHUNK_SIZE: Final = 1 << 16
 """Number of values in a part for torch on a CPU, so that a dozen passes over a part stay in the cache. On one core,
 with 128 x 64 x 32 x 32 values, parts are 2.5 times as fast as all values at once."""
 
+_Result = TypeVar("_Result")
 _log = logging.getLogger(__name__)
 
 
@@ -138,12 +139,13 @@ class _LatentVariance(torch.autograd.Function):
 
 def _needs_operator(y: Tensor) -> bool:
     """Return whether the sums need a custom operator: off the CPU, and for a compiler or tracer (blind to C code)."""
+    return is_traced(y) or not y.is_cpu
+
+
+def is_traced(y: Tensor) -> bool:
+    """Return whether a compiler or a tracer follows the operations on a tensor."""
     return (
-        torch.compiler.is_compiling()
-        or type(y) is not Tensor
-        or not y.is_cpu
-        or is_in_torch_dispatch_mode()
-        or torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
+        torch.compiler.is_compiling() or type(y) is not Tensor or is_in_torch_dispatch_mode() or torch.jit.is_tracing()  # type: ignore[attr-defined,no-untyped-call]
     )
 
 
@@ -158,8 +160,16 @@ def _variance_and_moments(
     """
     if (found := fused_kernels.fused_moments(y, axis, mean0, mean1)) is not None:
         return *found, mean0.clone(), mean1.clone()
-    samples = y.numel() / y.shape[axis]
-    total, squares, p0_sum, above_sum, p0_above = _torch_sums(y, axis, mean0.dtype)
+    flat = y.reshape(math.prod(y.shape[:axis]), y.shape[axis], math.prod(y.shape[axis + 1 :]))
+    moments = _compile_or_eager(_torch_moments) if y.is_cuda else _torch_moments
+    return moments(flat, mean0, mean1)
+
+
+def _torch_moments(y: Tensor, mean0: Tensor, mean1: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor, Tensor]:
+    """Compute `_variance_and_moments` with torch's operators, for values [outer, C, inner]."""
+    samples = y.shape[0] * y.shape[2]
+    parts = [_five_sums(part, mean0.dtype) for part in _split_chunks(y)]
+    total, squares, p0_sum, above_sum, p0_above = parts[0] if len(parts) == 1 else torch.stack(parts).sum(0)
     p0_y = total - above_sum + p0_above
     spread = squares - mean1 * (2 * total - samples * mean1)
     spread = spread + (mean1 - mean0) * (2 * p0_y - (mean0 + mean1) * p0_sum)
@@ -190,15 +200,8 @@ def _write_gradient(
 _latent_slope = library.custom_op("structlearn::latent_slope", mutates_args=("out",))(_write_gradient)
 
 
-def _torch_sums(y: Tensor, axis: int, dtype: torch.dtype) -> Tensor:
-    """Return the sums [5, C] that `fused_sums` describes, for any tensor."""
-    outer, inner = math.prod(y.shape[:axis]), math.prod(y.shape[axis + 1 :])
-    flat = y.reshape(outer, y.shape[axis], inner)
-    sums = _compile_or_eager(_five_sums) if y.is_cuda else _five_sums
-    return torch.stack([sums(part, dtype) for part in _split_chunks(flat)]).sum(0)
-
-
 def _five_sums(y: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return the sums [5, C] that `fused_sums` describes."""
     y = y.to(dtype)
     above = y.clamp(min=0)
     p0 = (-above).exp()
@@ -223,11 +226,11 @@ def _split_chunks(y: Tensor) -> Sequence[Tensor]:
 
 
 @functools.cache
-def _compile_or_eager(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    """Return the function compiled to one kernel; if torch cannot compile it, log this once and run it uncompiled."""
-    made: Callable[..., Tensor] | None = None
+def _compile_or_eager(function: Callable[..., _Result]) -> Callable[..., _Result]:
+    """Return the function with fused kernels; if torch cannot compile it, log this once and run it uncompiled."""
+    made: Callable[..., _Result] | None = None
 
-    def call(*arguments: Any) -> Tensor:
+    def call(*arguments: Any) -> _Result:
         nonlocal made
         try:
             made = made or torch.compile(function, dynamic=True)

@@ -1,5 +1,6 @@
 """SHADE's passes under torch.compile, as a GPU runs them."""
 
+import copy
 import shutil
 
 import pytest
@@ -23,17 +24,20 @@ def test_compiled_as_on_a_gpu_it_is_the_same(caplog):
     for shape in ((6, 3, 40), (2, 5, 7), (4, 3, 8)):
         y, given_ = drawn(0, *shape), drawn(1, *shape)
         means = [drawn(seed, 1, shape[1], 1) for seed in (2, 3)]
+        vectors = [drawn(seed, shape[1]) for seed in (2, 3)]
         for function, arguments in (
-            (variance._five_sums, (y, torch.float32)),
+            (variance._torch_moments, (y, *vectors)),
             (variance._add_gradient, (y, *means, torch.tensor(0.3), given_, torch.empty_like(y))),
             (variance._add_gradient, (y, *means, torch.tensor(0.3), None, torch.empty_like(y))),
-            (variance._five_sums, (y.half(), torch.float32)),
+            (variance._torch_moments, (y.half(), *vectors)),
         ):
-            expected = function(*arguments).clone()
+            expected = copy.deepcopy(function(*arguments))
             torch.testing.assert_close(variance._compile_or_eager(function)(*arguments), expected)
         expected = variance._add_gradient(y, *means, torch.tensor(0.3), given_, torch.empty_like(y))
         variance._compile_or_eager(variance._add_gradient)(y, *means, torch.tensor(0.3), given_, given_)
         torch.testing.assert_close(given_, expected)  # in its place
+        tensors = [*vectors, *variance._compile_or_eager(variance._torch_moments)(y, *vectors)]
+        assert len({tensor.untyped_storage().data_ptr() for tensor in tensors}) == 8  # as a custom operator must
     assert "cannot compile" not in caplog.text  # nothing was left to the plain functions
 
 
