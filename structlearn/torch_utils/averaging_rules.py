@@ -9,8 +9,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import torch
 from torch import Tensor, nn
@@ -20,6 +21,9 @@ from structlearn.torch_utils.spectral_norm import spectral_norms
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
+
+_MAX_JOINED_NUMEL: Final = 2**13
+"""Tensors up to this size, such as BatchNorm's statistics, are checked together: each alone takes 16 kernels."""
 
 
 def is_averaged(tensor: Tensor) -> bool:
@@ -60,7 +64,11 @@ def real_view(tensor: Tensor) -> Tensor:
 
 def is_constant(own: Tensor, other: Tensor) -> Tensor:
     """Return whether `other` equals `own` in `other`'s dtype, ignoring non-finite entries, as a bool on the device."""
-    return ((other == own.to(other)) | ~other.isfinite()).all().to(own.device)
+    return _matches(own, other).all().to(own.device)
+
+
+def _matches(own: Tensor, other: Tensor) -> Tensor:
+    return (other == own.to(other)) | ~other.isfinite()
 
 
 @contextmanager
@@ -73,10 +81,34 @@ def keeping_constants(tensors: Sequence[Tensor], others: Sequence[Tensor]) -> It
         tensors: Buffers and frozen parameters that are changed in place inside the context.
         others: The values that each is mixed with or replaced by; they are read on exit.
     """
-    originals = [each.clone() for each in tensors]
+    large = []
+    small = defaultdict(list)
+    for tensor, other in zip(tensors, others, strict=True):
+        if tensor.numel() > _MAX_JOINED_NUMEL:
+            large.append((tensor, other, tensor.clone()))
+        elif tensor.numel():
+            small[tensor.device, tensor.dtype, other.device, other.dtype].append((tensor, other))
+    originals = {kind: _join([tensor for tensor, _ in pairs]) for kind, pairs in small.items()}
     yield
-    for tensor, original, other in zip(tensors, originals, others, strict=True):
+    for tensor, other, original in large:
         torch.where(is_constant(original, other) | ~tensor.isfinite(), original, tensor, out=tensor)
+    for kind, pairs in small.items():
+        _restore_together([tensor for tensor, _ in pairs], _join([other for _, other in pairs]), originals[kind])
+
+
+def _restore_together(tensors: list[Tensor], others: Tensor, originals: Tensor) -> None:
+    """Apply the rule of `keeping_constants` to each tensor, given the joined values of all."""
+    sizes = [tensor.numel() for tensor in tensors]
+    differs = (~_matches(originals, others)).to(originals.device, torch.float32)
+    counts = torch._foreach_norm(differs.split(sizes), 1)  # noqa: SLF001
+    in_constant = torch.cat([count.expand(size) for count, size in zip(counts, sizes, strict=True)]) == 0
+    mixed = _join(tensors)
+    parts = torch.where(in_constant | ~mixed.isfinite(), originals, mixed).split(sizes)
+    torch._foreach_copy_(tensors, [part.view_as(tensor) for part, tensor in zip(parts, tensors, strict=True)])
+
+
+def _join(tensors: Sequence[Tensor]) -> Tensor:
+    return torch.cat([tensor.flatten() for tensor in tensors])
 
 
 @torch.no_grad()
