@@ -18,7 +18,7 @@ from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.exchange.gossip_mixing import mixing_steps_of_distances
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
-from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, chunks, frozen_names
+from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, frozen_names
 from structlearn.hpc.exchange.messages.gossip_transport import GossipTransport
 from structlearn.hpc.exchange.messages.message_format import (
     MAX_MESSAGE_BYTES,
@@ -132,7 +132,7 @@ class LastStep:
         """Compute the change."""
         for bucket in self._weights.buckets:
             now, change = self._weights.difference(bucket, self._anchor), self.change[bucket.rows]
-            for chunk in chunks(now):
+            for chunk in self._weights.chunks(now):
                 change[chunk] = now[chunk].sub_(change[chunk])
 
 
@@ -273,7 +273,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
         rows = torch.zeros((weights.blocks, self._codec.block_bytes), dtype=torch.uint8, device=weights.device)
         for bucket in weights.buckets:
             now, change = weights.difference(bucket, self._anchors[to]), last_step.change[bucket.rows]
-            for chunk in chunks(now):
+            for chunk in weights.chunks(now):
                 rows[bucket.rows][chunk] = self._codec.encode(now[chunk].add_(change[chunk], alpha=LOOKAHEAD))
         transport.outbox.set_slices([[rows.view(-1)]])
         transport.outbox.pack(MessageHeader(0, self._step, 0, time.time_ns(), self.comm.rank, self.structure_version))
@@ -302,10 +302,11 @@ class CompressedGossipStrategy(AsynchronousExchange):
         assert self._weights is not None
         for bucket in self._weights.buckets:
             move, anchor = self._weights.scratch(bucket), self._anchors[neighbor][bucket.rows]
-            for chunk in chunks(move):
+            for chunk in self._weights.chunks(move):
                 own, other = (self._codec.decode(rows[bucket.rows][chunk]) for rows in (sent, received))
-                move[chunk] = (other - own).mul_(MIXING / self._codec.overshoot)
-                anchor[chunk].add_(own.add_(other).mul_(0.5))
+                torch.sub(other, own, out=move[chunk]).mul_(MIXING / self._codec.overshoot)
+                anchor[chunk].add_(own.add_(other), alpha=0.5)
+                del own, other  # before the next two are decoded
             self._weights.add_(bucket, move)
         self._schedule.swapped(neighbor, self._step)
         self._update_spectral_norms()

@@ -97,13 +97,13 @@ class CompressedMean:
             self._encode(shards[others].flatten(0, 1), out[others].flatten(0, 1))
         out[rank] = 0  # which every codec decodes to zeros: this rank's shard is added without compression
         yield self._group.start(out.view(size, -1), into.view(size, -1), _LABEL)
-        for rows in chunks(shards[rank], size):
+        for rows in chunks(shards[rank], size, model_blocks=len(self._residual)):
             shards[rank, rows] += _decode_sum(self._codec, into[:, rows])
         own = self._encode(shards[rank], out[rank])
         yield self._group.start(own.view(1, -1).expand(size, -1), self.summands.view(size, -1), _LABEL)
 
     def _encode(self, blocks: Tensor, into: Tensor) -> Tensor:
-        for rows in chunks(blocks):
+        for rows in chunks(blocks, model_blocks=len(self._residual)):
             into[rows] = self._codec.encode_with_feedback_(blocks[rows])
         return into
 
@@ -229,10 +229,10 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         """Move a bucket of the anchor, and return what this rank must add to its weights."""
         assert self._outer is not None
         move, summands = self._weights.scratch(bucket), pending.summands[:, bucket.rows]
-        for chunk in chunks(move):
+        for chunk in self._weights.chunks(move):
             move[chunk] = decode_mean(self._codec, summands[:, chunk], self.comm.size)
         self._outer.step(bucket, move)
-        for chunk in chunks(move):
+        for chunk in self._weights.chunks(move):
             move[chunk].sub_(self._change[bucket.rows][chunk])
         return move
 

@@ -1,6 +1,6 @@
 """A model's trained weights as rows of blocks, which the codecs encode."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 import torch
@@ -15,32 +15,55 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.torch_utils.averaging_rules import real_view
 
 BUCKET_NUMEL: Final = 2**22
-"""Tensors are packed in buckets of this many numbers, or alone if they are larger. Saved blocks depend on it."""
+"""Tensors are packed in groups of this many numbers, or alone if they are larger. Saved blocks depend on it."""
 CPU_CHUNK_NUMEL: Final = 2**18
+LARGE_MODEL_PARTS: Final = 32
+"""Buckets, and chunks on a GPU, grow to one of so many parts of a large model. The number of kernels then hardly grows
+with the model, and a temporary copy of a part takes an eighth of a byte for each weight."""
 
 
-def chunks(blocks: Tensor, copies: int = 1) -> Iterator[slice]:
-    """Split blocks into ranges whose temporary `copies` are small. A GPU gets longer ones, for fewer kernels."""
-    numel = CPU_CHUNK_NUMEL if blocks.is_cpu else BUCKET_NUMEL
+def chunks(blocks: Tensor, copies: int = 1, *, model_blocks: int | None = None) -> Iterator[slice]:
+    """Split blocks into ranges whose temporary `copies` are small. A GPU gets longer ones, for fewer kernels.
+
+    Args:
+        blocks: the blocks.
+        copies: the number of ranks whose versions of a range are decoded at once.
+        model_blocks: the number of blocks of the whole model; None: as many as are given.
+    """
+    numel = CPU_CHUNK_NUMEL if blocks.is_cpu else _part_numel(CODEC_BLOCK * (model_blocks or len(blocks)))
     length = max(1, numel // (CODEC_BLOCK * copies))
     return (slice(start, start + length) for start in range(0, len(blocks), length))
+
+
+def _part_numel(model_numel: int) -> int:
+    return max(BUCKET_NUMEL, model_numel // LARGE_MODEL_PARTS)
 
 
 class Bucket:
     """Weights that follow each other in the blocks, in row-major order whatever their layout in memory.
 
     Args:
-        parameters: the weights, by name.
+        groups: the weights, by name. Each group is padded to whole blocks.
         first: the index of their first block.
     """
 
-    def __init__(self, parameters: Mapping[str, Tensor], first: int) -> None:
-        self.names, self._parameters = list(parameters), list(parameters.values())
+    def __init__(self, groups: Sequence[Mapping[str, Tensor]], first: int) -> None:
+        self.names = [name for group in groups for name in group]
+        self._parameters = [parameter for group in groups for parameter in group.values()]
         self._shapes = [each.shape for each in self.weights]
-        self._sizes = [each.numel() for each in self.weights]
-        self.numel = sum(self._sizes)
-        self.rows = slice(first, first - self.numel // -CODEC_BLOCK)
-        """Its blocks. The last one is padded."""
+        self._spans: list[slice] = []
+        self._gaps: list[slice] = []
+        end = 0
+        for group in groups:
+            for parameter in group.values():
+                self._spans.append(slice(end, end + real_view(parameter).numel()))
+                end = self._spans[-1].stop
+            padding = -end % CODEC_BLOCK
+            if padding:
+                self._gaps.append(slice(end, end + padding))
+                end += padding
+        self.rows = slice(first, first + end // CODEC_BLOCK)
+        """Its blocks."""
 
     @property
     def weights(self) -> list[Tensor]:
@@ -49,8 +72,13 @@ class Bucket:
 
     def split(self, blocks: Tensor) -> list[Tensor]:
         """Return views of this bucket's blocks in the shapes of its weights."""
-        parts = blocks.view(-1)[: self.numel].split(self._sizes)
-        return [part.view(shape) for part, shape in zip(parts, self._shapes, strict=True)]
+        flat = blocks.view(-1)
+        return [flat[span].view(shape) for span, shape in zip(self._spans, self._shapes, strict=True)]
+
+    def zero_padding_(self, blocks: Tensor) -> None:
+        """Zero the numbers in this bucket's blocks that belong to no weight."""
+        if self._gaps:
+            torch._foreach_zero_([blocks.view(-1)[gap] for gap in self._gaps])
 
 
 def frozen_names(model: nn.Module) -> frozenset[str]:
@@ -82,8 +110,8 @@ class FlatWeights:
         }
         self.buckets: list[Bucket] = []
         blocks = 0
-        for group in _group_by_size(weights):
-            self.buckets.append(Bucket(group, blocks))
+        for groups in _join_groups(_group_by_size(weights)):
+            self.buckets.append(Bucket(groups, blocks))
             blocks = self.buckets[-1].rows.stop
         self.blocks = max(1, -(blocks // -multiple)) * multiple
         self.device, self.dtype = next(model.parameters()).device, message_dtype(model, [])
@@ -108,6 +136,10 @@ class FlatWeights:
         shape = (self.blocks if blocks is None else blocks, CODEC_BLOCK)
         return torch.zeros(shape, dtype=dtype or self.dtype, device=self.device)
 
+    def chunks(self, blocks: Tensor, copies: int = 1) -> Iterator[slice]:
+        """Return the :func:`chunks` of some of this model's blocks."""
+        return chunks(blocks, copies, model_blocks=self.blocks)
+
     def scratch(self, bucket: Bucket) -> Tensor:
         """Return memory for a bucket's blocks. :meth:`difference`, :meth:`add_` and :meth:`assign_` use the same."""
         return self._scratch[: bucket.rows.stop - bucket.rows.start]
@@ -117,9 +149,9 @@ class FlatWeights:
         blocks = self.scratch(bucket)
         copy_all(self._views[bucket], bucket.weights)
         if base is not None:
-            for chunk in chunks(blocks):  # a base in bfloat16 is converted first
+            for chunk in self.chunks(blocks):  # a base in bfloat16 is converted first
                 blocks[chunk].sub_(base[bucket.rows][chunk])
-        blocks.view(-1)[bucket.numel :].zero_()
+        bucket.zero_padding_(blocks)
         return blocks
 
     def add_(self, bucket: Bucket, blocks: Tensor) -> None:
@@ -177,3 +209,17 @@ def _group_by_size(weights: Mapping[str, Tensor]) -> list[dict[str, Tensor]]:
         groups[-1][name] = each
         room -= each.numel()
     return groups
+
+
+def _join_groups(groups: list[dict[str, Tensor]]) -> list[list[dict[str, Tensor]]]:
+    """Return the groups of each bucket. Only a large model has several in one."""
+    sizes = [sum(weight.numel() for weight in group.values()) for group in groups]
+    buckets: list[list[dict[str, Tensor]]] = []
+    room = 0
+    for group, size in zip(groups, sizes, strict=True):
+        if size > room:
+            buckets.append([])
+            room = _part_numel(sum(sizes))
+        buckets[-1].append(group)
+        room -= size
+    return buckets
