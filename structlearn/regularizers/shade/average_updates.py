@@ -27,10 +27,11 @@ class AverageUpdate(NamedTuple):
     sums: Moments
     samples: float
 
-    @torch.no_grad()
-    def apply(self) -> None:
-        """Update the averages in place."""
-        _move_averages(self.averages, [total / self.samples for total in self.sums])
+
+@torch.no_grad()
+def apply_update(update: AverageUpdate) -> None:
+    """Update the averages before one rectifier, in place."""
+    _move_averages(update.averages, [total / update.samples for total in update.sums])
 
 
 class UpdateQueue:
@@ -54,7 +55,7 @@ class UpdateQueue:
         if self._in_forward:
             self._updates.append(update)
         else:
-            update.apply()
+            apply_update(update)
 
     def end(self, *_: Any) -> None:
         """Apply the queued updates."""

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from structlearn.arguments.checks import check_positive
 from structlearn.regularizers.output_layer import find_output_layer
 from structlearn.regularizers.regularizer import Regularizer, remove_hooks
-from structlearn.regularizers.shade.average_updates import AverageUpdate, UpdateQueue
+from structlearn.regularizers.shade.average_updates import AverageUpdate, UpdateQueue, apply_update
 from structlearn.regularizers.shade.rectifiers import RectifierFunctionMode, find_rectifier_calls
 from structlearn.regularizers.shade.variance import is_traced, latent_variance
 from structlearn.torch_utils.buffer_pool import BufferPool
@@ -75,7 +75,7 @@ class Averages(nn.Module):
         )
         update = AverageUpdate((self.present, self.mean0, self.mean1), seen.moments, y.numel() / len(self.present))
         if is_traced(y) or self.queue is None:  # Structure must see which units each average belongs to
-            update.apply()
+            apply_update(update)
         else:
             self.queue.add(update)
         return seen.y, seen.loss

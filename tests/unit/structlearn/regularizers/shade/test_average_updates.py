@@ -34,3 +34,12 @@ def test_a_failed_forward_pass_leaves_no_update_for_later():
         with pytest.raises(RuntimeError, match="shapes"):
             call(too_long)
     torch.testing.assert_close(whole.state_dict(), layers.state_dict())
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own, when it traces an autograd function
+def test_a_compiled_model_updates_its_averages_in_one_graph():
+    compiled, eager = twins()
+    batch = torch.randn(6, 2, 7)
+    torch.compile(compiled, backend="eager", fullgraph=True)(batch)
+    eager(batch)
+    torch.testing.assert_close(compiled.state_dict(), eager.state_dict())
