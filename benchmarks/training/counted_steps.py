@@ -16,8 +16,10 @@ from benchmarks.operator_counter import Counts, OperatorCounter
 from structlearn import methods
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.compressed.async_mean import AsyncMeanStrategy
 from structlearn.hpc.exchange.compressed.gossip import CompressedGossipStrategy
 from structlearn.hpc.exchange.compressed.local_sgd import CompressedLocalSgdStrategy
+from structlearn.hpc.exchange.compressed.mean_transport import Arrivals
 from structlearn.hpc.exchange.messages.exchanged_tensors import UntrainedTensors, weights_and_buffers
 from structlearn.hpc.exchange.messages.flat_weights import FlatWeights
 from structlearn.hpc.exchange.messages.message_format import Message, MessageHeader
@@ -143,6 +145,27 @@ def count_gossip(counter: OperatorCounter, model: nn.Module) -> Counts:
         exchange._unanswered[1] = exchange._send(1)  # noqa: SLF001
         with counter.counting(counts):
             exchange._communicate(1)  # noqa: SLF001
+    return counts
+
+
+def count_async_mean(counter: OperatorCounter, model: nn.Module) -> Counts:
+    """Count a step of `async_mean` with momentum: a rank averages its slice, applies a mean and makes an offer."""
+    options, pauses = methods.async_mean(consensus_every=None), PauseSchedule(STEPS, None, RANKS)
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+    counts = Counts()
+    with counter:
+        exchange = AsyncMeanStrategy(_OneOfMany(), model, optimizer, options, pauses, seed=0, deadline_s=60)
+        _resume_alone(exchange)
+        owner = exchange._owner  # noqa: SLF001
+        mean = owner.host_rows(owner.slices[-1].stop).zero_()
+        arrivals = Arrivals(rounds=1, means=[mean], last_steps=RANKS, include_offer=True)
+        exchange._transport = Mock(take_arrivals=lambda: arrivals)  # noqa: SLF001
+        for step in (1, 2):  # these make the first offer, and allocate the offset
+            exchange._communicate(step)  # noqa: SLF001
+        with counter.counting(counts):
+            owner.start_mean()
+            exchange._communicate(3)  # noqa: SLF001
+        torch.cuda.synchronize()
     return counts
 
 

@@ -51,6 +51,7 @@ ROWS = {
     "mixing": ("ResNet-50: mixing one gossip message", lambda: resnet50()[:1], counted_steps.count_mixing),
     "gossip": ("Llama 1B: a step's exchange, default gossip", llama_weights, counted_steps.count_gossip),
     "local_sgd": ("Llama 1B: a step's exchange, default local SGD", llama_weights, counted_steps.count_local_sgd),
+    "async_mean": ("Llama 1B: a step's exchange, `async_mean`", llama_weights, counted_steps.count_async_mean),
 }
 """For each row: its title, the function that builds its model and batch, and the one that counts."""
 

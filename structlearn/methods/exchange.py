@@ -129,7 +129,7 @@ class local_sgd(ExchangeMethod):
       resume without compression drops them, which loses about one round of progress.
     - `sign` would move pruned weights, so it is refused with `sparsity`.
     - It needs 10 bytes per weight on the device, 4 more with `outer_momentum`, and up to three messages. Without NCCL,
-      two messages are pinned in host memory.
+      two messages are pinned in host memory. On a GPU, encoding briefly takes about 0.3 bytes per weight.
 
     Evaluation keeps one more copy of the model, to restore the rank's own weights.
     """
@@ -216,7 +216,7 @@ class gossip(ExchangeMethod, AsynchronousOptions):
     - It sends the same tensors as compressed local SGD. `payload`, `slices`, `momentum` and `peers` other than
       `uniform` and `ring` are refused.
     - It needs 2 bytes per weight on the device for each neighbor, 2 more, and a few messages. Up to five messages of at
-      most 255 MiB are pinned in host memory.
+      most 255 MiB are pinned in host memory. On a GPU, encoding briefly takes about 0.3 bytes per weight.
     """
 
     name: Literal["gossip"] = "gossip"

@@ -54,8 +54,12 @@ def test_mixing_a_message_takes_no_launches_for_each_buffer():
 
 @pytest.mark.parametrize(
     ("count", "launches", "nbytes"),
-    [(counted_steps.count_gossip, 1400, 205), (counted_steps.count_local_sgd, 1550, 195)],
-    ids=["gossip", "local_sgd"],
+    [
+        (counted_steps.count_gossip, 1400, 205),
+        (counted_steps.count_local_sgd, 1550, 195),
+        (counted_steps.count_async_mean, 2020, 250),
+    ],
+    ids=["gossip", "local_sgd", "async_mean"],
 )
 def test_a_codec_works_on_a_large_model_in_few_parts(count, launches, nbytes, monkeypatch):
     monkeypatch.setattr(flat_weights, "BUCKET_NUMEL", 1024)

@@ -17,7 +17,7 @@ from structlearn.hpc.exchange.compressed.codecs import CODECS
 from structlearn.hpc.exchange.compressed.mean_transport import Arrivals, MeanTransport
 from structlearn.hpc.exchange.compressed.slice_owner import SliceOwner
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
-from structlearn.hpc.exchange.messages.flat_weights import Bucket, FlatWeights, chunks, frozen_names
+from structlearn.hpc.exchange.messages.flat_weights import Bucket, FlatWeights, frozen_names
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.messages.progress_thread import TransportOptions
 from structlearn.methods.exchange import async_mean
@@ -153,7 +153,7 @@ class AsyncMeanStrategy(AsynchronousExchange):
             self._offset = weights.zeros(torch.bfloat16)
         for bucket in weights.buckets:
             blocks = weights.difference(bucket, self._anchor)
-            for chunk in chunks(blocks):
+            for chunk in weights.chunks(blocks):
                 pending = blocks[chunk]
                 first = bucket.rows.start + chunk.start
                 rows = slice(first, first + len(pending))

@@ -57,14 +57,15 @@ class SliceOwner:
 
     def start_mean(self) -> HostCopy:
         """Return the encoded mean of :attr:`changes`, which must not be written until it is ready."""
-        size = len(self.changes)
+        size, model_blocks = len(self.changes), self.slices[-1].stop
         with self._on_stream():
             changes = self.changes.to(self._device, non_blocking=True)
             mean = torch.empty_like(changes[0])
-            for chunk in chunks(self._residual, size):
+            for chunk in chunks(self._residual, size, model_blocks=model_blocks):
                 decoded = self.codec.decode(changes[:, chunk].flatten(0, 1).contiguous())
-                blocks = self._residual[chunk].add_(decoded.view(size, -1, CODEC_BLOCK).mean(0))
-                mean[chunk] = self.codec.encode_with_feedback_(blocks)
+                self._residual[chunk].add_(decoded.view(size, -1, CODEC_BLOCK).mean(0))
+            for chunk in chunks(self._residual, model_blocks=model_blocks):
+                mean[chunk] = self.codec.encode_with_feedback_(self._residual[chunk])
             return HostCopy(mean)
 
     def take_residual(self) -> Tensor:
