@@ -37,16 +37,22 @@ def all_reduce_rate(task: str, ranks: int, folder: Path) -> float:
     return best.rate
 
 
+def settings(options: argparse.Namespace) -> list[tuple[str, ...]]:
+    """Return the chosen combinations of task, side and case."""
+    further = [tuple(text.split(":")) for text in options.also]
+    return [*itertools.product(options.tasks, options.sides, options.cases), *further]
+
+
 def missing_runs(options: argparse.Namespace, ranks: int) -> list[Run]:
     runs, results = [], Results(options.results)
-    for seed, task, side, case in itertools.product(options.seeds, options.tasks, options.sides, options.cases):
+    for seed, (task, side, case) in itertools.product(options.seeds, settings(options)):
         slow, factor = CASES[case]
         rate = options.rate or all_reduce_rate(task, ranks, options.results)
         run = Run(task, ranks, rate, side, options.mode, round(factor * options.steps), slow, seed=seed)
         if options.mode == "simulated":
             run = run._replace(delay=options.delay)
         if side == "all_reduce" and slow:
-            run = run._replace(steps=TIMED_STEPS)
+            run = run._replace(steps=TIMED_STEPS, seed=0)
         if run not in runs and not results.find(**run._asdict()):
             runs.append(run)
     return runs
@@ -69,7 +75,7 @@ def run_as_rank(options: argparse.Namespace) -> None:
     from experiments.methods.many_ranks.tasks import load_splits
     from experiments.methods.many_ranks.training import train_rank
 
-    for task in options.tasks:  # the first step of a process imports modules, and would overrun
+    for task in {task for task, _, _ in settings(options)}:  # a first step imports modules, and would overrun
         learner = Learner(Run(task, 1, 1.0), load_splits(options.data, task), [0])
         learner.backward()
         learner.step(0)
@@ -93,6 +99,10 @@ def main() -> None:
     parser.add_argument("--ranks", nargs="+", type=int, default=[16])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     parser.add_argument("--cases", nargs="+", choices=CASES, default=["even"], help="slow: every fourth rank is slow")
+    combinations = [":".join(names) for names in itertools.product(PACES_S, EXCHANGES, CASES)]
+    parser.add_argument(
+        "--also", nargs="+", choices=combinations, default=[], metavar="TASK:SIDE:CASE", help="more runs"
+    )
     parser.add_argument("--steps", type=int, default=STEPS)
     parser.add_argument("--rate", type=float, help="another learning rate than all-reduce's; for auto, its lr_scale")
     parser.add_argument("--delay", type=float, default=0.1, help="simulated: the steps that a message takes")
