@@ -59,7 +59,7 @@ class ExchangeMethod(ExchangeOptions, Method):
     def _complete_without_frequency(cls, values: Any) -> Any:
         """Send signs after every step, unless a frequency is given.
 
-        In experiments/methods/compressed_exchange, on 4 ranks with AdamW, local SGD then keeps 91 % of what sync gains
+        In experiments/methods/many_ranks, on 4 ranks with AdamW, local SGD then keeps 91 % of what sync gains
         over one rank, and gossip 79 %, for a thirtieth of its bytes. Rare exact messages of as many bytes keep 34 and
         20 %.
         """

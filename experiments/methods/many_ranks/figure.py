@@ -66,8 +66,9 @@ def gain_kept(seeds: pd.DataFrame, baselines: pd.DataFrame) -> str:
 def score_table(exchanges: pd.DataFrame, baselines: pd.DataFrame) -> pd.DataFrame:
     """Return the results of equally fast ranks. Differences are taken seed by seed."""
     tuned, plain_auto = tuned_runs(baselines), baselines[(baselines.task == AUTO_TASK) & (baselines.rate == 1)]
+    no_lookahead = tuned_runs(baselines[baselines.lookahead == 0])
     rows = []
-    for _, found in pd.concat([tuned, plain_auto, exchanges]).drop_duplicates().groupby(SETTING):
+    for _, found in pd.concat([tuned, no_lookahead, plain_auto, exchanges]).drop_duplicates().groupby(SETTING):
         run, seeds = found.iloc[0], found.set_index("seed")
         points = seeds.test_accuracy - by_seed(tuned, run.task, run.ranks).test_accuracy
         rows.append(

@@ -90,9 +90,9 @@ class Results:
             rows.append(row)
         print(*(f"{name}={value}" for name, value in row.items() if name != "curve"), flush=True)
 
-    def best_baseline(self, task: str, ranks: int) -> Run | None:
+    def best_baseline(self, task: str, ranks: int, **fixed: object) -> Run | None:
         """Return the all-reduce with the lowest validation loss at seed 0; None if there is none yet."""
-        tried = self.find(task=task, ranks=ranks, mode="baseline", steps=STEPS, slow=False, seed=0)
+        tried = self.find(task=task, ranks=ranks, mode="baseline", steps=STEPS, slow=False, seed=0, **fixed)
         if not tried:
             return None
         best = min(tried, key=lambda row: float(row["valid_loss"]))

@@ -59,7 +59,7 @@ def main() -> None:
         tune_rate(first, options.data, results)
         if task != AUTO_TASK:
             tune_rate(first._replace(lookahead=LOOKAHEAD), options.data, results)
-        runs = [results.best_baseline(task, ranks)]
+        runs = [results.best_baseline(task, ranks), results.best_baseline(task, ranks, lookahead=0)]
         if task == AUTO_TASK:
             runs.append(first._replace(rate=1.0))
         if ranks == MAIN_RANKS:

@@ -24,7 +24,7 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "budget_pruning",
         "pretrained_pruning",
         "transformer_pruning",
-        "compressed_exchange",
+        "many_ranks",
         "slow_link",
         "edge_of_chaos",
         "eigenvalues",
