@@ -29,8 +29,8 @@ app = PathExpandingTyper(
     cls=FlagHelpGroup,
     help=(
         "structlearn is a PyTorch package for researchers who compare training methods, on one machine or with MPI on "
-        "a SLURM cluster. It provides the published methods Alrao, ScaLP, SHADE and gossip SGD, an optimizer that "
-        "chooses its own learning rate, and pruning to a given size."
+        "a SLURM cluster. It provides four published methods (Alrao, ScaLP, SHADE and gossip SGD), and adds an "
+        "automatic learning rate and pruning to a given size."
     ),
     pretty_exceptions_enable=False,
     context_settings={
