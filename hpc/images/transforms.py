@@ -168,7 +168,8 @@ def _solarize(values: Any, amount: float) -> Any:
 
 def _auto_contrast(pixels: Pixels) -> Any:
     """Stretch each channel to all 256 values."""
-    low, high = pixels.min((0, 1)).astype(np.float32), pixels.max((0, 1)).astype(np.float32)
+    # Channel by channel, because numpy reduces interleaved channels one pixel at a time.
+    low, high = np.array([(channel.min(), channel.max()) for channel in cv2.split(pixels)], np.float32).T
     flat = high <= low
     table = (np.arange(256)[:, None] - np.where(flat, 0, low)) * np.where(flat, 1, 255 / np.maximum(high - low, 1))
     return cv2.LUT(pixels, np.clip(table, 0, 255).astype(np.uint8)[None])
