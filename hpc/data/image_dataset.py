@@ -225,10 +225,10 @@ def _unreadable_advice(config: ImageFolders) -> str:
 
 def image_size_at(config: ImageFolders, epoch: int) -> int:
     """Return the side length of the training images in an epoch."""
-    grow = config.grow
+    grow, final_size = config.grow, config.train_crop_size or config.size
     if grow is None or epoch >= grow.epochs:
-        return config.size
-    return grow.size + (config.size - grow.size) * epoch // grow.epochs // 32 * 32
+        return final_size
+    return grow.size + (final_size - grow.size) * epoch // grow.epochs // 32 * 32
 
 
 def image_mean_std(images: Samples, config: ImageFolders) -> tuple[Tensor, Tensor]:

@@ -94,18 +94,35 @@ def _image_folder_problems(config: Config, data: ImageFolders) -> Iterator[str]:
             f"data.stage: it copies one file, but data.root is {'a folder' if root.is_dir() else 'not packed'}; pack "
             f"it: structlearn data pack {shlex.quote(data.root)} --out FILE.h5"
         )
-    if (grow := data.grow) is None:
+    yield from _training_size_problems(config, data)
+
+
+def _training_size_problems(config: Config, data: ImageFolders) -> Iterator[str]:
+    """Check the keys that make training images smaller than those of evaluation."""
+    final_size = data.train_crop_size or data.size
+    final_key = "data.train_crop_size" if data.train_crop_size else "data.size"
+    if final_size > data.size:
+        yield f"{final_key}: got {final_size}, above data.size: {data.size}; make it smaller, or leave it out"
+    elif final_size < data.size:
+        yield from _smaller_image_problems(config, data, final_key, final_key, final_size)
+    if data.grow is None:
         return
-    if grow.size >= data.size:
-        yield f"data.grow.size: got {grow.size}, but images grow to data.size: {data.size}; make it smaller"
-    elif not isinstance(config.model, PooledModel | CustomModel):
+    if data.grow.size >= final_size:
+        yield f"data.grow.size: got {data.grow.size}, but images grow to {final_key}: {final_size}; make it smaller"
+    else:
+        yield from _smaller_image_problems(config, data, "data.grow", "data.grow.size", data.grow.size)
+
+
+def _smaller_image_problems(config: Config, data: ImageFolders, key: str, size_key: str, size: int) -> Iterator[str]:
+    """Check that the model, which is built for ``data.size``, also takes the smaller images that `key` asks for."""
+    if not isinstance(config.model, PooledModel | CustomModel):
         yield (
-            f"data.grow: {config.model.name} takes images of one size; take one that pools over any size, "
+            f"{key}: {config.model.name} takes images of one size; take one that pools over any size, "
             f"such as resnet18, or leave it out"
         )
-    elif grow.size < (least := min_image_side(config.model, data.size)):
+    elif size < (least := min_image_side(config.model, data.size)):
         yield (
-            f"data.grow.size: got {grow.size}, but {config.model.name} takes images of {least} x {least} pixels or "
+            f"{size_key}: got {size}, but {config.model.name} takes images of {least} x {least} pixels or "
             f"more, in its form for data.size: {data.size}; make it larger"
         )
 

@@ -51,6 +51,10 @@ class ImageFolders(DataSection):
     one file, a folder of them, or a pattern such as "train-{000..009}.tar"."""
     size: Count = 224
     """Side of the images that the model gets, in pixels."""
+    train_crop_size: Count | None = None
+    """A smaller side for the images of training steps; null: `size`. torchvision's recipe for ResNet-50 trains at 176
+    pixels and evaluates at 224. The model must take both sizes. Evaluation, exports, FLOP counts and recomputed
+    BatchNorm statistics use `size`. With `grow`, the images grow to this side."""
     centre: Share = 0.875
     """Fraction of an image's shorter side that the center crop keeps in evaluation."""
     normalize: Normalize = "imagenet"

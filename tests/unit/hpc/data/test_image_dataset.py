@@ -122,6 +122,17 @@ def test_images_grow():
     assert set(sizes) == {128, 160, 192, 224}
 
 
+def test_images_grow_to_the_training_size():
+    imagenet = ImageNet(root="x", train_crop_size=176, grow=Growth(size=112, epochs=2))
+    assert [image_size_at(imagenet, epoch) for epoch in range(4)] == [112, 144, 176, 176]
+
+
+def test_the_training_size_leaves_evaluation_as_it_is(folder):
+    loader = feed(config(folder, train_crop_size=24, augment=EVERYTHING))
+    assert alike(loader.epoch_batches(1), feed(config(folder, size=24, augment=EVERYTHING)).epoch_batches(1))
+    assert alike(loader.evaluation_batches("valid"), feed(config(folder)).evaluation_batches("valid"))
+
+
 def test_the_size_of_an_epoch_is_that_of_its_batches(folder):
     growing = feed(config(folder, grow=Growth(size=16, epochs=1)))
     assert next(growing.epoch_batches(0))[0].shape == (6, 3, 16, 16)

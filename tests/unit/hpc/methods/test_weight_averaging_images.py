@@ -30,7 +30,8 @@ def network(input_shape, outputs):
 
 
 @pytest.mark.parametrize(
-    ("average", "data"), [("swa", GROW), ("ema", GROW), ("swa", {"augment": {"mixup": 1.0, "erase": 0.9}})]
+    ("average", "data"),
+    [("swa", GROW), ("ema", GROW), ("swa", {"augment": {"mixup": 1.0, "erase": 0.9}}), ("swa", {"train_crop_size": 4})],
 )
 def test_the_statistics_are_those_of_whole_unmixed_images(tmp_path, monkeypatch, average, data):
     pixels = np.random.default_rng(0).integers(0, 256, (20, 16, 16, 3), dtype=np.uint8)

@@ -302,6 +302,14 @@ def test_what_needs_a_score_after_each_epoch_is_told(more: dict[str, Any], said:
         ({"placement": "device"}, "resnet18", "data.placement: device is for data sets in memory"),
         ({"stage": "here"}, "resnet18", "data.stage: it copies one file, but data.root is a folder"),
         ({"grow": {"size": 224, "epochs": 1}}, "resnet18", "data.grow.size: got 224, but images grow to data.size"),
+        ({"train_crop_size": 256}, "resnet18", "data.train_crop_size: got 256, above data.size: 224"),
+        ({"train_crop_size": 176}, "vgg16", "data.train_crop_size: vgg16 takes images of one size"),
+        ({"train_crop_size": 16}, "densenet121", "data.train_crop_size: got 16, but densenet121 takes"),
+        (
+            {"train_crop_size": 176, "grow": {"size": 192, "epochs": 1}},
+            "resnet18",
+            "data.grow.size: got 192, but images grow to data.train_crop_size: 176",
+        ),
         ({"grow": {"size": 128, "epochs": 1}}, "vgg16", "data.grow: vgg16 takes images of one size"),
         (
             {"grow": {"size": 16, "epochs": 1}},
