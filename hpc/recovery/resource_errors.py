@@ -64,7 +64,10 @@ def _memory_advice(activity: Activity, config: "Config", *, gpu: bool) -> str:
     """Return advice on the keys that reduce the memory use of an activity."""
     model = f"use a smaller model ({_describe_model_size(config)})"
     model += f", or split it over more devices with compute.shard (now {config.compute.shard})"
-    sample = next((key for key in ("size", "length") if hasattr(config.data, key)), "")
+    heads = getattr(config.optimizer, "heads", 1)
+    if heads > 1:
+        model = f"lower optimizer.heads (now {heads}), or use a smaller model ({_describe_model_size(config)})"
+    sample = next((key for key in ("train_crop_size", "size", "length") if getattr(config.data, key, None)), "")
     batch = f"lower data.batch_size (now {config.data.batch_size}; accumulate can keep the global batch)"
     batch += f" or data.{sample} (now {getattr(config.data, sample)})" if sample else ""
     now = config.evaluation.batch_size

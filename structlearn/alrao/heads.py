@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import linear
 
+from structlearn.alrao.head_memory import bytes_per_head, device_memory, warn_heads_cannot_fit
 from structlearn.arguments.checks import check_count
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 class Heads(nn.Module):
@@ -30,10 +35,15 @@ class Heads(nn.Module):
         same: Start all copies with the layer's values.
     """
 
+    _memory = math.inf
+    """Bytes of the device, kept here because compiled code cannot ask for them. Infinite after the warning."""
+
     def __init__(self, layer: nn.Linear | nn.Conv2d, count: int, *, same: bool = False) -> None:
         super().__init__()
         self.count = check_count("heads", count)
         self.convolution = isinstance(layer, nn.Conv2d)
+        self._memory = device_memory(layer.weight.device)
+        self._check_memory(layer.weight.flatten(1), rows=0, training=False)
         weights, biases = [], []
         original = [parameter.detach().clone() for parameter in layer.parameters()]
         for copy in range(count):
@@ -48,6 +58,20 @@ class Heads(nn.Module):
         self.weight = nn.Parameter(torch.stack(weights))
         self.bias = nn.Parameter(torch.stack(biases)) if biases else None
 
+    def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Heads:
+        """Apply `fn` as every module does, and note the memory of a new device."""
+        device = self.weight.device
+        super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
+        if self.weight.device != device:
+            self._memory = device_memory(self.weight.device)
+        return self
+
+    def _check_memory(self, weight: Tensor, rows: int, *, training: bool) -> None:
+        head_bytes = bytes_per_head(weight, rows, training=training)
+        if self.count * head_bytes > self._memory:
+            warn_heads_cannot_fit(self.count, head_bytes, self._memory, rows)
+            self._memory = math.inf
+
     def forward(self, z: Tensor) -> Tensor:
         """Map features (batch, ..., D) to (2 K batch, ..., C), or (batch, D, H, W) to (2 K batch, C, H, W).
 
@@ -56,6 +80,8 @@ class Heads(nn.Module):
         if self.convolution:
             z = z.movedim(1, -1)
         twice = self.training and torch.is_grad_enabled()
+        if twice or not torch.compiler.is_compiling():  # the comparison would limit an export's batch size
+            self._check_memory(self.weight, math.prod(z.shape[:-1]), training=twice)
         outputs: Tensor = _StackedLinear.apply(  # type: ignore[no-untyped-call]
             z, self.weight, self.bias, 2 if twice else 1
         )

@@ -37,7 +37,8 @@ class AllRates(OptimizerMethod):
     """Upper end of the interval."""
     heads: Count = defaults.ALRAO_HEADS
     """Number of copies of the output layer. Their rates go from `lr_min` to `lr_max`, evenly spaced on a log scale; a
-    single copy has the geometric mean of both.
+    single copy has the geometric mean of both. In a step, each copy takes at least five times the memory of the
+    batch's logits in float32. If the device has less, a warning says so before they are computed.
     """
     head: Text | None = None
     """Name of the output layer within the model; null: found automatically."""

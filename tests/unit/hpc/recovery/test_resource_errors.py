@@ -145,3 +145,8 @@ def test_a_full_disk_at_the_start_gives_one_message(size, ranks, train, cold):
     done = train(*RUN, "--ranks", ranks, env=cold, program=program)
     (line,) = done.stderr.splitlines()
     assert (done.returncode, "run cannot be written to" in line, "make room" in line) == (1, True, True)
+
+
+def test_a_run_with_alrao_is_told_to_lower_its_heads():
+    error = explain_memory_error(MemoryError(), validate_config({"optimizer": {"name": "alrao"}}))
+    assert "lower optimizer.heads (now 10)" in str(error)
