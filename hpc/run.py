@@ -202,6 +202,9 @@ def _show_changes_and_warnings(display: ProgressDisplay, changed: list[ConfigCha
         save_warnings(Path(config.run_dir), warnings, "attempt")
         for text in (*warnings, *engine.reporter.pruning.start_messages(config.epochs)):
             display.message(text)
+        notice = device_setup.slow_precision_notice(config.compute, components.device)
+        if notice:
+            display.message(notice)
 
 
 def _open_display(engine: Engine, progress: str, as_json: bool) -> ProgressDisplay:

@@ -3,6 +3,7 @@
 import math
 import os
 import socket
+from typing import Final
 
 import torch
 from torch import nn
@@ -15,7 +16,10 @@ from structlearn.hpc.machine.gpus import count_cuda_devices
 from structlearn.hpc.machine.job_gpus import GPU_JOB_VARIABLE, describe_unusable_gpus, job_holds_gpus
 from structlearn.hpc.runtime.console import format_count, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
-from structlearn.torch_utils.backend_precision import set_tf32
+from structlearn.torch_utils.backend_precision import matmul_uses_tf32, set_tf32
+
+TF32_CAPABILITY: Final = (8, 0)
+"""The compute capability from which NVIDIA's GPUs have TF32 and bfloat16."""
 
 
 def select_device(config: Compute, comm: Communicator) -> torch.device:
@@ -69,6 +73,18 @@ def _report_unused_gpus(config: Compute, comm: Communicator) -> None:
     elif job_holds_gpus():
         reason = describe_unusable_gpus() if config.device == "auto" else "got cpu, so the GPUs of this job stay idle"
         print_notice(f"warning: this runs on the CPU. compute.device: {reason}")
+
+
+def slow_precision_notice(config: Compute, device: torch.device) -> str | None:
+    """Return advice for a run that leaves its GPU's TF32 unused without having chosen to."""
+    if device.type != "cuda" or config.precision != "float32" or config.tf32 is not None:
+        return None
+    if torch.version.hip or torch.cuda.get_device_capability(device) < TF32_CAPABILITY or matmul_uses_tf32():
+        return None
+    return (
+        "matrix products run in float32 without TF32; on this GPU, compute.precision: bfloat16 or compute.tf32: true "
+        "can make them several times faster (compute.tf32: false hides this line, and keeps convolutions from TF32 too)"
+    )
 
 
 def check_deterministic(config: Compute, model: nn.Module, device: torch.device) -> None:

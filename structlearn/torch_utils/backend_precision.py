@@ -26,6 +26,14 @@ def set_tf32(*, allowed: bool) -> None:
             switch.fp32_precision = "tf32" if allowed else "ieee"
 
 
+def matmul_uses_tf32() -> bool:
+    """Return whether cuBLAS may use TF32. The older switch cannot be read once a program has set the newer one."""
+    backends: Any = torch.backends
+    if hasattr(backends, "fp32_precision"):  # from torch 2.9
+        return bool(backends.cuda.matmul.fp32_precision == "tf32")
+    return bool(backends.cuda.matmul.allow_tf32)
+
+
 @contextmanager
 def full_precision() -> Iterator[None]:
     """Compute float32 at full precision, since the rounding of TF32 and bfloat16 kernels depends on layer sizes.

@@ -208,3 +208,11 @@ def test_augmented_images_are_those_of_the_cpu_and_need_no_wait(images):
     assert not waits
     assert batches[0][0].is_cuda
     torch.testing.assert_close(batches, list(on_cpu.epoch_batches(0)), atol=1e-3, rtol=0)
+
+
+def test_a_run_in_float32_names_the_faster_keys_once(train, tmp_path):
+    (tmp_path / "run.yaml").write_text(json.dumps(DIGITS | {"run_dir": "run"}))
+    done = train("run.yaml", "--ranks", "2", "--data.train_size", "64")
+    assert done.returncode == 0, done.stderr
+    count = (done.stdout + done.stderr).count("compute.precision: bfloat16 or compute.tf32: true")
+    assert count == (1 if torch.cuda.get_device_capability() >= (8, 0) else 0)

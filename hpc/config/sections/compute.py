@@ -66,7 +66,8 @@ class Compute:
     not measured with it."""
     tf32: Flag | None = None
     """Let CUDA devices round the inputs of float32 matrix products and convolutions to TF32, which is faster; null: as
-    torch does, which is for convolutions and recurrent layers only."""
+    torch does, which is for convolutions and recurrent layers only. With null, a run in float32 on an NVIDIA GPU that
+    has TF32 says at its start that it could be faster."""
     cudnn_benchmark: Flag = False
     """Let cuDNN time its algorithms for each new input shape on a CUDA device, and take the fastest. Not with
     `deterministic`."""
@@ -74,7 +75,11 @@ class Compute:
     """Use the channels-last memory format for images and convolutions."""
     compile: Flag = False
     """Compile the model with torch.compile. On the way to a size, it runs eagerly between cuts that are fewer than 500
-    steps apart, as those of `budget` are in a run of under 30,000 steps."""
+    steps apart, as those of `budget` are in a run of under 30,000 steps.
+
+    Under `sync`, the all-reduce then does not overlap with the backward pass, because a compiled graph returns all its
+    gradients at once. torch splits the graph only for its own DDP. If the all-reduce takes longer than compiling saves,
+    leave this off, or use local SGD with its defaults, whose messages travel during the next step."""
     deterministic: Flag = False
     """Use deterministic algorithms only (CPU runs are deterministic without it)."""
     threads: Count | None = None

@@ -28,6 +28,8 @@ class NoExchange(ExchangeOptions):
 class Sync(ExchangeOptions):
     """All-reduce the gradients at every step, overlapped with backward, as in DDP (Blot 2018, algorithm 1).
 
+    With `compute.compile`, the all-reduce follows the backward pass.
+
     With `compress: powersgd`:
 
     - Every step is compressed, from the first, so training needs more steps. A step waits for two round trips.

@@ -11,6 +11,7 @@ from structlearn.hpc.accelerator import device_setup, gpu_check
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.runtime.errors import RunError
+from structlearn.torch_utils.backend_precision import full_precision
 
 
 class Rank(SingleProcess):
@@ -205,3 +206,26 @@ def test_a_rank_counts_its_part_of_the_cores(monkeypatch, ranks, expected) -> No
     monkeypatch.setattr("socket.gethostname", lambda: "a")
     monkeypatch.setattr(device_setup, "usable_cores", lambda: [0, 1, 2, 3])
     assert device_setup.cores_per_rank(Ranks()) == expected
+
+
+@pytest.mark.parametrize(
+    ("keys", "device", "capability", "is_shown"),
+    [
+        ({}, "cuda", (8, 0), True),
+        ({}, "cuda", (7, 5), False),
+        ({}, "cpu", (8, 0), False),
+        ({"tf32": False}, "cuda", (9, 0), False),
+        ({"tf32": True}, "cuda", (9, 0), False),
+        ({"precision": "bfloat16"}, "cuda", (9, 0), False),
+    ],
+)
+def test_only_unchosen_float32_on_a_gpu_with_tf32_gets_the_notice(monkeypatch, keys, device, capability, is_shown):
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
+    assert bool(device_setup.slow_precision_notice(Compute(**keys), torch.device(device))) == is_shown
+
+
+def test_a_program_that_has_allowed_tf32_gets_no_notice(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (8, 0))
+    with full_precision():  # it restores the switches
+        torch.set_float32_matmul_precision("high")
+        assert device_setup.slow_precision_notice(Compute(), torch.device("cuda")) is None
