@@ -1,14 +1,25 @@
-"""Speed on a GPU: steps against plain PyTorch's, steps that read images, and an all-reduce between two ranks.
+"""Speed on a GPU: a step with every method and exchange beside its baseline, in one file.
 
-    python benchmarks/gpu.py               # two ranks take two devices, or share one
-    python benchmarks/gpu.py --stand-in    # small sizes on a CPU, for this script's own test
+    python benchmarks/gpu.py                           # writes benchmarks/results/gpu.md
+    python benchmarks/gpu.py --only auto gossip --set compute.compile=true --out compiled.md
+    python benchmarks/gpu.py --small                   # tiny models, to try the script; also on a simulated GPU
+    python benchmarks/gpu.py --stand-in                # the same on a CPU
 
-`make test-gpu` checks that the results on a GPU are right.
+Each row is a real run in bfloat16 on random data: ResNet-50 with batches of 128 images and, for the main methods,
+GPT-2 with 12 x 1,024 tokens. 64 steps are timed after 16. Methods that prune during training are timed before their
+first cut. Their baseline is the run with SGD or AdamW alone, and that of the exchanges is all-reduce. It runs first
+and last, and the ratio of the two shows the noise. Exchanges run on two ranks, which take two GPUs or share one.
+A last table has the device's limits, steps against plain PyTorch's, image loading, and a bare all-reduce.
+
+The sizes are chosen for about ten minutes on two A100s; that is an estimate, since no GPU has run this script.
+A run that fails has the reason in its row, and the exit code is then 1. If memory runs out, repeat that row with
+`--set data.batch_size=4`. `make test-gpu` checks that the results on a GPU are right.
 """
 
 import argparse
 import json
 import os
+import shlex
 import sys
 import tempfile
 import time
@@ -19,7 +30,9 @@ from typing import Any
 import cv2
 import numpy as np
 import torch
-from measure import is_rank, publish_table, run_on_ranks
+from gpu_cases import BASELINE, EXCHANGES, METHODS, Case, Keys, case_config, list_cases
+from gpu_runs import Timing, time_cases
+from measure import RESULTS, format_table, is_rank, run_on_ranks
 from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
@@ -29,19 +42,24 @@ from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.accelerator.device_setup import select_device
 from structlearn.hpc.comm.connect import connect_ranks
 from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.overrides import parse_overrides
 from structlearn.hpc.config.sections.data_images import CustomImages
 from structlearn.hpc.data import BatchLoader, build_loader, load_dataset
+from structlearn.hpc.runtime.errors import ConfigError
 
 Row = tuple[str, str]
+CLOCK = {"name": "gpu_runs:StepClock", "warmup": 16, "steps": 64}
+"""`auto` renews its bases and its last good state once in 64 steps."""
+SMALL_CLOCK = CLOCK | {"warmup": 3, "steps": 8}
 
 
-def time_all_reduce(device_type: str) -> None:
+def time_all_reduce(device_type: str, *, large: bool) -> None:
     """Be one of two ranks, and time a mean with the backend that a run would choose. Rank 0 prints the row."""
     comm, config = connect_ranks(120), validate_config({"compute": {"device": device_type, "share_devices": True}})
     device = select_device(config.compute, comm)
     chosen = select_backend(config, comm, device)
     where = device if chosen.supports_device(device) else "cpu"
-    values = torch.zeros(2**26 if device.type == "cuda" else 2**16, device=where)
+    values = torch.zeros(2**26 if large else 2**16, device=where)
     took = seconds(lambda: chosen.start_mean(values, "time a mean").wait(), device, 5)
     if comm.rank == 0:
         speed = f"{values.nbytes / 2**20:g} MiB at {values.nbytes / took / 1e9:.2f} GB/s"
@@ -68,11 +86,9 @@ def fed(root: Path, device: torch.device, size: int) -> BatchLoader:
     )
 
 
-def of_images(folder: Path, device: torch.device) -> Row:
+def of_images(folder: Path, device: torch.device, *, large: bool) -> Row:
     """Compare a step that reads its images with one that has them."""
     root = pictures(folder / "pictures")
-    large = device.type == "cuda"
-
     size = 224 if large else 32
     model = models.build("resnet50" if large else "resnet18", (3, size, size), 2, width=1 if large else 0.125)
     model = model.to(device, memory_format=torch.channels_last)
@@ -107,9 +123,8 @@ def seconds(work: Callable[[], object], device: torch.device, times: int) -> flo
     return (time.perf_counter() - began) / times
 
 
-def of_speed(device: torch.device) -> Iterator[Row]:
+def of_speed(device: torch.device, *, large: bool) -> Iterator[Row]:
     """Compare the step of networks with plain PyTorch's, and with what the device can do."""
-    large = device.type == "cuda"
     side = 8192 if large else 512
     square = torch.randn(side, side, device=device)
     arithmetic = 2 * side**3 / seconds(lambda: square @ square, device, 10)
@@ -158,25 +173,95 @@ def of_speed(device: torch.device) -> Iterator[Row]:
         yield f"{name}, batch {batch}", measure()
 
 
+def device_table(device: torch.device, *, large: bool) -> list[str]:
+    """Measure what needs no run."""
+    all_reduce = run_on_ranks(2, [__file__, *sys.argv[1:]], limit_s=300)
+    with tempfile.TemporaryDirectory() as folder:
+        rows = [*of_speed(device, large=large), of_images(Path(folder), device, large=large), all_reduce]
+    return ["| what | found |", "|---|---|", *(f"| {what} | {found} |" for what, found in rows)]
+
+
+def step_table(cases: list[Case], results: list[Timing | str]) -> list[str]:
+    """Return a row for each case, with its time over that of its model's baseline."""
+    lines = ["| model | run | ms a step | over the baseline | peak GB on the GPU |", "|---|---|---:|---:|---:|"]
+    baseline = None
+    for case, result in zip(cases, results, strict=True):
+        if case.name == BASELINE:
+            baseline = result
+        if isinstance(result, Timing):
+            ratio = f"{result.step_s / baseline.step_s:.2f}" if isinstance(baseline, Timing) else ""
+            cells = f"{1e3 * result.step_s:.4g} | {ratio} | {result.peak_bytes / 1e9:.3g}"
+        else:
+            cells = f"failed: {' '.join(result.replace('|', ' ').split())} | |"
+        lines.append(f"| {case.model} | {case.name} | {cells} |")
+    return lines
+
+
+def select_cases(variants: dict[str, Keys], given: argparse.Namespace) -> list[Case]:
+    """Return the cases that the command asks for. Raises ConfigError for a wrong ``--set``."""
+    keys = {
+        "callbacks": [SMALL_CLOCK if given.small else CLOCK],
+        "compute.device": "cpu" if given.stand_in else "cuda",
+        "compute.share_devices": True,
+        "compute.deadline_s": 300,
+        **dict(parse_overrides([f"--{override}" for override in given.set])),
+    }
+    selected = {name: variant for name, variant in variants.items() if not given.only or name in given.only}
+    cases = [case._replace(keys=case.keys | keys) for case in list_cases(selected, small=given.small)]
+    for case in cases:
+        case_config(case.keys)
+    return cases
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--small", action="store_true", help="tiny models and few steps")
+    parser.add_argument("--stand-in", action="store_true", help="--small, with a CPU in the place of the GPU")
+    names = [*METHODS, *EXCHANGES, "device"]
+    parser.add_argument("--only", nargs="+", choices=names, metavar="NAME", help=f"some of: {'; '.join(names)}")
+    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="a key of all runs")
+    parser.add_argument("--out", type=Path, help="the file to write; without other options, results/gpu.md")
+    given = parser.parse_args()
+    given.small |= given.stand_in
+    if given.out is None and not (given.small or given.only or given.set):
+        given.out = RESULTS / "gpu.md"
+    if given.out and (given.out.is_dir() or not given.out.parent.is_dir()):
+        parser.error(f"--out: got {given.out}; give a file in a folder that exists")
+    return given
+
+
 def main() -> None:
-    """Measure, and publish the table."""
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--stand-in", action="store_true", help="a CPU in the place of the GPU")
-    given = options.parse_args()
+    """Measure. The file is written after each table, so that a later failure loses nothing."""
+    given = parse_arguments()
     if not given.stand_in and not torch.cuda.is_available():
         sys.exit("gpu.py: torch finds no CUDA device here; give --stand-in to try the script itself on a CPU")
     device = torch.device("cpu" if given.stand_in else "cuda")
     if is_rank():
-        time_all_reduce(device.type)
+        time_all_reduce(device.type, large=not given.small)
         return
-    with tempfile.TemporaryDirectory() as folder:
-        rows = [*of_speed(device), of_images(Path(folder), device)]
-    rows.append(tuple(run_on_ranks(2, [__file__, *sys.argv[1:]], limit_s=300)))
-    lines = ["| what | found |", "|---|---|", *(f"| {what} | {found} |" for what, found in rows)]
-    if given.stand_in:
-        print("\n".join(lines))
-    else:
-        publish_table("gpu", "The package on a GPU", lines)
+    try:
+        methods, exchanges = select_cases(METHODS, given), select_cases(EXCHANGES, given)
+    except ConfigError as error:
+        sys.exit(f"gpu.py: {error}")
+    lines = [f"`{shlex.join(['gpu.py', *sys.argv[1:]])}`, with {torch.cuda.device_count()} GPU(s) visible"]
+
+    def publish(title: str, table: list[str]) -> None:
+        section = ["", f"## {title}", "", *table]
+        print("\n".join(section), flush=True)
+        lines.extend(section)
+        if given.out:
+            given.out.write_text(format_table("The package on a GPU", lines), encoding="utf-8")
+
+    failures = 0
+    for title, cases, ranks in (("Methods", methods, 1), ("Exchanges on two ranks", exchanges, 2)):
+        if cases:
+            results = list(time_cases(cases, ranks))
+            failures += sum(isinstance(result, str) for result in results)
+            publish(title, step_table(cases, results))
+    if not given.only or "device" in given.only:
+        publish("The device", device_table(device, large=not given.small))
+    if failures:
+        sys.exit(f"gpu.py: {failures} run(s) failed; their rows say why")
 
 
 if __name__ == "__main__":

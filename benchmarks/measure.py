@@ -100,14 +100,14 @@ def format_ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
 
 def publish_table(name: str, title: str, lines: Sequence[str]) -> None:
     """Print a table with the machine it was measured on, and replace ``results/NAME.md`` with it."""
-    text = _format_table(title, lines)
+    text = format_table(title, lines)
     print(text)
     (RESULTS / f"{name}.md").write_text(text, encoding="utf-8")
 
 
 def publish_section(name: str, title: str, lines: Sequence[str]) -> None:
     """As `publish_table`, for a benchmark with several modes: the file's tables with other titles stay."""
-    text = _format_table(title, lines)
+    text = format_table(title, lines)
     print(text)
     file = RESULTS / f"{name}.md"
     stored = re.split(r"\n(?=# )", file.read_text(encoding="utf-8")) if file.exists() else []
@@ -115,7 +115,8 @@ def publish_section(name: str, title: str, lines: Sequence[str]) -> None:
     file.write_text("\n".join(by_title.values()), encoding="utf-8")
 
 
-def _format_table(title: str, lines: Sequence[str]) -> str:
+def format_table(title: str, lines: Sequence[str]) -> str:
+    """Return a table under its title and the machine it was measured on."""
     gpu = torch.cuda.get_device_name() if torch.cuda.is_available() else "no GPU"
     machine = (
         f"{processor_name()}, {len(os.sched_getaffinity(0))} cores, {torch.get_num_threads()} thread(s), {gpu}; "
