@@ -16,7 +16,7 @@ from structlearn.analysis.experiment import publish
 from structlearn.analysis.style import figure_style
 
 METHODS = ["SGD", "Alrao", "ScaLP", "SHADE", "auto + budget"]
-EXCHANGES = {"sync": "all-reduce", "persyn": "local SGD", "gossip": "gossip"}
+EXCHANGES = {"sync": "all-reduce", "persyn": "local SGD", "async_mean": "asynchronous mean", "gossip": "gossip"}
 
 
 def method_name(run: pd.Series) -> str:
@@ -53,9 +53,10 @@ def make_figure(runs: pd.DataFrame, epochs: pd.DataFrame) -> Figure:
     """Return the test accuracy by epoch, with a panel for each exchange. Bands span the seeds."""
     epochs = epochs.merge(runs[["run", "method", "exchange"]]).dropna(subset="test_accuracy")
     figure = Figure(figsize=(9, 3.2), layout="constrained")
-    panels = figure.subplots(1, len(EXCHANGES), sharex=True, sharey=True)
+    exchanges = runs["exchange"].cat.remove_unused_categories().cat.categories
+    (panels,) = figure.subplots(1, len(exchanges), sharex=True, sharey=True, squeeze=False)
     lines = {}
-    for panel, exchange in zip(panels, EXCHANGES.values(), strict=True):
+    for panel, exchange in zip(panels, exchanges, strict=True):
         for method, rows in epochs[epochs["exchange"] == exchange].groupby("method", observed=True):
             curve = 100 * rows.groupby("epoch")["test_accuracy"].agg(["mean", "min", "max"])
             color = f"C{runs['method'].cat.categories.get_loc(method)}"

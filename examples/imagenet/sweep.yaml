@@ -9,10 +9,17 @@ data:
   root: /data/imagenet.h5   # from structlearn data pack
   stage: $TMPDIR            # each node copies the file to its own disk
   batch_size: 128           # of one rank, so 1,024 images a step
+  # train_crop_size: 176    # torchvision's recipe: train on 0.62 of the pixels, and evaluate at 224
 model: {name: resnet50}
 optimizer: {name: sgd, lr: 0.4, momentum: 0.9, weight_decay: 1.0e-4, decay: weights}   # 0.1 for each 256 images
 schedule: {name: cosine, warmup_fraction: 0.05, interval: step}
-compute: {device: cuda, precision: bfloat16, channels_last: true}
+compute:
+  device: cuda
+  precision: bfloat16
+  tf32: true                # for what stays in float32, such as Alrao's heads
+  channels_last: true
+  cudnn_benchmark: true
+  compile: true             # needs a C compiler on the nodes; the all-reduce then follows the backward pass
 resources:                  # the preset adds partition, cores and memory
   nodes: 2
   ranks: 8
@@ -29,5 +36,5 @@ sweep:
   grid:
     exchange:
       - {name: sync}
-      - {name: local_sgd, tau: 8, compress: none}
-      - {name: gossip, rho: 0.125, compress: none}
+      - {name: local_sgd}   # one bit for each weight, after every step
+      - {name: async_mean}  # four bits, and no rank waits

@@ -21,6 +21,7 @@ OVERRIDES = {
     "data.size": 32,
     "data.batch_size": 4,
     "compute.precision": "float32",
+    "compute.compile": "false",
     "resources.partition": "main",
     "resources.ranks": 2,
     "resources.nodes": 1,
@@ -32,9 +33,9 @@ OVERRIDES = {
 }
 ONE_EXCHANGE_FOR_EACH_METHOD = {
     "sweep.grid": "{}",
-    "sweep.variants.SGD.exchange": "{name: gossip, rho: 0.125, compress: none}",
-    "sweep.variants.Alrao.exchange": "{name: local_sgd, tau: 8, compress: none}",
-    "sweep.variants.auto + budget.exchange": "{name: gossip, rho: 0.125, compress: none}",
+    "sweep.variants.SGD.exchange": "{name: async_mean}",
+    "sweep.variants.Alrao.exchange": "{name: local_sgd}",
+    "sweep.variants.auto + budget.exchange": "{name: async_mean}",
 }
 
 

@@ -30,6 +30,7 @@ PINNED = (ROOT / "constraints.txt").read_text().split()
         "eigenvalues",
         "gossip_clock",
         "halving",
+        "imagenet",
         "landscapes",
         "lottery_tickets",
         "noise_scale",
