@@ -45,7 +45,7 @@ METHODS: dict[str, Keys] = {
     "swa": {"swa": {"start": 0.0, "samples": 1}},
 }
 EXCHANGES: dict[str, Keys] = {
-    **with_defaults("exchange", "none", "local_sgd", "gossip"),
+    **with_defaults("exchange", "none", "local_sgd", "gossip", "async_mean"),
     "sync, bf16": {"exchange": {"name": "sync", "compress": "bf16"}},
     "sync, powersgd": {"exchange": {"name": "sync", "compress": "powersgd"}},
     "local_sgd, tau 8": {"exchange": {"name": "local_sgd", "tau": 8, "compress": "none"}},
