@@ -55,7 +55,7 @@ EXCHANGES: dict[str, Keys] = {
     "exchange auto": {"exchange": {"name": "auto"}},
 }
 ALSO_ON_GPT = ("auto", "auto, pretrained", "auto + budget", "shade", "local_sgd", "gossip", "async_mean")
-"""The others are timed on the CNN alone, which they all take."""
+"""The others are timed on the CNN alone, to save time."""
 
 
 class Case(NamedTuple):
