@@ -191,7 +191,10 @@ class local_sgd(ExchangeMethod):
 
 @section
 class gossip(ExchangeMethod, AsynchronousOptions):
-    """Send the weights to another rank at random steps, without waiting (GoSGD; Blot 2018, algorithms 3 and 4).
+    """Mix the weights with one other rank at a time, without waiting.
+
+    By default, neighbors swap compressed differences after every step. With `compress: none`, a rank sends its weights
+    at random steps, which is GoSGD (Blot 2018, algorithms 3 and 4).
 
     Ranks train asynchronously, so results are not deterministic. An epoch ends when together they have made its steps.
     Gossip needs MPI, so it does not run under torchrun.
@@ -294,8 +297,8 @@ class async_mean(ExchangeMethod, AsynchronousOptions):
       What compression leaves out is sent later.
     - Buffers, such as BatchNorm statistics, are averaged only for evaluation. The optimizer's state stays local. In a
       run, do not unfreeze a weight during training.
-    - It needs about 6 bytes per weight on the device, or 8 with momentum, and 3 in host memory. A rank that falls
-      behind by many rounds needs up to 8 more on the host.
+    - It needs about 8 bytes per weight on the device, and 3 in host memory. A rank that falls behind by many rounds
+      needs up to 8 more on the host.
     """
 
     name: Literal["async_mean"] = "async_mean"

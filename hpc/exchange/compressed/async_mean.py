@@ -5,7 +5,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -23,11 +23,16 @@ from structlearn.hpc.exchange.messages.progress_thread import TransportOptions
 from structlearn.methods.exchange import async_mean
 from structlearn.torch_utils.optimizer_traits import optimizer_traits
 
+SCHEDULE_FREE_DAMPING: Final = 0.5
+"""The share of its pending steps that a rank leaves out of its weights under Schedule-Free.
+
+With `auto`'s factor for many ranks, one rank's step is much noisier than the mean. On 4 to 64 simulated ranks, a
+transformer learned best with one half; experiments/methods/many_ranks has the figures.
+"""
+
 
 def momentum_of(optimizer: Optimizer) -> float:
     """Return the share of a step that the next one repeats: the lowest momentum, or first beta, of the groups."""
-    if optimizer_traits(optimizer).exchanged_state:  # Schedule-Free, whose beta interpolates weights
-        return 0.0
     return min(float(group.get("momentum") or (group.get("betas") or [0])[0] or 0) for group in optimizer.param_groups)
 
 
@@ -37,6 +42,23 @@ class _Offer:
 
     rows: Tensor
     steps: int
+
+
+@dataclass(frozen=True)
+class _OffsetFactors:
+    """The offset, as multiples of the last mean, of this rank's last offer, and of its pending steps."""
+
+    mean: float = 0.0
+    offer: float = 0.0
+    pending: float = 0.0
+
+    def write(self, into: Tensor, mean: Tensor | None, offer: Tensor | None, pending: Tensor) -> Tensor:
+        """Compute some blocks of the offset. This overwrites ``mean``."""
+        if self.pending:
+            return torch.mul(pending, self.pending, out=into)
+        if mean is None or offer is None:
+            return into.zero_()
+        return into.copy_(mean.mul_(self.mean).add_(offer, alpha=self.offer))
 
 
 class AsyncMeanStrategy(AsynchronousExchange):
@@ -54,6 +76,8 @@ class AsyncMeanStrategy(AsynchronousExchange):
     repeats b U of the rank's own last step U, where the mean will repeat b M of the last mean step M. So it is::
 
         offset = b (M - U) + lookahead M
+
+    Schedule-Free has no momentum. Its offset takes back a part of the pending steps, :data:`SCHEDULE_FREE_DAMPING`.
 
     A pause removes the offset, and moves each owner's residual into its weights. The mean of the ranks' weights is then
     the initial weights plus the mean of all steps. So a checkpoint needs nothing else, and any number of ranks can
@@ -135,21 +159,22 @@ class AsyncMeanStrategy(AsynchronousExchange):
     def _apply_received(self) -> None:
         """Leave the means to the next step or pause. They block no message meanwhile."""
 
-    def _offset_factors(self, arrivals: Arrivals) -> tuple[float, float]:
-        """Return the factors of (the last mean, this rank's offer) in the offset."""
+    def _offset_factors(self, arrivals: Arrivals) -> _OffsetFactors:
+        if optimizer_traits(self._optimizer).exchanged_state:
+            return _OffsetFactors(pending=-SCHEDULE_FREE_DAMPING)
         momentum = momentum_of(self._optimizer)
         if not momentum or self._offer is None:
-            return 0.0, 0.0
+            return _OffsetFactors()
         age = (self._offer.steps + 1) / 2
         repeated = sum(momentum ** (age + each) for each in range(self._unsent_steps))
         steps_of_mean = max(1.0, arrivals.last_steps / self.comm.size)
-        return (repeated + self._lookahead) / steps_of_mean, -repeated / self._offer.steps
+        return _OffsetFactors(mean=(repeated + self._lookahead) / steps_of_mean, offer=-repeated / self._offer.steps)
 
-    def _update_weights(self, arrivals: Arrivals, factors: tuple[float, float], new_offer: Tensor | None) -> None:
+    def _update_weights(self, arrivals: Arrivals, factors: _OffsetFactors, new_offer: Tensor | None) -> None:
         """Add the means to the anchor, renew the offset, and encode the pending steps into ``new_offer``."""
         weights, codec = self._weights, self._codec
         assert weights is not None
-        if self._offset is None and (any(factors) or self._rounds_weights):
+        if self._offset is None and (factors != _OffsetFactors() or self._rounds_weights):
             self._offset = weights.zeros(torch.bfloat16)
         for bucket in weights.buckets:
             blocks = weights.difference(bucket, self._anchor)
@@ -166,7 +191,7 @@ class AsyncMeanStrategy(AsynchronousExchange):
                 if new_offer is not None:
                     new_offer[rows] = codec.encode(pending)
                 if self._offset is not None:
-                    pending.add_(_write_offset(self._offset[rows], mean, own, factors))
+                    pending.add_(factors.write(self._offset[rows], mean, own, pending))
                 pending.add_(self._anchor[rows])
             self._assign(bucket, blocks)
         self._update_spectral_norms()
@@ -212,7 +237,7 @@ class AsyncMeanStrategy(AsynchronousExchange):
         arrivals = self._transport.take_arrivals()
         if not arrivals.rounds and self._offer is None:
             return
-        self._update_weights(arrivals, (0.0, 0.0), None)
+        self._update_weights(arrivals, _OffsetFactors(), None)
         self._offer, self._offset, self._unsent_steps = None, None, 0
         _add_blocks(weights, owner.take_residual().mul_(self.comm.size), owner.slices[self.comm.rank])
 
@@ -230,12 +255,6 @@ class AsyncMeanStrategy(AsynchronousExchange):
     ) -> tuple[dict[str, Any], float]:
         """Give the survivors equal masses again. Their new exchange divides the slices among them."""
         return {"counters": {**states[rank]["counters"], "mass": 1 / len(states)}}, 1 - len(states) / ranks
-
-
-def _write_offset(into: Tensor, mean: Tensor | None, own: Tensor | None, factors: tuple[float, float]) -> Tensor:
-    if mean is None or own is None:
-        return into.zero_()
-    return into.copy_(mean.mul_(factors[0]).add_(own, alpha=factors[1]))
 
 
 def _add_blocks(weights: FlatWeights, blocks: Tensor, rows: slice) -> None:

@@ -117,6 +117,18 @@ def test_the_weights_are_the_earlier_means_the_own_last_step_and_the_offset(mome
     torch.testing.assert_close(ranks.weights, steps[:-1].mean(1).sum(0) + steps[-1] + offset, rtol=0, atol=0.12)
 
 
+def test_under_schedule_free_the_weights_hold_half_of_the_own_last_step_until_a_pause():
+    ranks = Ranks(3, compress="int8")
+    for exchange in ranks.exchanges:
+        exchange._optimizer = ScheduleFreeAdamW(exchange.model.parameters())
+    steps = torch.randn(3, 3, NUMEL, generator=ranks.generator, dtype=torch.float64)
+    for each in steps:
+        ranks.tick(dict(enumerate(each)))
+    torch.testing.assert_close(ranks.weights, steps[:-1].mean(1).sum(0) + steps[-1] / 2, rtol=0, atol=0.06)
+    ranks.quiesce()
+    ranks.assert_nothing_is_lost()
+
+
 def test_a_round_sends_four_bits_a_weight_each_way_and_none_is_made_while_nobody_trains():
     ranks = Ranks(4)
     for changes in [dict.fromkeys(range(4))] * 3 + [{}] * 3:
@@ -187,4 +199,3 @@ def test_the_momentum_is_read_from_the_optimizer():
     assert momentum_of(torch.optim.SGD(weights, momentum=0.8)) == 0.8
     assert momentum_of(torch.optim.AdamW(weights, betas=(0.7, 0.99))) == 0.7
     assert momentum_of(torch.optim.Adagrad(weights)) == 0
-    assert momentum_of(ScheduleFreeAdamW(weights)) == 0
