@@ -122,7 +122,8 @@ def test_an_export_is_offline_names_no_folder_and_replaces_only_its_own_files(re
         file.parent.mkdir(exist_ok=True)
         file.touch()
     exports.write(replace(records, runs=records.runs[:1].assign(run="../x")), kind, tmp_path / "out")
-    (new,) = others ^ set(folder.parent.rglob("*.*"))
+    new, *beside = sorted(others ^ set(folder.parent.rglob("*.*")))
+    assert beside in ([], [new.with_suffix(".wandb.syncstate")])  # wandb 0.29 writes two files for a run
     assert new.is_relative_to(folder)
 
 
