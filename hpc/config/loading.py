@@ -10,11 +10,11 @@ from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
+from structlearn._compat.unnumbered_runs import keys_with_old_defaults, upgrade_stored_config
 from structlearn.arguments.spellings import ALIASES, KeyAlias, ValueAlias
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.default_optimizer import sets_section
 from structlearn.hpc.config.default_sets import (
-    LAST_UNNUMBERED,
     VERSION_KEY,
     active_rules,
     latest_defaults_version,
@@ -105,11 +105,9 @@ def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
         kept.add(EVERY_STEPS_KEY)
     if given.get(STEM_KEY, "auto") == "auto" and getattr(config.model, "weights", None) is not None:
         kept.add(STEM_KEY)
-    if begun.defaults_version <= LAST_UNNUMBERED and VERSION_KEY not in given:
-        # The run's set may be any earlier one. Keep each of its values that was the default in one of them.
-        for version in range(1, begun.defaults_version):
-            earlier = _flat_values(resolve_config(values, version))
-            kept |= {key for key, value in earlier.items() if key not in given and stored.get(key, ...) == value}
+    kept |= keys_with_old_defaults(
+        stored, given, begun.defaults_version, lambda version: _flat_values(resolve_config(values, version))
+    )
     current = _flat_values(config)
     for key in sorted(kept & stored.keys() & current.keys()):
         if stored[key] != current[key]:
@@ -119,7 +117,7 @@ def resolve_for_resume(values: Mapping[str, Any], begun: Config) -> Config:
 
 def config_from_stored(values: Mapping[str, Any]) -> Config:
     """Load a frozen configuration. It has every key that existed then, so missing keys get their original default."""
-    config = validate_config({VERSION_KEY: LAST_UNNUMBERED, **values} if isinstance(values, Mapping) else values)
+    config = validate_config(upgrade_stored_config(values) if isinstance(values, Mapping) else values)
     restored: Config = restore_earlier_defaults(config, 0, flatten_keys(values, into_lists=True))
     return restored
 

@@ -22,6 +22,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from structlearn._compat.data.overlap import overlap_handler
+from structlearn._compat.data.streams import stream_policy
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.data_files.locate import is_table, locate_data_files
 from structlearn.hpc.config.data_files.split_sizes import check_padding
@@ -95,10 +97,10 @@ def load_dataset(
     data_seed = pretrained.data_seed(config, seed) if pretrained else seed
     source = read_dataset(config, data_seed, prior, check_files=check_files, comm=comm, report=report, limits=limits)
     if isinstance(config, CustomData | Tabular):
-        source = mark_overlap(source, config)
+        source = mark_overlap(source, config, overlap_handler(config))
     if source.train.is_stream:  # the data's seed holds out what pretrained weights have not seen
         assert isinstance(config, CustomData)
-        partition = split_stream(source, config, data_seed, limits)
+        partition = split_stream(source, config, data_seed, limits, stream_policy(config))
     else:
         partition = split_dataset(source, config, seed, pretrained)
     build = _tree_dataset if source.train.is_tree else _pair_dataset

@@ -50,7 +50,7 @@ def read_prediction_inputs(given: Any, config: DataConfig, metadata: dict[str, A
         RunError: a file is damaged.
     """
     known, names = TableSchema.from_metadata(metadata), metadata.get("input_names", ())
-    options = TableOptions.from_config(config)._replace(plain=known is None, every_row=True, is_literal=False)
+    options = TableOptions.from_config(config)._replace(plain=known is None, every_row=True)
     if not isinstance(given, str | Path):
         given = _without_targets(given, tuple(metadata["input_shape"]))
         given = arrays.select_columns(_as_frame(given), names, "the inputs")

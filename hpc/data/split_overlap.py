@@ -4,13 +4,13 @@ Samples in memory are compared by their inputs, and Subsets by their indices. Tr
 that are read on demand are not read for this: their hashes in a new run's history only give a warning.
 """
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
 from torch.utils.data import Subset
 
-from structlearn._compat.data.notes import legacy_reading_note
 from structlearn.hpc.config.sections.data import CustomData, Tabular
 from structlearn.hpc.data.dataset import DataSet, RawDataset, Samples
 from structlearn.hpc.data.sample_hashing import CHANCE_SHARE, Keys
@@ -18,9 +18,16 @@ from structlearn.hpc.data.sample_history import SampleHistory, sample_keys
 from structlearn.hpc.data.stratified_sampling import Indices
 
 _TOO_GOOD: Final = "so the scores are too good; give parts with different samples"
+OverlapHandler = Callable[[Indices, str], tuple[Indices, str]]
+"""From overlapping training samples and their description to the samples to leave out, and a note."""
 
 
-def mark_overlap(source: RawDataset, config: CustomData | Tabular) -> RawDataset:
+def exclude_overlap(overlap: Indices, fault: str) -> tuple[Indices, str]:
+    """Leave all overlapping samples out of training."""
+    return overlap, f"data: {fault}; they are not trained on"
+
+
+def mark_overlap(source: RawDataset, config: CustomData | Tabular, handle: OverlapHandler) -> RawDataset:
     """Return a dataset with its ``overlap``, and notes on it. At least half of the training samples remain."""
     given = {"test": source.test, "valid": source.valid if config.validation else None}
     parts = {name: part for name, part in given.items() if part}
@@ -47,11 +54,10 @@ def mark_overlap(source: RawDataset, config: CustomData | Tabular) -> RawDataset
                 )
         elif 2 * len(np.union1d(left_out, overlap)) > len(rows):
             notes.append(f"data: {fault}, {_TOO_GOOD}")
-        elif config.legacy_reader:
-            notes.append(legacy_reading_note(fault))
         else:
-            left_out = np.union1d(left_out, overlap)
-            notes.append(f"data: {fault}; they are not trained on")
+            excluded, note = handle(overlap, fault)
+            left_out = np.union1d(left_out, excluded)
+            notes.append(note)
     return replace(source, overlap=left_out.tolist(), notes=(*source.notes, *notes))
 
 

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple
 
 from pydantic import Field
 
+from structlearn._compat.unnumbered_sweeps import infer_sweep_defaults
 from structlearn.hpc.config.default_sets import latest_defaults_version
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.loading import load_raw_values, validate_section
@@ -32,7 +33,6 @@ from structlearn.jobs.sweep.resources import Resources, apply_site_preset
 from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Run, RunKind, Variant
 from structlearn.jobs.sweep.run_labels import make_labels
 from structlearn.jobs.sweep.script_runs import ScriptKind, has_command
-from structlearn.jobs.sweep.training_runs import SweepRun as SweepRun  # noqa: PLC0414 - a released name
 from structlearn.jobs.sweep.training_runs import TrainingKind
 from structlearn.jobs.sweep.variants import VARIANT_KEY, normalize_variants, resolve_variant_rule, variant_problems
 from structlearn.methods.options import Count, Natural, Text, section
@@ -176,6 +176,11 @@ class ExpandedSweep:
     defaults_version: int | None = None
     kind: RunKind[Any] = field(default_factory=TrainingKind, compare=False, repr=False)
 
+    @property
+    def run_ids(self) -> set[str]:
+        """The names of the runs' folders."""
+        return {run.id for run in self.runs}
+
 
 def load_sweep(path: Path, overrides: Sequence[str] = ()) -> ExpandedSweep:
     """Return the runs of a sweep file with ``--KEY.SUBKEY VALUE`` overrides, validated as far as this machine can.
@@ -221,40 +226,11 @@ def _expand_as_begun(expand: Callable[[int], ExpandedSweep], folder: Path) -> Ex
     """Expand a sweep with the set of defaults that it began with. `expand` takes the number of a set."""
     latest, stored = latest_defaults_version(), load_defaults_version(folder)
     if stored is None:
-        return _infer_defaults(expand, latest)
+        return infer_sweep_defaults(expand, latest)
     expanded = expand(stored)
     with suppress(ConfigError):
-        return replace(expanded, earlier=stored != latest and _run_ids(expanded) != _run_ids(expand(latest)))
+        return replace(expanded, earlier=stored != latest and expanded.run_ids != expand(latest).run_ids)
     return replace(expanded, earlier=True)
-
-
-def _infer_defaults(expand: Callable[[int], ExpandedSweep], latest: int) -> ExpandedSweep:
-    """Expand a sweep whose folder stores no number: a new one, or one from before the number was stored.
-
-    Each run gets the set under which it already has a folder. New runs get the set that explains most folders.
-    """
-    newest = expand(latest)
-    try:
-        existing = {path.name for path in newest.folder.glob("[0-9a-f]" * 12)}
-    except OSError:  # a name that no file system accepts: submitting reports it
-        return newest
-    if existing <= _run_ids(newest) or newest.defaults_version is None:
-        return newest
-    candidates = [newest]
-    for version in () if _run_ids(newest) <= existing else range(latest - 1, 0, -1):
-        with suppress(ConfigError):
-            candidates.append(expand(version))
-    best = max(candidates, key=lambda each: len(_run_ids(each) & existing))
-    unexplained = existing - _run_ids(best)
-    others = {run.label: run for each in reversed(candidates) for run in each.runs if run.id in unexplained}
-    runs = {run.id: run for run in (run if run.id in existing else others.get(run.label, run) for run in best.runs)}
-    version_to_store = None if unexplained else best.defaults_version
-    earlier = runs.keys() != _run_ids(newest)
-    return replace(best, runs=tuple(runs.values()), earlier=earlier, defaults_version=version_to_store)
-
-
-def _run_ids(expanded: ExpandedSweep) -> set[str]:
-    return {run.id for run in expanded.runs}
 
 
 def load_resources(path: Path | None, overrides: Sequence[str] = ()) -> tuple[Resources, frozenset[str]]:

@@ -1324,6 +1324,7 @@ RENAMED_ATTRIBUTES: Final = {
     },
     "structlearn.training.task_losses": {"LOSSES": "TASK_LOSSES"},
     "structlearn.training.training": {"prepare": "structlearn.training.prepare_model:prepare"},
+    "structlearn.jobs.sweep.expansion": {"SweepRun": "structlearn.jobs.sweep.training_runs:SweepRun"},
     "structlearn.inspection.unit_table": {
         "COLUMNS": "COLUMN_UNIT_LAYERS",
         "NORMS": "NORM_LAYERS",

@@ -17,6 +17,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from transformers.trainer_utils import get_last_checkpoint
 
+from structlearn._compat.trainer_state import restore_trainer_leads
 from structlearn.budget import StepPruner
 from structlearn.huggingface.huggingface_job import OLD_TRANSFORMERS, JobCallback
 from structlearn.interfaces.process_group import Collectives
@@ -26,7 +27,7 @@ from structlearn.regularizers import Shade, Variational
 from structlearn.regularizers.shadow import Shadowed
 from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.model_traits import model_traits
-from structlearn.torch_utils.restore_state import override_attribute, preserve_modes
+from structlearn.torch_utils.restore_state import override_attribute
 from structlearn.torch_utils.sparse_gradients import clip_gradient_norm
 from structlearn.torch_utils.state_tree import flatten_state, unflatten_state
 from structlearn.training import Training
@@ -289,11 +290,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         with safe_open(path, "pt") as file:
             state = unflatten_state(json.loads(file.metadata()["skeleton"]), load_file(path))
         self.run.load_state_dict(state, partial=True)
-        if self._average is not None and "leads" in state:  # earlier checkpoints have the training weights
-            with preserve_modes(self.run.model):
-                self.run.model.train()
-                for name, lead in self._average.leads().items():
-                    lead.copy_(state["leads"].get(name, torch.zeros((), device="cpu")))
+        restore_trainer_leads(state, self.run.model, self._average)
 
 
 def _check_arguments(trainer: Trainer) -> None:

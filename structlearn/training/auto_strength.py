@@ -84,16 +84,14 @@ class AutoStrength:
         self._knobs = list(knobs)
         self._prior_gap = min(MAX_PRIOR_GAP, PRIOR_PARAMETERS / samples) if samples else 0.0
         self._samples = samples
-        self._guard: StrengthGuard | None = StrengthGuard()
-        """None in a training that began under c17e1dc: its state has no guard, and it continues without one."""
+        self._guard = StrengthGuard()
         self.start_again()
 
     def start_again(self) -> None:
         """Forget all losses and scores, and return to the first strengths."""
         self._history = _History(self._prior_gap, self._prior_gap, {each.name: 0.0 for each in self._knobs})
         self._losses = LossMean()
-        if self._guard is not None:
-            self._guard = StrengthGuard()
+        self._guard = type(self._guard)()
         self._set(
             {each.name: 0.0 if each.needs_batch else self._strength(each, each.measure()) for each in self._knobs}
         )
@@ -103,10 +101,8 @@ class AutoStrength:
         rise = min(1.0, self._history.rise / FULL_RISE)
         if knob.is_noisy:
             gap = min(gap, self._history.progress)
-        elif self._guard is not None:
-            gap = self._guard.allowed_gap(knob, gap) * knob.safe_fraction(self._samples)
-            if not knob.shrinks_weights:
-                gap *= 1 - rise
+        else:
+            gap = self._guard.safe_gap(knob, gap, self._samples, rise)
         gain = WEIGHT_GAIN * rise if knob.shrinks_weights else GAIN
         return knob.strength(gain * gap / len(self._knobs), unit)
 
@@ -145,8 +141,7 @@ class AutoStrength:
         units = _mean_of_finite([each.measure() for each in self._knobs], ranks)
         history, strengths = self._history, dict(self.strengths)
         history.add(train_loss, valid_loss, self._prior_gap)
-        if self._guard is not None:
-            self._guard.add(train_loss, score)
+        self._guard.add(train_loss, score)
         for knob, unit in zip(self._knobs, units, strict=True):
             if unit > 0:
                 history.largest_units[knob.name] = largest = max(history.largest_units[knob.name], unit)
@@ -157,18 +152,18 @@ class AutoStrength:
         """Return all state; empty without knobs."""
         if not self._knobs:
             return {}
-        state = {
+        return {
             "strengths": dict(self.strengths),
             "history": asdict(self._history),
             "losses": self._losses.state_dict(),
             "knobs": {each.name: each.state_dict() for each in self._knobs},
+            "guard": self._guard.state_dict(),
         }
-        if self._guard is not None:
-            state["guard"] = asdict(self._guard)
-        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load the result of :meth:`state_dict`. Raises ValueError if other strengths were automatic in it."""
+        from structlearn._compat.unguarded_strength import load_strength_guard  # it imports this package
+
         if (saved := sorted(state.get("strengths", ()))) != sorted(self.strengths):
             raise ValueError(
                 f"the state has auto for {', '.join(saved) or 'no strength'}, and this training for "
@@ -176,7 +171,7 @@ class AutoStrength:
             )
         if self._knobs:
             self._history = _History(**{**state["history"], "largest_units": dict(state["history"]["largest_units"])})
-            self._guard = StrengthGuard(**state["guard"]) if "guard" in state else None
+            self._guard = load_strength_guard(state)
             self._losses.load_state_dict(state["losses"])
             for each in self._knobs:
                 each.load_state_dict(state["knobs"][each.name])

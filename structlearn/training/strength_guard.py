@@ -12,7 +12,7 @@ alone, which lost 3, because the score does not return when the strength falls.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -60,3 +60,12 @@ class StrengthGuard:
         if shortfall >= tolerance:
             return 0.0
         return gap * (1 - shortfall / tolerance)
+
+    def safe_gap(self, knob: Knob, gap: float, samples: int | None, rise: float, /) -> float:
+        """Return the allowed gap, reduced for few samples and by the `rise` of the validation loss, from 0 to 1."""
+        gap = self.allowed_gap(knob, gap) * knob.safe_fraction(samples)
+        return gap if knob.shrinks_weights else gap * (1 - rise)
+
+    def state_dict(self) -> dict[str, float | None]:
+        """Return the arguments that restore this guard."""
+        return asdict(self)

@@ -56,7 +56,7 @@ class TableOptions(NamedTuple):
             return cls()
         return cls(
             config.columns.ignore, config.columns.categorical, config.missing, config.decimal, config.day_first,
-            config.unlabelled, config.header, is_literal=config.legacy_reader,
+            config.unlabelled, config.header,
         )  # fmt: skip
 
 

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from structlearn._compat.data.tables import read_run_table
+from structlearn._compat.data.tables import read_as_begun, read_run_table, run_table_options
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.data.dataset import EncodedParts, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
@@ -58,21 +58,13 @@ def read_tabular(config: Tabular, files: Mapping[str, Path], prior: PriorTrainin
         RunError: a file is damaged or has unsuitable values, or the files do not match each other.
     """
     known = TableSchema.from_metadata(prior.evaluated or {})
-    options = TableOptions.from_config(config)._replace(plain=prior.evaluated is not None and known is None)
-    if prior.evaluated is not None:  # only the run's own files keep an earlier reading
-        options = options._replace(is_literal=False)
+    options = run_table_options(config, prior)._replace(plain=prior.evaluated is not None and known is None)
     if config.task == "classification" and config.missing is None and config.unlabelled == "refuse":
         allowed = NA_WORDS.intersection(prior.evaluated["labels"]) if prior.evaluated else NA_WORDS
         options = options._replace(na_classes=allowed)
     pretrained = TableSchema.from_metadata(prior.pretrained_metadata)
     inherited = _read_tables_like(config, files, pretrained, options) if pretrained else None
-    try:
-        tables = inherited or _read_tables(config, files, known, options)
-    except UnlabelledError:
-        if not prior.resumed or config.missing is not None:
-            raise
-        # Earlier versions took NA for a class.
-        tables = _read_tables(config, files, known, options._replace(missing=()))
+    tables = inherited or read_as_begun(partial(_read_tables, config, files, known), options, prior)
     first, main = next(iter(tables.items()))
     labels, targets = _table_targets(config, tables, prior)
     inputs = {part: encode_table(table) if known else table.inputs for part, table in tables.items()}

@@ -5,8 +5,6 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from structlearn._compat.data.notes import legacy_reading_note
-from structlearn._compat.data.streams import legacy_overlap_notes
 from structlearn.hpc.config.data_files.split_sizes import split_sizes
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.config.sections.data import CustomData
@@ -15,18 +13,12 @@ from structlearn.hpc.data.stratified_sampling import Split
 from structlearn.hpc.data.train_test_split import Partition
 from structlearn.hpc.data.trees.stream import StreamSamples, UserStream
 from structlearn.hpc.data.trees.stream_cursor import PassStart, StreamCursor
-from structlearn.hpc.data.trees.stream_overlap import (
-    GuardedStream,
-    guard_stream,
-    shuffles_and_augments,
-)
+from structlearn.hpc.data.trees.stream_policy import SCANNED_SAMPLES, FirstPass, StreamPolicy, compare_passes
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree
 from structlearn.hpc.data.trees.tree_samples import FINGERPRINT_SAMPLES, TreeSamples
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.torch_utils.seeding import make_generator
 
-SCANNED_SAMPLES: Final = 5_000
-"""The first samples of a stream, from which validation and test samples are held out, and classes are found."""
 MAX_COUNTED_SAMPLES: Final = 200_000
 """Limit on a stream that is counted for a run by epochs."""
 NOMINAL_LENGTH: Final = 1_000_000
@@ -37,12 +29,6 @@ MAX_EVALUATION_BYTES: Final = 1 << 30
 HEAD_SAMPLES: Final = 256
 MIN_DISTINCT_SAMPLES: Final = 20
 """With fewer distinct samples, holding out all copies of some would leave a different problem to learn."""
-MIN_UNMOVED_SHARE: Final = 0.1
-"""If more samples than this are at the same index in two passes, the stream keeps its order."""
-_FIXED_EPOCH_NOTE: Final = (
-    "data: set_epoch would shuffle held-out samples into training, so the stream stays at epoch 0, and the run "
-    "shuffles its later passes"
-)
 
 
 @dataclass(frozen=True)
@@ -85,7 +71,9 @@ def read_evaluation_stream(stream: UserStream, count: int | None) -> tuple[TreeS
     return part, (note,) * has_more
 
 
-def split_stream(source: RawDataset, config: CustomData, seed: int, limits: ReadLimits) -> Partition:
+def split_stream(
+    source: RawDataset, config: CustomData, seed: int, limits: ReadLimits, policy: StreamPolicy
+) -> Partition:
     """Hold out the parts that a training stream comes without, and find its length.
 
     Raises:
@@ -96,14 +84,22 @@ def split_stream(source: RawDataset, config: CustomData, seed: int, limits: Read
     first, again, second = (hash_tree(stream.first_samples(FINGERPRINT_SAMPLES, number)) for number in (0, 0, 1))
     own: dict[PartName, Samples | None] = {"valid": source.valid if config.validation else None, "test": source.test}
     given = {name: part for name, part in own.items() if isinstance(part, TreeSamples)}
-    guarded = GuardedStream(stream) if config.legacy_reader else guard_stream(stream, given, SCANNED_SAMPLES)
+    guarded = policy.guard(stream, given)
     stream = guarded.stream
     held = _HeldOut({}, frozenset(), frozenset(), 0, None, ())
     if (config.validation and source.valid is None) or (config.test and source.test is None):
-        if not config.legacy_reader and first == again != second and shuffles_and_augments(stream, SCANNED_SAMPLES):
+        if first == again != second and policy.needs_fixed_epoch(stream):
             stream = replace(stream, fixed_epoch=0)  # the samples can then be held out by their index
         held = _hold_out(
-            source, stream, config, seed, guarded.keys, limits, varies=first != second, repeatable=first == again
+            source,
+            stream,
+            config,
+            seed,
+            guarded.keys,
+            limits,
+            policy,
+            varies=first != second,
+            repeatable=first == again,
         )
     length = _count_training_samples(stream, config, held._replace(dropped=held.dropped + guarded.dropped), limits)
     train = StreamSamples(
@@ -113,10 +109,7 @@ def split_stream(source: RawDataset, config: CustomData, seed: int, limits: Read
     train, notes = replace(train, head=head), guarded.notes + held.notes
     if guarded.dropped:  # what is skipped depends on evaluation.samples, and the fingerprint must not
         train = replace(train, checksum=f"{first:016x}")
-    if stream.fixed_epoch is not None:
-        notes += (_FIXED_EPOCH_NOTE,)
-    if config.legacy_reader:
-        notes += legacy_overlap_notes(train, given, SCANNED_SAMPLES)
+    notes += policy.training_notes(train, given)
     valid, test = (
         TreeSamples.of(held.samples.get(name, []), name, stream.batcher) if part is None else part
         for name, part in own.items()
@@ -145,6 +138,7 @@ def _hold_out(
     seed: int,
     taken: frozenset[int],
     limits: ReadLimits,
+    policy: StreamPolicy,
     *,
     varies: bool,
     repeatable: bool,
@@ -175,28 +169,18 @@ def _hold_out(
 
     samples = reader.call(collect)
     held_keys = frozenset(hash_tree(each) for part in samples.values() for each in part if by_hash)
-    # What a stream with a state of its own yields depends on how far it was read, and a begun run keeps its draws.
-    until = held_keys if config.legacy_reader and not repeatable else frozenset[int]()
-    later = stream.hash_samples(SCANNED_SAMPLES + 1, 1, until) if varies and by_hash else keys
-    unmoved = np.mean([ours == theirs for ours, theirs in zip(keys, later, strict=False)])
-    recur = not held_keys.isdisjoint(later)
+    first = FirstPass(keys, held_keys, ended, repeatable)
+    recurrence = policy.find_recurrence(stream, first) if varies and by_hash else compare_passes(first, keys)
+    recur = recurrence.hashes_recur and not recurrence.is_partly_augmented
     notes = [
         (
             f"data: {valid:,} validation and {test:,} test samples are held out from the "
             f"{'' if ended else 'first '}{len(keys):,} samples of the stream"
         )
     ]
-    # An augmentation such as a flip leaves some samples as they are, so their hashes do not cover the others.
-    keeps_order = unmoved > MIN_UNMOVED_SHARE
-    is_partly_augmented = (
-        recur and not until and (unmoved < 1 if keeps_order else ended and not held_keys.issubset(later))
-    )
-    if is_partly_augmented and config.legacy_reader:
-        notes.append(legacy_reading_note("changed copies of the held-out samples of the stream may be trained on"))
-    elif is_partly_augmented:
-        recur = False
+    notes += recurrence.notes
     has_end = ended or limits.needs_length or stream.declared_length() is not None
-    if varies and has_end and not recur and not (by_hash and keeps_order):
+    if varies and has_end and not recur and not (by_hash and recurrence.keeps_order):
         notes.append(
             "data: the stream has other values in each pass, so samples are held out by their index. If it also "
             "changes their order, the scores are too good; return streams for valid and test"

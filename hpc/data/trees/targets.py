@@ -17,7 +17,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn._compat.data.notes import legacy_reading_note
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy, to_array, to_input_tensor
 from structlearn.hpc.data.custom.class_names import is_subset, stored_targets
@@ -31,7 +30,7 @@ from structlearn.hpc.data.trees.batcher import Batcher, sole_input
 from structlearn.hpc.data.trees.columns import Columns
 from structlearn.hpc.data.trees.pair_samples import PairSamples
 from structlearn.hpc.data.trees.stream import UserStream
-from structlearn.hpc.data.trees.stream_split import SCANNED_SAMPLES
+from structlearn.hpc.data.trees.stream_policy import SCANNED_SAMPLES
 from structlearn.hpc.data.trees.tree_hash import split_sample
 from structlearn.hpc.data.trees.tree_samples import TreeSamples, evenly_spaced
 from structlearn.hpc.runtime.errors import ConfigError
@@ -194,6 +193,10 @@ def _stored_classes(dataset: Any) -> Indices | None:
     return None
 
 
+class AmbiguousTargetsError(ConfigError):
+    """Raised for whole numbers that may be classes or quantities."""
+
+
 def number_classes(
     scans: Mapping[PartName, TargetScan],
     largest_token: int,
@@ -229,12 +232,10 @@ def number_classes(
     if 0 <= values[0] <= values[-1] < 2 * largest_token:  # they may be tokens too, such as the next word
         return None, notes
     if config.task == "auto" and _may_be_quantities(train, scans["train"].samples):
-        fault = f"{what} are whole numbers from {train.min()} to {train.max()}, which may be classes or quantities"
+        fault = describe_ambiguous_targets(scans, config)
         advice = "set data.task: classification, or regression"
         if not _may_be_classes(scans):
-            if not config.legacy_reader:
-                raise ConfigError(f"data.task: {fault}; {advice}")
-            return None, (legacy_reading_note(f"{fault}, and are taken for {values[-1] + 1:,} classes"),)
+            raise AmbiguousTargetsError(f"data.task: {fault}; {advice}")
         notes = (f"data.task: {fault}. They are taken for classes, although most are distinct; {advice}",)
         is_numbered = train.min() <= _MAX_FIRST_CLASS  # other data will have the numbers in between
     else:
@@ -242,7 +243,16 @@ def number_classes(
         is_numbered = values[0] == 0 and (gaps == 0 if config.encode_targets else gaps < len(values))
     # A negative target that training lacks marks a part without labels. A class that was not read needs its output.
     can_renumber = train.min() < 0 or (values[0] >= 0 and is_complete)
-    return values if can_renumber and not is_numbered and not config.legacy_reader else None, notes
+    return values if can_renumber and not is_numbered else None, notes
+
+
+def describe_ambiguous_targets(scans: Mapping[PartName, TargetScan], config: CustomData) -> str:
+    """Say why the task cannot be told from the targets."""
+    train = without_ignored(scans["train"].rows)
+    return (
+        f"the targets of {config.name} are whole numbers from {train.min()} to {train.max()}, which may be classes "
+        f"or quantities"
+    )
 
 
 def _may_be_quantities(train: Indices, samples: int | None) -> bool:

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from structlearn._compat.data.classes import unmatched_classes
+from structlearn._compat.data.targets import number_run_classes
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.user_code import load_user_object
 from structlearn.hpc.data.custom.arrays import check_parts_match, readable_by_numpy, to_array, to_input_tensor
@@ -35,7 +36,6 @@ from structlearn.hpc.data.trees.targets import (
     TRIAL_SAMPLES,
     Part,
     declared_classes,
-    number_classes,
     pair_targets,
     read_batches,
     scan_pairs,
@@ -300,7 +300,7 @@ def _fit_encoding(
         if batcher.is_pair:
             inputs = (to_input_tensor(tensor, name) for tensor in inputs)
         token = max((largest_token(tensor) for tensor in inputs if tensor.dim() > 1), default=0)
-        values, doubts = number_classes(scans, token, config, prior, sizes_model=limits.sizes_model)
+        values, doubts = number_run_classes(scans, token, config, prior, sizes_model=limits.sizes_model)
         encoding = replace(encoding, notes=encoding.notes + doubts)
         if values is not None:
             return replace(encoding.with_classes(values), details={RENUMBERED_KEY: True}), scans

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from structlearn._compat.data.metadata import fingerprints_match
+from structlearn._compat.data.metadata import fingerprints_match, stored_split
 from structlearn.hpc import data
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
@@ -42,8 +42,8 @@ def inherit_data_settings(pretrained: PretrainedWeights | None, config: DataConf
 def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, new: DataConfig) -> SampleHistory | None:
     """Return the samples that trained weights have seen; None if they cannot be determined.
 
-    Exported files and runs of earlier versions store no list of samples. Their split is drawn again, from the earlier
-    data or from the new data, and its checksum shows whether that reproduced it.
+    Without a list of samples, as in an exported file, the split is drawn again from the weights' data or from the new
+    data. Its checksum shows whether that reproduced it.
 
     Args:
         source: the run's folder, or the exported file.
@@ -54,8 +54,8 @@ def sample_history(source: Path, about: Mapping[str, Any], old: Config | None, n
     if old is not None and (source / SAMPLES_FILE).exists():
         with _open_npz(source / SAMPLES_FILE) as arrays:
             return _history_from_arrays(arrays)
-    split = about.get("split", {})
-    if "checksum" not in split:  # exported by an earlier version
+    split = stored_split(about)
+    if split is None:
         return None
     settings = {key: value for key, value in split["settings"].items() if hasattr(new, key)}
     candidates = [] if old is None else [old.data]

@@ -25,3 +25,9 @@ def stored_spellings(numbers: Iterable[str], known: Iterable[str]) -> dict[str, 
     """Return a model's spelling of each numeric class. It may have stored 01 as 1, and 0.50 as 0.5."""
     by_value = {float(name): name for name in known}
     return {name: by_value.get(float(name), name) for name in numbers}
+
+
+def stored_split(metadata: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Return the settings, seed and checksum of a model's split; None for an export from before they were stored."""
+    split: Mapping[str, Any] = metadata.get("split", {})
+    return split if "checksum" in split else None

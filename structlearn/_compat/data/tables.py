@@ -1,17 +1,37 @@
-"""Tables under ``data.legacy_reader``: the literal reading, with a warning where today's gives other samples."""
+"""Tables as earlier releases read them: literally under ``data.legacy_reader``, and with any mark as a class."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
 from structlearn._compat.data.notes import legacy_reading_note
+from structlearn.hpc.config.sections.data import Tabular
+from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
 from structlearn.hpc.data.tables import thousands
 from structlearn.hpc.data.tables.cells import TextColumn
 from structlearn.hpc.data.tables.column_roles import TableSchema
-from structlearn.hpc.data.tables.frame_converter import TableOptions
+from structlearn.hpc.data.tables.frame_converter import TableOptions, UnlabelledError
 from structlearn.hpc.data.tables.table_file import Table, read_table
 from structlearn.hpc.runtime.errors import RunError
+
+
+def run_table_options(config: Tabular, prior: PriorTraining = NO_PRIOR_TRAINING) -> TableOptions:
+    """Return the options of a ``data`` section. Only the run's own files keep the literal reading."""
+    return TableOptions.from_config(config)._replace(is_literal=config.legacy_reader and prior.evaluated is None)
+
+
+def read_as_begun(
+    read: Callable[[TableOptions], dict[str, Table]], options: TableOptions, prior: PriorTraining
+) -> dict[str, Table]:
+    """Read a run's tables. If it could begin with missing targets, it took their marks for classes, and still does."""
+    try:
+        return read(options)
+    except UnlabelledError:
+        if not prior.resumed or options.missing is not None:
+            raise
+        return read(options._replace(missing=()))
 
 
 def read_run_table(

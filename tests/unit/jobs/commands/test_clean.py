@@ -21,9 +21,9 @@ from structlearn.jobs.cli import main
 from structlearn.jobs.commands import clean as cleaning
 from structlearn.jobs.commands.clean import clean_sweep
 from structlearn.jobs.commands.submit import submit_sweep
-from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.training_runs import SweepRun
 
 if TYPE_CHECKING:
     from pathlib import Path

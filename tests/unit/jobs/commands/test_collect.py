@@ -22,10 +22,10 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.commands.collect import collect_sweep
 from structlearn.jobs.sweep import collected_file
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt
-from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_states import read_run_states
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
+from structlearn.jobs.sweep.training_runs import SweepRun
 
 pytestmark = pytest.mark.cpu("it only reads records")
 

@@ -4,11 +4,10 @@ import pytest
 
 from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.config.source_checksums import custom_source_checksums
-from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.provenance import find_edited_modules
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.training_runs import TrainingKind
+from structlearn.jobs.sweep.training_runs import SweepRun, TrainingKind
 
 
 @pytest.fixture

@@ -12,7 +12,6 @@ from structlearn.hpc.config.loading import validate_config
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.attempts import RETRIED, Attempt, append_attempt
-from structlearn.jobs.sweep.expansion import SweepRun
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_states import HEARTBEAT_TIMEOUT_S, derive_run_state, newest_jobs, read_run_states
 from structlearn.jobs.sweep.sweep_folder import (
@@ -23,6 +22,7 @@ from structlearn.jobs.sweep.sweep_folder import (
     Submission,
     SweepFolder,
 )
+from structlearn.jobs.sweep.training_runs import SweepRun
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -1,0 +1,40 @@
+"""Sweeps whose folders do not store their set of defaults."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from structlearn.hpc.runtime.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from structlearn.jobs.sweep.expansion import ExpandedSweep
+
+
+def infer_sweep_defaults(expand: Callable[[int], ExpandedSweep], latest: int) -> ExpandedSweep:
+    """Expand a sweep whose folder stores no number: a new one, or one from before the number was stored.
+
+    Each run gets the set under which it already has a folder. New runs get the set that explains most folders.
+    """
+    newest = expand(latest)
+    try:
+        existing = {path.name for path in newest.folder.glob("[0-9a-f]" * 12)}
+    except OSError:  # a name that no file system accepts: submitting reports it
+        return newest
+    if existing <= newest.run_ids or newest.defaults_version is None:
+        return newest
+    candidates = [newest]
+    if not newest.run_ids <= existing:
+        for version in range(latest - 1, 0, -1):
+            with suppress(ConfigError):
+                candidates.append(expand(version))
+    best = max(candidates, key=lambda each: len(each.run_ids & existing))
+    unexplained = existing - best.run_ids
+    others = {run.label: run for each in reversed(candidates) for run in each.runs if run.id in unexplained}
+    runs = {run.id: run for run in (run if run.id in existing else others.get(run.label, run) for run in best.runs)}
+    version_to_store = None if unexplained else best.defaults_version
+    earlier = runs.keys() != newest.run_ids
+    return replace(best, runs=tuple(runs.values()), earlier=earlier, defaults_version=version_to_store)
