@@ -79,7 +79,7 @@ test-extended: $(INSTALLED) $(OPENMPI)/.installed
 
 # Repetitions: further combinations, other MPI libraries and transports, and the experiments' figures and commands.
 test-scheduled: $(INSTALLED) $(OPENMPI)/.installed
-	SUITE=scheduled $(BIN)/python tests/gate.py "$(LANES) shrink" "ranks slurm hosts" "methods others hpc"
+	SUITE=scheduled $(BIN)/python tests/gate.py "$(LANES) shrink" "ranks slurm hosts" device "methods others hpc"
 
 # Every test that can use a device: on this machine's GPUs, or else on simulated ones.
 test-gpu: $(INSTALLED)
@@ -134,7 +134,7 @@ shrink: $(OPENMPI)/.installed
 
 # A selection of test-gpu.
 device: $(INSTALLED)
-	$(BIN)/pytest $(ON_DEVICE) --suite device-ci $(PYTEST) $(NONE)
+	$(BIN)/pytest $(ON_DEVICE) --suite device-$(or $(filter scheduled,$(SUITE)),ci) $(PYTEST) $(NONE)
 
 # The communication tests in the lanes that are not the default one (MPICH's shared memory).
 lanes: $(LANES)

@@ -43,7 +43,7 @@ jobs:
   repetitions:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     container:
       image: python:3.11-bookworm
       options: --privileged --init --shm-size 4g

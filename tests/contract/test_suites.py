@@ -25,7 +25,7 @@ def test_new(): ...
 
 @pytest.mark.extended(except_for=["a-1"])
 @pytest.mark.scheduled(only=["b-*"])
-@pytest.mark.device_ci(only=["a-2"])
+@pytest.mark.device_ci(only=["*-2"])
 @pytest.mark.parametrize("number", [1, 2])
 @pytest.mark.parametrize("letter", "ab")
 def test_cases(letter, number): ...
@@ -53,6 +53,7 @@ def run_marked(source, options, folder, cold):
         ("--suite=extended", ["test_cases[a-2]"]),
         ("--suite=scheduled", ["test_cases[b-1]", "test_cases[b-2]"]),
         ("--suite=device-ci", ["test_cases[a-2]"]),
+        ("--suite=device-scheduled", ["test_cases[b-2]"]),
     ],
 )
 def test_markers_choose_the_suite_and_main_has_the_rest(option, expected, tmp_path, cold):

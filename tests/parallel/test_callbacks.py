@@ -27,6 +27,7 @@ def test_two_ranks_measure_what_one_does_with_both_batches(more, train, tmp_path
 
 
 @pytest.mark.extended
+@pytest.mark.scheduled(only=["persyn*"])
 @pytest.mark.parametrize("exchange", ["sync", "persyn --exchange.tau 3"])
 def test_three_ranks_train_as_without_measuring(exchange, train, tmp_path):
     options = ("--ranks", "3", "--exchange.name", *exchange.split(), "--model.batch_norm", "true")

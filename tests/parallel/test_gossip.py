@@ -35,7 +35,7 @@ def model(tmp_path):
     shutil.copy(ROOT / "tests" / "support" / "troubled.py", tmp_path)
 
 
-@pytest.mark.extended
+@pytest.mark.scheduled
 @pytest.mark.parallel
 @pytest.mark.slow
 def test_a_sample_of_the_chaos_experiment(ranks):
@@ -120,6 +120,7 @@ def test_a_run_that_was_stopped_or_killed_goes_on_with_all_that_it_had(trouble, 
 
 
 @pytest.mark.extended
+@pytest.mark.scheduled(only=["3"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("drop", [1, 3])
 def test_a_run_is_resumed_before_and_after_heads_are_dropped(drop, train, tmp_path):

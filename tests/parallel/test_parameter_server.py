@@ -110,6 +110,7 @@ def model(tmp_path):
 
 
 @pytest.mark.extended
+@pytest.mark.scheduled(only=["term"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["kill", "term"])

@@ -125,7 +125,7 @@ def live(name, run_dir, steps):
 
 
 @pytest.mark.extended(except_for=["gossip"])
-@pytest.mark.scheduled(except_for=["gossip", "sync", "easgd", "persyn, pruned", "downpour by itself, pruned", "async*"])
+@pytest.mark.scheduled(except_for=["gossip", "sync", "easgd", "persyn, pruned"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXCHANGES)

@@ -346,6 +346,7 @@ class Cases:
 
 
 @pytest.mark.extended(except_for=["core"])
+@pytest.mark.scheduled(only=["models"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize(

@@ -102,6 +102,7 @@ def test_three_ranks_keep_the_weights_that_one_keeps(lived):
 
 
 @pytest.mark.extended
+@pytest.mark.scheduled(only=["easgd in step"])
 @pytest.mark.parametrize("name", ["persyn", "easgd in step"])
 def test_a_ticket_goes_on_between_two_levels_with_the_same_bits_or_with_other_ranks(name, lived, tmp_path):
     sections = {"sparsity": TICKET, "exchange": EXCHANGES[name]}

@@ -180,6 +180,7 @@ def test_an_exception_in_one_rank_ends_all_with_its_message(train, tmp_path):
 
 
 @pytest.mark.extended
+@pytest.mark.scheduled(only=["freeze*"])
 @pytest.mark.parallel
 @pytest.mark.parametrize(("trouble", "code"), [("sleep 1 5", 1), ("freeze 1 20", 75)])
 def test_a_rank_that_does_not_answer_is_named_and_nothing_hangs(trouble, code, train, tmp_path):

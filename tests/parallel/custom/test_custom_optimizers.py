@@ -36,7 +36,7 @@ def read_checkpoint(run_dir):
 
 
 @pytest.mark.extended(except_for=["persyn"])
-@pytest.mark.scheduled(only=["gossip", "downpour"])
+@pytest.mark.scheduled(except_for=["persyn"])
 @pytest.mark.parametrize(
     "exchange",
     [

@@ -21,7 +21,8 @@ SUITES = {
     "extended": lambda markers: "extended" in markers and "scheduled" not in markers,
     "scheduled": lambda markers: "scheduled" in markers,
     "device": lambda markers: bool(markers & {"device", "device_ci", "gpu"}),
-    "device-ci": lambda markers: bool(markers & {"device_ci", "gpu"}),
+    "device-ci": lambda markers: bool(markers & {"device_ci", "gpu"}) and "scheduled" not in markers,
+    "device-scheduled": lambda markers: bool(markers & {"device_ci", "gpu"}) and "scheduled" in markers,
 }
 MARKERS = ("extended", "scheduled", "device", "device_ci")
 NAMED_CASES = pytest.StashKey[list[str]]()

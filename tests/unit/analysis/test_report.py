@@ -159,6 +159,7 @@ def test_what_others_wrote_is_text_and_never_markup(tmp_path: Path, write_run: M
 
 
 @pytest.mark.extended(except_for=["0"])
+@pytest.mark.scheduled(only=["10"])
 @pytest.mark.parametrize("epochs", [0, 1, 10])
 @pytest.mark.usefixtures("one_layout")
 def test_a_single_run_of_any_length_has_a_page(tmp_path: Path, write_run: Make, epochs: int) -> None:

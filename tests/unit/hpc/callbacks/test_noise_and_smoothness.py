@@ -96,6 +96,7 @@ def trained(run_dir, record, **sections):
 
 
 @pytest.mark.extended(except_for=["cut"])
+@pytest.mark.scheduled(except_for=["cut", "regularisers", "accumulated, averaged", "Alrao"])
 @pytest.mark.parametrize("name", RUNS)
 def test_measuring_changes_no_bit_of_the_training(name, tmp_path):
     sections, watched = dict(RUNS[name]), {"noise_every": 3} if name == "Alrao" else WATCHED

@@ -103,6 +103,7 @@ def test_a_run_that_stops_before_at_and_between_cuts_ends_with_the_same_bits(run
 
 
 @pytest.mark.extended(except_for=["auto, BatchNorm-False"])
+@pytest.mark.scheduled(only=["a stream, by steps-True", "dicts-True", "carried state-True", "prodigy-*"])
 @pytest.mark.parametrize(
     ("name", "pretrained"),
     [(name, False) for name in CASES]

@@ -130,6 +130,7 @@ def test_units_go_and_the_record_says_which_layers_have_how_many(name, tmp_path,
 
 
 @pytest.mark.extended(except_for=["scalp"])
+@pytest.mark.scheduled(except_for=["scalp", "norm", "bn_lasso", "shrinknets", "scalp of Alrao"])
 @pytest.mark.parametrize("name", METHODS)
 def test_a_run_that_is_stopped_and_resumed_at_each_epoch_ends_bit_identical(name, tmp_path):
     """Each time the network is built at its full size, and cut to what it had come to."""

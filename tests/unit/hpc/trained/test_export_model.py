@@ -219,6 +219,7 @@ def test_a_pruned_run_is_exported_as_small_as_it_has_become(name, run_of) -> Non
 
 
 @pytest.mark.extended(except_for=["mlp"])
+@pytest.mark.scheduled(only=["pruned, Alrao", "weldon, *"])
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_files_compute_what_the_run_ended_with(name, run_of, file_of, in_a_fresh_interpreter) -> None:

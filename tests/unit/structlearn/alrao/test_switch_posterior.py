@@ -87,6 +87,7 @@ def test_the_posterior_is_that_of_all_sequences_over_more_steps(steps: int, coun
     assert_as_enumerated(rows.tolist(), theta)
 
 
+@pytest.mark.scheduled
 @pytest.mark.device_ci
 @pytest.mark.slow
 def test_the_posterior_is_that_of_all_sequences_of_four_over_eight_steps() -> None:

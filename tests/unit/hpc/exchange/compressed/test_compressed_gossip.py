@@ -118,6 +118,7 @@ def test_ranks_with_different_weights_come_to_agree(size, peers):
 
 
 @pytest.mark.extended
+@pytest.mark.scheduled(only=["64"])
 @pytest.mark.parametrize("size", [16, pytest.param(64, marks=pytest.mark.slow)])
 def test_noisy_ranks_of_unequal_speeds_stay_within_a_few_steps_of_each_other(size):
     ranks, speeds = Ranks(size), {rank: 0.25 + 0.75 * (rank % 4 > 0) for rank in range(size)}
