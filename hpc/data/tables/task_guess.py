@@ -10,7 +10,6 @@ from typing import Final
 
 import numpy as np
 
-from structlearn._compat.data.tables import run_table_options
 from structlearn.hpc.config.data_files.locate import locate_data_files
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.data.tables.column_roles import UNNAMED
@@ -59,7 +58,7 @@ def guess_task(section: Tabular, task: str = "") -> TableGuess:
     Raises:
         RunError: the table cannot be read, or its target suits no task. The message names the key that helps.
     """
-    files, options = locate_data_files(section), run_table_options(section)._replace(unlabelled="drop")
+    files, options = locate_data_files(section), TableOptions.from_config(section)._replace(unlabelled="drop")
     first = next(iter(files.values()))
     with _sample_of(first) as path:
         is_whole, names = path == first, _column_names(path, options, section.target)

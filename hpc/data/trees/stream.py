@@ -117,6 +117,10 @@ class UserStream:
         return self.batcher.reader.call(read)
 
 
+class EpochRefusedError(RunError):
+    """A stream can be read only at epoch 0. So it is after ``take`` or ``skip`` under datasets 5.0, but not 5.2."""
+
+
 class StreamPass:
     """One pass over a stream, with random generators of its own that depend only on the seed and on its number.
 
@@ -151,7 +155,8 @@ class StreamPass:
                     samples.append(sample)
                     reader.report_progress()
         except Exception as error:
-            raise RunError(
+            kind = EpochRefusedError if type(error).__name__ == "DataSourcesShufflingDisallowed" else RunError
+            raise kind(
                 f"{stream.batcher.name}: sample {self.count + len(samples)} of the stream {stream.part!r} cannot be "
                 f"read: {describe_user_error(error)}"
             ) from error

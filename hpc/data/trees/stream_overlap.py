@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from structlearn.hpc.data.dataset import PartName
-from structlearn.hpc.data.trees.stream import CHUNK, UserStream
+from structlearn.hpc.data.trees.stream import CHUNK, EpochRefusedError, UserStream
 from structlearn.hpc.data.trees.tree_hash import hash_tree, split_sample
 from structlearn.hpc.data.trees.tree_samples import MAX_HASHED_SAMPLES, TreeSamples, evenly_spaced
 from structlearn.hpc.runtime.errors import ConfigError
@@ -71,7 +71,7 @@ def guard_stream(stream: UserStream, parts: HeldParts, scanned: int) -> GuardedS
 
 def shuffles_and_augments(stream: UserStream, scanned: int) -> bool:
     """Return whether ``set_epoch`` only shuffles a stream whose samples also change with the random generators."""
-    if not hasattr(stream.dataset, "set_epoch"):
+    if stream.fixed_epoch is not None or not hasattr(stream.dataset, "set_epoch"):
         return False
     at_first, at_second = (replace(stream, fixed_epoch=epoch) for epoch in (0, 1))
     if at_first.hash_samples(CHUNK) == at_first.hash_samples(CHUNK, number=1):
@@ -106,7 +106,7 @@ def _epoch_moves_the_cut(
     stream: UserStream, parts: HeldParts, held: Mapping[PartName, list[int]], trained: list[int], scanned: int
 ) -> bool:
     """Return whether ``set_epoch`` gives a held-out stream other samples of a pool, and may do so for training."""
-    if not hasattr(stream.dataset, "set_epoch"):
+    if stream.fixed_epoch is not None or not hasattr(stream.dataset, "set_epoch"):
         return False
     for name, part in parts.items():
         if part.stream is None:
@@ -140,6 +140,8 @@ def _is_redrawn(part: TreeSamples, keys: list[int]) -> bool:
 def _hash_again(stream: UserStream, length: int, number: int) -> list[int]:
     try:
         return stream.hash_samples(length + 1, number)
+    except EpochRefusedError:
+        return replace(stream, fixed_epoch=0).hash_samples(length + 1, number)
     except ConfigError:  # it is used up, which does no harm to a part that is kept in memory
         return []
 

@@ -11,7 +11,7 @@ from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.data.dataset import PartName, RawDataset, Samples
 from structlearn.hpc.data.stratified_sampling import Split
 from structlearn.hpc.data.train_test_split import Partition
-from structlearn.hpc.data.trees.stream import StreamSamples, UserStream
+from structlearn.hpc.data.trees.stream import EpochRefusedError, StreamSamples, UserStream
 from structlearn.hpc.data.trees.stream_cursor import PassStart, StreamCursor
 from structlearn.hpc.data.trees.stream_policy import SCANNED_SAMPLES, FirstPass, StreamPolicy, compare_passes
 from structlearn.hpc.data.trees.tree_hash import count_bytes, hash_tree
@@ -81,7 +81,12 @@ def split_stream(
     """
     assert isinstance(source.train, StreamSamples)
     stream = source.train.stream
-    first, again, second = (hash_tree(stream.first_samples(FINGERPRINT_SAMPLES, number)) for number in (0, 0, 1))
+    first, again = _hash_start(stream, 0), _hash_start(stream, 0)
+    try:
+        second = _hash_start(stream, 1)
+    except EpochRefusedError:
+        stream = replace(stream, fixed_epoch=0)
+        second = _hash_start(stream, 1)
     own: dict[PartName, Samples | None] = {"valid": source.valid if config.validation else None, "test": source.test}
     given = {name: part for name, part in own.items() if isinstance(part, TreeSamples)}
     guarded = policy.guard(stream, given)
@@ -118,6 +123,10 @@ def split_stream(
     of_train, of_valid, of_test = np.split(np.arange(ends[-1]), ends[:-1])
     split = Split((of_train, of_valid, of_test), int(ends[-1]), seed, seed, inherited=False)
     return Partition((train, valid, test), split, notes)
+
+
+def _hash_start(stream: UserStream, number: int) -> int:
+    return hash_tree(stream.first_samples(FINGERPRINT_SAMPLES, number))
 
 
 class _HeldOut(NamedTuple):

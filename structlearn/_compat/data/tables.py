@@ -8,7 +8,7 @@ import numpy as np
 
 from structlearn._compat.data.notes import legacy_reading_note
 from structlearn.hpc.config.sections.data import Tabular
-from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
+from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.tables import thousands
 from structlearn.hpc.data.tables.cells import TextColumn
 from structlearn.hpc.data.tables.column_roles import TableSchema
@@ -17,7 +17,7 @@ from structlearn.hpc.data.tables.table_file import Table, read_table
 from structlearn.hpc.runtime.errors import RunError
 
 
-def run_table_options(config: Tabular, prior: PriorTraining = NO_PRIOR_TRAINING) -> TableOptions:
+def run_table_options(config: Tabular, prior: PriorTraining) -> TableOptions:
     """Return the options of a ``data`` section. Only the run's own files keep the literal reading."""
     return TableOptions.from_config(config)._replace(is_literal=config.legacy_reader and prior.evaluated is None)
 

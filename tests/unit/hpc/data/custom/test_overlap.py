@@ -98,7 +98,18 @@ def sometimes():
     return random.choice([0, 0.5])
 
 
+class OnlyFirstEpoch(Cut):
+    """Behaves as a stream with `skip` does under datasets 5.0."""
+
+    def __iter__(self):
+        if self.epoch:
+            raise pytest.importorskip("datasets.iterable_dataset").DataSourcesShufflingDisallowed
+        return super().__iter__()
+
+
 STREAMS = {
+    "later epochs are refused": lambda: cuts(by_epoch=True) | {"train": OnlyFirstEpoch(40, by_epoch=True)},
+    "a part refuses later epochs": lambda: cuts(by_epoch=True) | {"valid": OnlyFirstEpoch(0, 20, by_epoch=True)},
     "shuffle, then take and skip": lambda: take_and_skip(hugging_face().shuffle(seed=0)),
     "several shards": lambda: take_and_skip(hugging_face(6).shuffle(seed=0, buffer_size=10)),
     "take and skip, then shuffle": lambda: take_and_skip(hugging_face(6), lambda train: train.shuffle(seed=0)),
