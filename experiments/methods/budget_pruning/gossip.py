@@ -38,10 +38,7 @@ def measure(budget: float, data: Path, folder: Path) -> dict[str, Any]:
     return {
         "FLOPs budget": budget,
         "parameters": summary["parameters"],
-        "messages": messages,
-        "MB sent in the run": round(sent / 1e6, 1),
         "kB in a message at the end": round((more_sent - sent) / (more_messages - messages) / 1e3),
-        "test accuracy, %": round(100 * summary["test_accuracy"], 1),
     }
 
 
