@@ -11,6 +11,7 @@ To add a strategy, write one module and change two or three source files:
    and discard them in `reset_to_model`. If the consensus is not the mean of the ranks, override `_to_consensus`. So
    that another number of ranks can resume, then also override `consensus_weights`, or set `has_center` and override
    `copy_center_into`. Pruning, weight averages and recovery reach every strategy through ``exchange_replicas.py``.
+   If the ranks average their own steps, set `mixing_steps`.
 3. Add a case to `build_exchange` in ``hpc/exchange/__init__.py``, and list the module among the independent strategies
    in ``.importlinter``.
 4. Add a row to `EXCHANGES` in ``tests/parallel/test_stop_and_resume.py``, where a resumed run must end bit-identical

@@ -83,7 +83,7 @@ class auto(ScheduleFreeMethod):
 
     **Direction.** A weight matrix takes Adam's step, without momentum, in the eigenbasis of its gradients (SOAP, Vyas
     et al. 2024), in blocks of up to 160. Its inputs are rotated if the first step multiplies the average weight by at
-    least 16 rows (samples, tokens or pixels, of all accumulated batches and synchronous ranks), and its outputs from
+    least 16 rows (samples, tokens or pixels, of all accumulated batches and ranks), and its outputs from
     512. A compiled model counts as 1,024 rows a rank. Embeddings, vectors and trained layers keep Adam's direction.
     The gradient is clipped at twice its highest recent norm.
 
@@ -110,6 +110,17 @@ class auto(ScheduleFreeMethod):
     - While successive gradients oppose each other, as with very large batches, Schedule-Free's beta rises from 0.8.
       The default weight decay falls with 1 - beta, and the rate with its root. That decay also fades while successive
       gradients agree.
+
+    **Ranks.** Under `local_sgd`, `gossip` and `async_mean`, each of N ranks divides its step by its own noisy
+    gradients, so their mean step is shorter than that of all-reduce. The rates of all layers are therefore multiplied
+    by sqrt(N / (1 + (N - 1) (T - 1) / 64)), and the weight decay is divided by that factor.
+
+    - T is the number of steps in which the exchange mixes the ranks: 1 for `async_mean`, `tau` for local SGD, and about
+      4 / `rho` for gossip, or more on a ring. It comes from the options, so a slow link does not lower the factor.
+    - A sharded group counts as one rank. The factor follows when the ranks change, but the matrix steps stay those of
+      the first step. The rows that a wide model needs for its full rate are those of one rank.
+    - With T of 65 or more, an outer step, a parameter server or the exchange `none`, there is no factor, and a rank
+      counts only its own rows. Nor is there a factor against an opponent. `averaged_ranks` replaces these choices.
 
     **Recovery.** The gradient is checked every 16 steps (at first every 4), and the averaged weights are copied every
     64. If the gradient is not finite, or 1,000 times its usual size in two successive steps, training continues from

@@ -78,7 +78,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         rows: The number of rows that these multiply in a step.
         lead_share: 1 - beta for the next steps. A group's entry of this name is the one that its leads have.
         decay_factor: A factor on the default weight decay.
-        rank_factors: The part of a parameter's rate that makes up for averaging with other ranks. Averaging does not
+        rank_factor: The part of :attr:`scale` that makes up for averaging with other ranks. Averaging does not
             weaken weight decay, so that is divided by it.
         replicas: The ranks that have the same gradients.
         peak_norm: The peak norm of the gradient; 0 before the first.
@@ -97,7 +97,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         self.rows = 0.0
         self.lead_share = FULL_SHARE
         self.decay_factor = 1.0
-        self.rank_factors: dict[Tensor, float] = {}
+        self.rank_factor = 1.0
         self.replicas: Replicas = SingleReplica()
         self.peak_norm = torch.zeros((), device="cpu")
         self._layout: list[Any] = []
@@ -106,7 +106,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
 
     def __getstate__(self) -> dict[str, Any]:
         names = ("rule", "_default_decay", "matrices", "decayed", "rows", "lead_share", "decay_factor", "peak_norm")
-        own = {name: getattr(self, name) for name in (*names, "decayed_tables", "rank_factors")}
+        own = {name: getattr(self, name) for name in (*names, "decayed_tables", "rank_factor")}
         return {**super().__getstate__(), **own, "replicas": SingleReplica(), "_layout": [], "_batches": self._batches}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -135,8 +135,8 @@ class AutoOptimizer(ScheduleFreeAdamW):
         self.lead_share, self.decay_factor = FULL_SHARE, 1.0
 
     def gradient_unit(self) -> float:
-        """Return the peak norm, or 1 while there is none."""
-        return float(self.peak_norm) or 1.0
+        """Return the peak norm, or 1 while there is none, over the factor by which the ranks' mean is less noisy."""
+        return (float(self.peak_norm) or 1.0) / self.rank_factor
 
     # --- 16-bit weights and sparse gradients -----------------------------------------------------------
 
@@ -316,14 +316,13 @@ class AutoOptimizer(ScheduleFreeAdamW):
     def decay_of(self, parameter: Tensor, group: dict[str, Any]) -> float:
         """Return the present weight decay of a parameter in a group."""
         default = group["default_decay"] * self.decay_factor if parameter in self.decayed else 0.0
-        return float(max(group["weight_decay"], default)) / self.rank_factors.get(parameter, 1.0)
+        return float(max(group["weight_decay"], default)) / self.rank_factor
 
     def row_decay_of(self, parameter: Tensor, group: dict[str, Any]) -> float:
         """Return the further weight decay of a table's rows, for each step that they have missed."""
         if parameter not in self.decayed_tables:
             return 0.0
-        decay = float(TABLE_DECAY_FACTOR * group["default_decay"] * self.decay_factor)
-        return decay / self.rank_factors.get(parameter, 1.0)
+        return float(TABLE_DECAY_FACTOR * group["default_decay"] * self.decay_factor) / self.rank_factor
 
     def _adam_step(
         self,

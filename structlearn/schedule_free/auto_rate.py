@@ -127,6 +127,7 @@ class AutoRate(LastGoodState, RateControl):
         """The optimizer's rule, which may change whenever that loads a state."""
         control = self._step_control
         if control is not None and control.optimizer.rule != self._rule.number:
+            control.optimizer.rank_factor = 1.0
             self._rule = self._create_rule(control.optimizer.rule, SingleReplica())
             self._rule.bind(self.optimizer, control)
             self._apply_rule()

@@ -80,7 +80,7 @@ class StepControl:
 
         Args:
             ranks: The ranks that have the same gradients.
-            averaged_ranks: So many of these groups average their weights. None waits to hear the rows of the others.
+            averaged_ranks: So many of these groups average their weights. Each is assumed to have as many rows.
         """
         if not self.optimizer.rows:
             self.optimizer.rows = averaged_ranks * self.row_counter.finish(ranks)

@@ -21,7 +21,7 @@ def has_special_steps(rule: int) -> bool:
 def upgrade_optimizer(attributes: dict[str, Any]) -> None:
     """Complete the attributes of an optimizer that was unpickled or has loaded a state. Its groups show only rule 1."""
     attributes.setdefault("decayed_tables", set())
-    attributes.setdefault("rank_factors", {})
+    attributes.setdefault("rank_factor", 1.0)
     is_plain = "lead_share" not in attributes["param_groups"][0]
     attributes["rule"] = PLAIN_RULE if is_plain else max(attributes.get("rule", 2), 2)
 

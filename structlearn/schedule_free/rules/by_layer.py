@@ -168,7 +168,7 @@ class LayerRule(ControlledRule):
         fine_tunes = any(facts.is_trained and not facts.is_frozen for facts in self._facts.values())
         self.probe = self._typical_of(trained=fine_tunes)
         super().configure_steps()
-        self.control.optimizer.rank_factors = dict.fromkeys(self._facts, self._rank_factor.value)
+        self.control.optimizer.rank_factor = self._rank_factor.value
 
     def follow_ranks(self, replicas: Replicas) -> str:
         """Choose the factor for the ranks. Against an opponent, which needs short steps, it must be declared."""
@@ -262,10 +262,11 @@ class LayerRule(ControlledRule):
     def details(self) -> list[str]:
         """Return the settings that all layers share, and a table of the parameters."""
         optimizer = self.control.optimizer
+        rows = f"{optimizer.rows:.0f} rows in a step" if optimizer.rows else "the rows of the first step"
         return [
             f"The rates rise over the first {self.warmup_steps()} steps, and fall with sqrt(1 + step / {DECAY_STEPS}).",
             f"Schedule-Free's beta is {1 - optimizer.lead_share:.3g}.",
-            f"The matrix steps are chosen for {optimizer.rows:.0f} rows, as counted in the first step.",
+            f"The matrix steps are chosen for {rows}.",
             "A parameter group with a fraction of the highest `lr` gets that fraction of its rates.",
             "",
             *describe_layers(self._decisions()),

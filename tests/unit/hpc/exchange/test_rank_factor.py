@@ -14,6 +14,7 @@ from structlearn.hpc.exchange import PauseSchedule, build_exchange
 from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 from structlearn.hpc.exchange.gossip_mixing import mixing_steps_of_distances, mixing_steps_of_matrix
 from structlearn.schedule_free.rank_factor import choose_rank_factor
+from structlearn.training.weight_knobs import find_weight_knobs
 from tests.support import channel
 
 TOKENS = torch.arange(8)
@@ -57,6 +58,7 @@ class Rank:
 @pytest.mark.parametrize(
     ("exchange", "factor"),
     [
+        ({"name": "async_mean"}, 4),
         ({"name": "persyn"}, 4),
         ({"name": "persyn", "tau": 32}, 1.4),
         ({"name": "persyn", "rate": 0.01}, 1),
@@ -98,6 +100,12 @@ def test_weights_decay_as_fast_as_on_one_rank(decay):
     one, many = (Rank(size, weight_decay=decay).train(8, loss_scale=0.0) for size in (1, 16))
     assert one.model[1].weight.norm() < 0.9995 * Rank(1).model[1].weight.norm()
     torch.testing.assert_close(many.model.state_dict(), one.model.state_dict(), rtol=1e-5, atol=0)
+
+
+def test_automatic_weight_decay_measures_the_decay_that_acts():
+    ranks = [Rank(size, weight_decay="auto", pretrained=True).train() for size in (1, 16)]
+    one, many = (find_weight_knobs([], rank.optimizer)[0].measure() for rank in ranks)
+    assert many == pytest.approx(one / 4, rel=0.01)
 
 
 @pytest.mark.parametrize("size", [1, 4, 64])
