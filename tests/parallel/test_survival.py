@@ -164,7 +164,7 @@ def test_auto_recovers_before_and_after_the_loss_of_a_rank(ranks, tmp_path):
     assert tables["lost"]["rank"] == [2]
     assert all(0 < each < 10 for each in tables["epochs"]["train_loss"])
     with h5py.File(run_dir / "record.h5") as file:
-        assert "a factor of 1.34, because 2 ranks" in file.attrs["optimizer_account"]
+        assert b"a factor of 1.34, because 2 ranks" in file.attrs["optimizer_account"]
     assert tables["epochs"]["lr"][-1] < 1.01 * 1.34 * HIGHEST_RATE / BACKOFF**2
     assert tables["epochs"]["test_loss"][-1] < tables["epochs"]["test_loss"][2]
 
