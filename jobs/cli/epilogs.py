@@ -375,6 +375,9 @@ model came with goes into the folder, unless you have saved one there; for a sin
 `structlearn.load_pruned` loads other pruned models whose BatchNorms stay. ONNX weights of about 2 GiB or more go to
 `FILE.onnx.data`, which must stay beside the file.
 
+Prompts that peft has learned cannot be merged, so they always need peft. If an adapter's original base model has other
+weights or class names than the run's, the run's base model is written to `FOLDER/adapter_base`.
+
 --int8 quantizes statically with ONNX Runtime (QDQ format); inputs and outputs stay float32. Weights of linear and
 convolutional layers get 7 bits and a scale per channel, so that sums do not overflow without VNNI. Activations get 8
 bits over their range on 512 training samples. All inputs share one scale, so a column with outliers coarsens the

@@ -92,13 +92,20 @@ class budget(UnitRemoval, SizeTarget):
     `state_dict`. Such a list is pruned in place. If the script replaces the list, give a function that returns it:
     ``lambda: ema.shadow_params``. For an optimizer of several modules, a copy is a list with one module for each. None:
     `structlearn.optimizer` searches the process for modules with the model's class and weights. A list, even an empty
-    one, turns that search off."""
+    one, turns that search off.
+
+    To resume a list, write ``shadow[:] = saved``, so that it stays the same list. If a copy's weights come from a
+    safetensors file, load them after the optimizer's state. A copy that the search must find has to be created before
+    the model is loaded, and loaded after it."""
     examples: InitVar[Examples] = None
     """In your own loop: further calls that must keep working, with outputs of the same shapes. Each is a batch, a tuple
     or dict of arguments, or a function that takes a model and returns outputs: ``lambda model: model.decode(z)``. They
     run on copies in evaluation mode. The units that they need stay whole, and a budget that needs these is refused.
     None: copies are called with other values of the arguments, and through other methods. A list, even an empty one,
-    turns that search off."""
+    turns that search off.
+
+    If no call reaches a layer, the units whose number fits its sizes stay whole. So does an autoencoder's latent.
+    A mixture of experts is traced with a larger batch, to reach its experts."""
 
     can_shard = True
 

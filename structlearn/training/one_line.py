@@ -53,6 +53,11 @@ def optimizer(
     - Copies and pickles of the model have the final weights too. Call ``model.eval()`` before you script or trace it.
     - Reading or saving changes nothing in the model, and starts no collective unless it is sharded. It fits BatchNorm
       statistics by forward passes. Reads that recur every four steps or more often get the running statistics instead.
+      An additional read for a checkpoint still gets fitted ones. So does every rarer read, which slows down a script
+      that updates a moving average (EMA) from the `state_dict` every tenth step.
+    - Values that the script writes into the model in training mode count as training weights. `state_dict` does not
+      return them as they are, and a warning says so. If the script copies an EMA into the model to save it, call
+      ``model.eval()`` before that, or give this function the parameters instead of the model.
     - The final weights of `auto` are an average, which does not obey a clamp or a mask that the script applies to the
       weights in training mode. Apply it again after ``model.eval()``.
     - The model may be wrapped, compiled, moved or cast, before or after this call.
@@ -77,7 +82,8 @@ def optimizer(
 
     - Call ``optimizer.eval()`` before you evaluate or save, and ``optimizer.train()`` before you train again or after
       you resume. Otherwise the model has its training weights. BatchNorm statistics are always those of these weights.
-    - Parameters are named by their positions. Embeddings count as weight matrices.
+    - Parameters are named by their positions, so `pretrained` takes names such as ``"0"``.
+    - Dense embeddings count as weight matrices, which makes their steps slow. A linear probe is not recognized.
     - Groups keep their `weight_decay`. Their `lr` is ignored, except that 0 freezes a group.
     - Of the methods, only optimizers and `clip` work.
 
@@ -90,6 +96,8 @@ def optimizer(
     - Name a target network or an average in ``budget(copies=[...])``. Without that option, it follows the cuts only if
       it is a module that exists at the first step, and is updated before the first cut or by `load_state_dict`.
     - With ``uniform=True``, `save_pretrained` of a model of transformers writes a folder for stock `from_pretrained`.
+      That also holds for such a model inside your own module, and for those in `copies`. Save any other copy with
+      :func:`save_pruned`. The folder's layers may be renumbered or rescaled, so resume from the `state_dict`.
     - Frozen weights are pruned too, so a LoRA adapter alone does not hold the result.
     - :func:`load_pruned` loads the pruned `state_dict` into a new model.
 

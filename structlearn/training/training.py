@@ -305,6 +305,10 @@ class Training(TrainingCore):
         In a torch.distributed group, all ranks call this, and rank 0 decides for all of them. With `auto`, it waits
         for the device, and recovers if the last steps have diverged.
 
+        Strengths that are `auto` follow the validation loss minus the training loss. With N training `samples`, that
+        gap counts as at least the smaller of 50 / N and 0.25. All ranks get the same strengths. Under
+        DistributedDataParallel, a loop that resumes within an epoch gets slightly different ones.
+
         Args:
             score: Validation accuracy of the current model; for a regression, the negative loss. If it falls,
                 strengths that are `auto` are lowered.

@@ -14,8 +14,10 @@ NAVIGATION = {
     "Guides": tuple(
         f"guides/{name}"
         for name in (
-            *("your-data", "fine-tune", "smaller-model", "regularize", "use-a-model", "own-loop", "slow-network"),
-            *("published-methods", "sweeps", "paper", "analysis", "script", "slurm", "imagenet", "gpu"),
+            *("paper", "sweeps", "published-methods", "analysis"),
+            *("your-data", "custom-code", "fine-tune", "regularize", "smaller-model", "use-a-model"),
+            *("own-loop", "prune-in-loop", "prepare", "trainer", "script"),
+            *("slurm", "slurm-site", "gpu", "slow-network", "large-models", "imagenet"),
             *("diagnostics", "troubleshooting"),
         )
     ),

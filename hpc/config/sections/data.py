@@ -214,7 +214,8 @@ class CustomData(CustomSection, DataSection):
 
     Missing splits are held out by the seed, stratified where each sample has one known class. If your own splits
     overlap, training leaves the held-out samples out. It only warns if they are most of its samples, or are read on
-    demand from different data sets.
+    demand from different data sets. Equal inputs can also occur by chance. So they are tolerated in up to 5 % of the
+    held-out samples, and in more if the training samples have duplicates among themselves.
 
     **Arrays in files** above 16 MiB are read as needed: memory-mapped arrays and tensors, and datasets of an open h5py
     file. They are read through at the start, to check them. Each sample still takes some indices in memory.
