@@ -23,8 +23,10 @@ RESULTS = Path(__file__).parent / "results"
 DEADLINE_S = 900
 TIMED_STEPS = 20
 """With slow ranks, real all-reduce runs only this long, to measure the time of its step."""
-CASES = {"even": (False, 1.0), "slow": (True, 1.0), "slow_longer": (True, 1.25)}
+CASES = {"even": (False, 1.0), "slow": (True, 1.0), "slow_longer": (True, 1.25), "adam_rate": (False, 1.0)}
 """Whether a quarter of the ranks is slow, and the factor on the number of samples."""
+ADAM_EXPONENT = 0.25
+"""The case adam_rate multiplies the rate by this power of the number of ranks."""
 
 
 def all_reduce_rate(task: str, ranks: int, folder: Path) -> float:
@@ -48,6 +50,8 @@ def missing_runs(options: argparse.Namespace, ranks: int) -> list[Run]:
     for seed, (task, side, case) in itertools.product(options.seeds, settings(options)):
         slow, factor = CASES[case]
         rate = options.rate or all_reduce_rate(task, ranks, options.results)
+        if case == "adam_rate":
+            rate = round(rate * ranks**ADAM_EXPONENT, 4)
         run = Run(task, ranks, rate, side, options.mode, round(factor * options.steps), slow, seed=seed)
         if options.mode == "simulated":
             run = run._replace(delay=options.delay)
