@@ -52,7 +52,7 @@ def _start_exchange(run: Run, learner: Learner, comm: Communicator) -> Exchange:
     is_polled = isinstance(comm, SimulatedRank) and run.side in {"gossip", "async_mean"}
     if is_polled:
         section["progress"] = "inline"
-    config = validate_config({"seed": run.seed, "exchange": section, "optimizer": {"name": learner.task.optimizer}})
+    config = validate_config({"seed": run.seed, "exchange": section})
     exchange = build_exchange(config, comm, learner.model, learner.optimizer, PauseSchedule(run.steps, None, comm.size))
     learner.core.connect(ExchangeReplicas(exchange))
     exchange.resume(0, 0)
