@@ -21,7 +21,7 @@ from structlearn.analysis.style import PAGE_WIDTH, PALETTE, figure_style
 
 SETTING: Final = ["task", "ranks", "mode", "side", "delay", "steps", "rate", "lookahead"]
 TITLES: Final = {"cnn": "CNN, SGD", "transformer": "Transformer, auto", "mlp": "MLP, AdamW (unseen)"}
-SIDES: Final = {"all_reduce": "all-reduce", "async_mean": "async_mean", "gossip": "gossip", "local_sgd": "local SGD"}
+SIDES: Final = {"all_reduce": "all-reduce", "local_sgd": "local SGD"}
 
 
 def spread(values: pd.Series, form: str) -> str:
@@ -34,7 +34,7 @@ def spread(values: pd.Series, form: str) -> str:
 
 
 def label(run: pd.Series) -> str:
-    name = "one rank" if run.ranks == 1 else SIDES[run.side]
+    name = "one rank" if run.ranks == 1 else SIDES.get(run.side, run.side)
     if run["mode"] == "simulated":
         name += f", simulated, delay {run.delay:g}"
     if run.lookahead:

@@ -33,6 +33,7 @@ class Run(NamedTuple):
     rate: float
     """The peak learning rate; for `auto`, its `lr_scale`."""
     side: str = "all_reduce"
+    """A key of EXCHANGES. After a blank, options of that exchange may follow, as a YAML mapping."""
     mode: str = "baseline"
     """baseline: one model takes the batches of all ranks; mpi: real ranks; simulated: ranks on a virtual clock."""
     steps: int = STEPS

@@ -55,6 +55,8 @@ def missing_runs(options: argparse.Namespace, ranks: int) -> list[Run]:
         run = Run(task, ranks, rate, side, options.mode, round(factor * options.steps), slow, seed=seed)
         if options.mode == "simulated":
             run = run._replace(delay=options.delay)
+        if options.options and side != "all_reduce":
+            run = run._replace(side=f"{side} {options.options}")
         if side == "all_reduce" and slow:
             run = run._replace(steps=TIMED_STEPS, seed=0)
         if run not in runs and not results.find(**run._asdict()):
@@ -107,6 +109,7 @@ def main() -> None:
     parser.add_argument(
         "--also", nargs="+", choices=combinations, default=[], metavar="TASK:SIDE:CASE", help="more runs"
     )
+    parser.add_argument("--options", help="options of the compared exchanges, such as '{compress: int8}'")
     parser.add_argument("--steps", type=int, default=STEPS)
     parser.add_argument("--rate", type=float, help="another learning rate than all-reduce's; for auto, its lr_scale")
     parser.add_argument("--delay", type=float, default=0.1, help="simulated: the steps that a message takes")

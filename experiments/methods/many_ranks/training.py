@@ -7,6 +7,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
+import yaml
 
 from experiments.methods.many_ranks.learner import Learner
 from experiments.methods.many_ranks.plan import EXCHANGES, SLOWDOWN, Run
@@ -46,11 +47,11 @@ def train_baseline(run: Run, splits: Splits) -> dict[str, Any]:
 
 
 def _start_exchange(run: Run, learner: Learner, comm: Communicator) -> Exchange:
-    section: dict[str, Any] = {"name": EXCHANGES[run.side]}
-    if run.side != "all_reduce":
+    side, _, options = run.side.partition(" ")
+    section = {"name": EXCHANGES[side], **yaml.safe_load(options or "{}")}
+    if side != "all_reduce":
         section["consensus_every"] = None
-    is_polled = isinstance(comm, SimulatedRank) and run.side in {"gossip", "async_mean"}
-    if is_polled:
+    if isinstance(comm, SimulatedRank) and side in {"gossip", "async_mean"}:
         section["progress"] = "inline"
     config = validate_config({"seed": run.seed, "exchange": section})
     exchange = build_exchange(config, comm, learner.model, learner.optimizer, PauseSchedule(run.steps, None, comm.size))
