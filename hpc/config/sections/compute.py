@@ -105,9 +105,8 @@ class Compute:
     """
     fault_tolerance: Literal["none", "shrink"] = "none"
     """What happens when a rank dies. none: the run ends, and resumes from its last checkpoint when it is started again;
-    shrink: the other ranks continue without it. That needs gossip or async_mean under Open MPI
-    (its mpiexec with --with-ft ulfm,
-    which --ranks adds automatically), so a sweep on SLURM refuses it. On several hosts, also give mpiexec
+    shrink: the other ranks continue without it. That needs gossip or async_mean under Open MPI (its mpiexec with
+    --with-ft ulfm, which --ranks adds), so a sweep on SLURM refuses it. On several hosts, also give mpiexec
     `--prtemca oob_tcp_keepalive_time 0`, or it ends the survivors eight minutes after a host is lost. It ends them at
     once if it sees a host's daemon die. If mpiexec's own host is lost, they last until TCP gives it up, about
     16 minutes on Linux. In both cases, the same command resumes from their last checkpoint.
