@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from contextlib import AbstractContextManager, nullcontext
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
@@ -14,12 +16,14 @@ from structlearn._compat.auto.features import PLAIN_RULE, has_special_steps, upg
 from structlearn.arguments import method_defaults as defaults
 from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.interfaces.replicas import Replicas, SingleReplica
+from structlearn.schedule_free.lead_update import LeadUpdate
 from structlearn.schedule_free.low_precision import RESIDUAL, as_float32, has_low_precision, in_float32
+from structlearn.schedule_free.matrix_batch import StackBatcher
 from structlearn.schedule_free.matrix_steps import MatrixStack, choose_blocks
 from structlearn.schedule_free.optimizer import ScheduleFreeAdamW
 from structlearn.schedule_free.row_steps import ROW_STEPS, has_sparse_rows, missed_steps, step_rows
 from structlearn.torch_utils.reductions import accumulation_dtype
-from structlearn.torch_utils.shards import local_shard, total_norm
+from structlearn.torch_utils.shards import is_sharded, local_shard, total_norm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -37,7 +41,9 @@ EARLY_FADING: Final = 2.0
 NOISELESS_FADING: Final = 0.03
 """It grows up to this as beta rises. Without noise no class is rare, and tight clipping stops bursts of oscillation."""
 MAX_BATCH_WEIGHTS: Final = 2**22
-"""Tensors are updated together up to this many weights, which bounds the temporary memory."""
+"""A stack, or a batch for Adam, has up to this many weights, which bounds the temporary memory."""
+MIN_UNIT: Final = 2.0**-63
+"""A smaller norm counts as zero: float32 cannot hold its square."""
 
 
 class _Batch(NamedTuple):
@@ -58,6 +64,20 @@ def _split_by_size(parameters: list[Tensor]) -> Iterator[list[Tensor]]:
         batch.append(parameter)
         weights += parameter.numel()
     yield batch
+
+
+def _pass_on_nan(stacks: list[MatrixStack], unit: Tensor) -> None:
+    """Let the weights show that the gradient had NaN, which the mask of the directions may take for zero.
+
+    Evaluation and export recognize a divergence by that. A GPU cannot be asked, so one row gets 0 times the unit.
+    """
+    matrices = (local_shard(matrix) for stack in stacks for matrix in stack.parameters if matrix.grad is not None)
+    if not unit.is_cpu:
+        for matrix in islice(matrices, 1):
+            matrix[:1].add_(unit.to(matrix.device), alpha=0)
+    elif not math.isfinite(unit):
+        for matrix in matrices:
+            matrix.fill_(math.nan)
 
 
 class AutoOptimizer(ScheduleFreeAdamW):
@@ -103,6 +123,8 @@ class AutoOptimizer(ScheduleFreeAdamW):
         self._layout: list[Any] = []
         """What the batches were made for."""
         self._batches: dict[str, _Batch] = {}
+        self._batchers: list[tuple[int, StackBatcher]] = []
+        """The stacks whose steps have the same coefficients, with the index of their group."""
 
     def __getstate__(self) -> dict[str, Any]:
         names = ("rule", "_default_decay", "matrices", "decayed", "rows", "lead_share", "decay_factor", "peak_norm")
@@ -197,7 +219,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
 
     def forget_batches(self) -> None:
         """Drop the batches with their bases. The next step makes new ones."""
-        self._layout, self._batches = [], {}
+        self._layout, self._batches, self._batchers = [], {}, []
 
     def _update_batches(self) -> None:
         """Sort the parameters into batches, if they have changed. A batch that stays the same keeps its bases."""
@@ -218,6 +240,17 @@ class AutoOptimizer(ScheduleFreeAdamW):
                 else:
                     stack = MatrixStack(parameters, blocks, group["eps"]) if blocks else None
                     self._batches[name] = _Batch(index, parameters, stack)
+        stacks = defaultdict(list)
+        for batch in self._batches.values():
+            if batch.stack is not None:
+                stacks[batch.group, self._kind(batch.parameters[0])].append(batch.stack)
+        weights = sum(map(torch.numel, self._parameters()))
+        self._batchers = [(index, StackBatcher(members, weights)) for (index, _), members in stacks.items()]
+
+    def _kind(self, parameter: Tensor) -> tuple[Any, ...]:
+        """Return what the parameters of a group must share to take their step together."""
+        decays = parameter in self.decayed, parameter in self.decayed_tables
+        return parameter.device, parameter.dtype, decays, self.factors.get(parameter)
 
     def _blocks(self, parameter: Tensor) -> dict[int, int]:
         return choose_blocks(parameter.shape, self.rows) if parameter in self.matrices and parameter.numel() else {}
@@ -226,8 +259,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         kinds = defaultdict(list)
         for parameter in parameters:
             shape = parameter.shape if self._blocks(parameter) else None
-            options = parameter in self.decayed, parameter in self.decayed_tables, self.factors.get(parameter)
-            kinds[parameter.device, parameter.dtype, shape, options].append(parameter)
+            kinds[self._kind(parameter), shape].append(parameter)
         for members in kinds.values():
             yield from _split_by_size(members)
 
@@ -239,6 +271,9 @@ class AutoOptimizer(ScheduleFreeAdamW):
         return [parameter.grad for parameter in parameters if parameter.grad is not None]
 
     def _step_groups(self) -> None:
+        if torch.compiler.is_compiling():  # each step has other coefficients, and would be compiled again
+            torch.compiler.disable(self._step_groups)()
+            return
         gradients = [] if self.rule == PLAIN_RULE else self.gradients()
         if not gradients:
             super()._step_groups()
@@ -246,26 +281,46 @@ class AutoOptimizer(ScheduleFreeAdamW):
         self._update_batches()
         unit = self._measure(gradients)
         for index, group in enumerate(self.param_groups):
-            if not group["lr"] * self.scale:
-                continue
-            lr, newest = self._advance(group)
-            ratio, group["lead_share"] = self.lead_share / group["lead_share"], self.lead_share
-            for batch in self._batches.values():
-                if batch.group == index:  # the first step shares the average with the initial weights
-                    self._rescale_leads(batch, ratio)
-                    self._step_batch(batch, group, lr * self.scale, newest if newest < 1 else 0.5, unit)
+            if group["lr"] * self.scale:
+                self._step_batches(index, group, unit)
+
+    def _step_batches(self, index: int, group: dict[str, Any], unit: Tensor) -> None:
+        lr, newest = self._advance(group)
+        ratio, group["lead_share"] = self.lead_share / group["lead_share"], self.lead_share
+        lr *= self.scale
+        if newest >= 1:  # the first step shares the average with the initial weights
+            newest = 0.5
+        for batch in self._batches.values():
+            if batch.group == index:
+                self._rescale_leads(batch, ratio)
+                if batch.stack is None:
+                    self._step_batch(batch, group, lr, newest, unit)
+        for of_group, batcher in self._batchers:
+            if of_group == index:
+                self._step_matrices(batcher, group, lr, newest, unit)
 
     def _measure(self, gradients: list[Tensor]) -> Tensor:
         """Update the peak norm, and return what the gradients are divided by: that norm, or more for a spike."""
         dense = [gradient.coalesce().values() if gradient.is_sparse else gradient for gradient in gradients]
+        step = 1 + max(group["steps"] for group in self.param_groups)
+        fading = max(EARLY_FADING / step, min(PEAK_FADING * FULL_SHARE / self.lead_share, NOISELESS_FADING))
+        if all(gradient.is_cpu and gradient.dtype == torch.float32 and not is_sharded(gradient) for gradient in dense):
+            return self._measure_on_host(dense, fading)
         norm = total_norm(dense)
         norm = norm.to(accumulation_dtype(norm))
         peak = torch.where(self.peak_norm == 0, norm, self.peak_norm)
-        step = 1 + max(group["steps"] for group in self.param_groups)
-        fading = max(EARLY_FADING / step, min(PEAK_FADING * FULL_SHARE / self.lead_share, NOISELESS_FADING))
         self.peak_norm = norm.clamp((1 - fading) * peak, MAX_SPIKE * peak)
         unit = self.peak_norm.maximum(norm)
-        return unit.masked_fill_(unit == 0, 1.0)
+        return unit.masked_fill_(unit < MIN_UNIT, 1.0)
+
+    def _measure_on_host(self, gradients: list[Tensor], fading: float) -> Tensor:
+        """Do the same with Python's numbers. Operators on scalars would take a tenth of a tiny model's step."""
+        norm = math.hypot(*map(float, torch._foreach_norm(gradients)))
+        peak = float(self.peak_norm) or norm
+        peak = math.nan if math.isnan(norm + peak) else min(max(norm, (1 - fading) * peak), MAX_SPIKE * peak)
+        unit = max(peak, norm)
+        self.peak_norm = torch.scalar_tensor(peak, dtype=torch.float32, device="cpu")
+        return torch.scalar_tensor(1.0 if unit < MIN_UNIT else unit, dtype=torch.float32, device="cpu")
 
     def _rescale_leads(self, batch: _Batch, ratio: float) -> None:
         """Move y to where a new beta puts it. x and z stay."""
@@ -277,16 +332,39 @@ class AutoOptimizer(ScheduleFreeAdamW):
                 torch._foreach_add_(weights, leads, alpha=ratio - 1)
                 torch._foreach_mul_(leads, ratio)
 
-    def _step_batch(self, batch: _Batch, group: dict[str, Any], lr: float, newest: float, unit: Tensor) -> None:
-        """Take the step z = (1 - lr decay) z - lr direction, and give the new z the share `newest` of the average x.
+    def _shrink(self, parameter: Tensor, group: dict[str, Any], lr: float) -> float:
+        """Return the fraction that z loses to the weight decay in a step."""
+        return min(lr * self.decay_of(parameter, group), 0.5)
 
-        The lead is (1 - beta) (z - x). It is updated while the parameters hold x, which then gain a multiple of it.
-        """
+    def _step_matrices(
+        self, batcher: StackBatcher, group: dict[str, Any], lr: float, newest: float, unit: Tensor
+    ) -> None:
+        """Take the matrix steps of some stacks."""
+        first, dtype = batcher.stacks[0].parameters[0], batcher.stacks[0].floors.dtype
+        lr *= self.factors.get(first, 1.0)
+        update = LeadUpdate.of_step(lr, self._shrink(first, group, lr), newest, group["lead_share"])
+        # A product takes a number as its factor for free, but reading one from a GPU would wait for it.
+        inverse = 1 / float(unit) if unit.is_cpu else unit.to(first.device, dtype).reciprocal()
+        kind = first.device.type
+        with torch.autocast(kind, enabled=False) if torch.is_autocast_enabled(kind) else nullcontext():
+            for batch in batcher.batches():
+                directions = batch.directions(self._squares_of, inverse, update.direction_scale(dtype), self.replicas)
+                stepping = [index for index, matrix in enumerate(batch.parameters) if matrix.grad is not None]
+                with self._weights_and_leads([batch.parameters[index] for index in stepping]) as (weights, leads):
+                    update.apply(weights, leads, [directions[index] for index in stepping])
+                del directions, weights, leads  # before the next batch allocates its own
+        _pass_on_nan(batcher.stacks, unit)
+
+    def _squares_of(self, parameter: Tensor) -> Tensor:
+        return self.state_of(parameter)["exp_avg_sq"]
+
+    def _step_batch(self, batch: _Batch, group: dict[str, Any], lr: float, newest: float, unit: Tensor) -> None:
+        """Take Adam's steps. The leads are updated while the parameters hold x, which then gain a multiple of them."""
         first, share = batch.parameters[0], group["lead_share"]
         lr *= self.factors.get(first, 1.0)
-        shrink = min(lr * self.decay_of(first, group), 0.5)
+        shrink = self._shrink(first, group, lr)
         row_shrink = min(lr * self.row_decay_of(first, group), 0.1)
-        kept, rate = (1 - newest) * (1 - shrink), (1 - newest) * share * lr
+        update = LeadUpdate.of_step(lr, shrink, newest, share)
         unit = unit.to(first.device)
         parameters = []
         for parameter in batch.parameters:
@@ -305,13 +383,9 @@ class AutoOptimizer(ScheduleFreeAdamW):
                     fractions = row_shrink * missed_steps(table, self.state[table], unit)
                     lead.mul_(1 - fractions).addcmul_(average, fractions, value=-share)
             if shrink:
-                torch._foreach_add_(leads, weights, alpha=-share * shrink / (1 - shrink))
-            if batch.stack is None:
-                self._adam_step(parameters, leads, group, kept=kept, rate=rate, unit=unit)
-            else:
-                torch._foreach_mul_(leads, kept)
-                torch._foreach_add_(leads, self._matrix_directions(batch.stack, unit), alpha=-rate)
-            torch._foreach_add_(weights, leads, alpha=1 + newest / ((1 - newest) * share))
+                torch._foreach_add_(leads, weights, alpha=-update.pull)
+            self._adam_step(parameters, leads, group, kept=update.kept, rate=update.rate, unit=unit)
+            torch._foreach_add_(weights, leads, alpha=update.gain)
 
     def decay_of(self, parameter: Tensor, group: dict[str, Any]) -> float:
         """Return the present weight decay of a parameter in a group."""
@@ -341,20 +415,11 @@ class AutoOptimizer(ScheduleFreeAdamW):
             gradients = as_float32(gradients)
         else:
             leads = stored_leads  # as real numbers
-        scaled = list(torch._foreach_div(gradients, unit.to(gradients[0].dtype)))  # noqa: SLF001
+        scaled = list(torch._foreach_div(gradients, unit.to(gradients[0].dtype)))
         adamw(
             leads, scaled, scaled, squares, [], steps, fused=True, amsgrad=False, maximize=False, beta1=0.0,
             beta2=group["betas"][1], lr=rate, weight_decay=(1 - kept) / rate, eps=group["eps"],
         )  # fmt: skip
-
-    def _matrix_directions(self, stack: MatrixStack, unit: Tensor) -> list[Tensor]:
-        """Return the directions of those matrices that have a gradient."""
-        squares = [self.state_of(matrix)["exp_avg_sq"] for matrix in stack.parameters]
-        kind = unit.device.type
-        with torch.autocast(kind, enabled=False) if torch.is_autocast_enabled(kind) else nullcontext():
-            directions = stack.directions(squares, unit, self.replicas)
-        pairs = zip(stack.parameters, directions, strict=True)
-        return [direction for matrix, direction in pairs if matrix.grad is not None]
 
     # --- the state that belongs to no single parameter -------------------------------------------------
 
@@ -380,6 +445,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         """Load the result of :meth:`shared_state`, once the parameters have their shapes and :attr:`rows` is set."""
         self.lead_share, self.decay_factor = state["lead_share"], state["decay_factor"]
         self.peak_norm = state["peak_norm"].to("cpu", copy=True)
+        self._layout = []  # the batchers may keep copies of the present bases
         self._update_batches()
         for index, counts in state.get(ROW_STEPS, []):
             table = self._parameters()[index]

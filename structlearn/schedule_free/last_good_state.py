@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from structlearn.schedule_free.optimizer import ScheduleFreeAverage
 from structlearn.schedule_free.rate_probe import MAX_RATE
 from structlearn.torch_utils.averaging_rules import averaged_buffers, averaged_tensors, real_view
-from structlearn.torch_utils.reductions import accumulation_dtype
+from structlearn.torch_utils.reductions import accumulation_dtype, has_batched_norm, sum_magnitudes
 from structlearn.torch_utils.shards import full_tensor, is_sharded, local_shard, part_for
 
 if TYPE_CHECKING:
@@ -35,12 +35,12 @@ def _kept_copy(value: Tensor, device: torch.device) -> Tensor:
 
 
 def _mean_magnitude(tensors: Iterable[Tensor], device: torch.device) -> Tensor:
-    total, count = torch.zeros((), device=device), 0
+    sums, count = [torch.zeros((), device=device)], 0
     for tensor in tensors:
         view = real_view(full_tensor(tensor).detach())
-        total = total + view.abs().sum(dtype=accumulation_dtype(view)).to(device)
+        sums.append(sum_magnitudes(view).to(device))
         count += view.numel()
-    return total / max(1, count)
+    return torch.stack(sums).sum() / max(1, count)
 
 
 class LastGoodState(ScheduleFreeAverage):
@@ -91,7 +91,12 @@ class LastGoodState(ScheduleFreeAverage):
         trained = {name: weight for name, weight in self.model.named_parameters() if name in self.values}
         kept = (self.values[name].to(weight.device, non_blocking=True) for name, weight in trained.items())
         good = _mean_magnitude(kept, self._device)
-        return _mean_magnitude(trained.values(), self._device) < MAX_GROWTH * (good + MAX_RATE)
+        weights = [weight.detach() for weight in trained.values()]
+        if has_batched_norm(weights):
+            present = nn.utils.get_total_norm(weights, 1).to(self._device) / max(1, sum(map(torch.numel, weights)))
+        else:
+            present = _mean_magnitude(weights, self._device)
+        return present < MAX_GROWTH * (good + MAX_RATE)
 
     def _restore_snapshot(self) -> None:
         for name, tensor in self._changing_tensors().items():

@@ -21,7 +21,7 @@ from structlearn.inspection.weight_decay import no_decay_parameters
 from structlearn.schedule_free.auto_optimizer import FULL_SHARE, AutoOptimizer
 from structlearn.schedule_free.row_count import RowCounter, own_matrices
 from structlearn.torch_utils.averaging_rules import real_view
-from structlearn.torch_utils.shards import full_tensor
+from structlearn.torch_utils.shards import full_tensor, is_sharded
 
 if TYPE_CHECKING:
     from structlearn.interfaces.process_group import Collectives
@@ -115,8 +115,11 @@ class StepControl:
         stride = sum(map(torch.numel, gradients)) // SAMPLE_SIZE
         while math.gcd(stride, 2 * 3 * 5 * 7) > 1:  # or it would hit the same columns in every row
             stride += 1
-        entries = (full_tensor(gradient).flatten()[::stride].resolve_conj() for gradient in gradients)
-        parts = [real_view(part).flatten().to(device, copy=True) for part in entries]
+        parts = []
+        for gradient in gradients:
+            entries = real_view(full_tensor(gradient).flatten()[::stride].resolve_conj()).flatten()
+            is_temporary = is_sharded(gradient) or not gradient.is_contiguous()  # a view would keep all of it
+            parts.append(entries.to(device, copy=is_temporary))
         sample = torch.cat([torch.zeros(0, device=device), *parts]).float()
         return sample / sample.square().sum().sqrt()
 

@@ -27,6 +27,20 @@ def upcast(tensor: Tensor) -> Tensor:
     return tensor.to(accumulation_dtype(tensor))
 
 
+def sum_magnitudes(tensor: Tensor) -> Tensor:
+    """Return the 1-norm of a real tensor. torch's norm is one kernel on a GPU, but far slower than two on a CPU."""
+    if tensor.is_cpu:
+        return tensor.abs().sum(dtype=accumulation_dtype(tensor))
+    norm: Tensor = torch.linalg.vector_norm(tensor, 1, dtype=accumulation_dtype(tensor))
+    return norm
+
+
+def has_batched_norm(tensors: list[Tensor]) -> bool:
+    """Return whether `get_total_norm` takes the norm of these tensors in a few kernels of a GPU, and in float32."""
+    kinds = {(tensor.device.type, tensor.dtype, tensor.layout, type(tensor)) for tensor in tensors}
+    return kinds == {("cuda", torch.float32, torch.strided, Tensor)}
+
+
 def sum_except_axis(tensor: Tensor, axis: int) -> Tensor:
     """Return the sums over all axes but one.
 

@@ -102,7 +102,8 @@ def unused_parameters_are_mixed(comm, folder, exchange):
     assert run.average.steps == run.engine.state.local_steps
     if comm.rank == 1 and run.parts.exchange.counters.received > 1:  # one message for each slice
         assert state[model.extra.weight]["lead"].any()
-        assert bool(state[model.extra.weight]["exp_avg_sq"].any()) == (exchange["momentum"] == "mix")
+        # Without a gradient, the squares of a matrix step hold only their floor, which is 1e-16.
+        assert bool(state[model.extra.weight]["exp_avg_sq"].max() > 2e-16) == (exchange["momentum"] == "mix")
     if exchange["name"] == "persyn":  # the last step was followed by an exchange
         assert len(set(comm.all_gather(float(state[model.gain]["lead"]), "compare a scalar's leads"))) == 1
 

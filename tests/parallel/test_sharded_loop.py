@@ -22,7 +22,14 @@ def run_cases(tmp_path, environment):
 
 @pytest.mark.device_ci
 def test_auto_trains_exports_and_resumes_as_without_shards(run_cases):
-    run_cases(2, "auto_equals_ddp", "export_is_plain", "resuming_is_exact", "misuse_is_refused")
+    run_cases(
+        2,
+        "auto_equals_ddp",
+        "matrix_steps_do_not_depend_on_the_shards",
+        "export_is_plain",
+        "resuming_is_exact",
+        "misuse_is_refused",
+    )
 
 
 @pytest.mark.extended
@@ -47,4 +54,4 @@ def test_other_places_of_the_state_work_too(run_cases):
 
 @pytest.mark.extended
 def test_other_meshes_work_too(run_cases):
-    run_cases(4, "auto_equals_ddp", "resuming_is_exact")
+    run_cases(4, "auto_equals_ddp", "matrix_steps_do_not_depend_on_the_shards", "resuming_is_exact")

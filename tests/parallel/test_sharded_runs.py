@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import ClassVar
+from unittest import mock
 
 import pytest
 import torch
@@ -178,6 +179,21 @@ class Cases:
         for shard, stop in ((1, 1), (4, 9), (2, 21), (1, None)):
             run = self.run("resumed", shard, **sections).train(stop)
         self.assert_close(run, self.run("whole", 1, **sections).train())
+
+    def auto_with_other_shards(self):
+        """Both axes are rotated, and the two hidden stacks share the memory of their bases, as large ones do."""
+        from structlearn.schedule_free import auto_optimizer, matrix_steps
+
+        sections = {**AUTO, "model": {"name": "mlp", "widths": [18, 18, 18]}}
+        with (
+            mock.patch.dict(matrix_steps.MIN_ROWS, {matrix_steps.OUTPUTS: 1}),
+            mock.patch.object(matrix_steps, "MAX_BLOCK", 6),
+            mock.patch.object(auto_optimizer, "MAX_BATCH_WEIGHTS", 18 * 18),
+        ):
+            self.run("resumed", 4, **sections).train(stop_after=1)
+            self.assert_close(
+                self.run("resumed", 2, **sections).train(), self.run("whole", 1, **sections).train(), 2e-3
+            )
 
     def analyzed_once(self):
         from test_sharded_runs import CountsPasses  # the runs' class, not that of __main__
@@ -352,7 +368,7 @@ class Cases:
 @pytest.mark.parametrize(
     "cases",
     [
-        pytest.param("auto_and_budget other_shards", id="core"),
+        pytest.param("auto_and_budget other_shards auto_with_other_shards", id="core"),
         pytest.param("habits frozen_weights optimizers batch_norm_scales removed_blocks bfloat16", id="models"),
         pytest.param("views_and_experts channels_last custom_task callback lost_teacher different_blocks", id="custom"),
         pytest.param("pretrained_transformer never_whole", id="transformer"),

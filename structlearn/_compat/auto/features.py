@@ -26,6 +26,12 @@ def upgrade_optimizer(attributes: dict[str, Any]) -> None:
     attributes["rule"] = PLAIN_RULE if is_plain else max(attributes.get("rule", 2), 2)
 
 
+def upgrade_stack(entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete the state or the pickled attributes of a `MatrixStack`. The mean squares of 0.1.3 lack the floors."""
+    renamed = {"_eps": "eps", "_floors": "floors"}
+    return {"has_added_floors": False} | {renamed.get(name, name): value for name, value in entries.items()}
+
+
 def rule_of_state(hook_state: Mapping[str, Any], optimizer_rule: int) -> int:
     """Return the rule of a saved training, whose optimizer has been loaded. Rule 2 does not store its number."""
     return PLAIN_RULE if optimizer_rule == PLAIN_RULE else int(hook_state.get("rule", 2))

@@ -41,6 +41,7 @@ from structlearn.schedule_free.row_steps import has_sparse_rows
 from structlearn.schedule_free.rules.controlled import ControlledRule
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.batch_norm_statistics import tracking_batch_norms
+from structlearn.torch_utils.reductions import has_batched_norm, sum_magnitudes
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -230,9 +231,17 @@ class LayerRule(ControlledRule):
             return MIN_WARMUP
         return choose_warmup(self.probe)
 
+    @torch.no_grad()
+    def gradient_norm(self) -> Tensor:
+        """Return the 1-norm of the gradient. Ordinary gradients on a GPU take only a few kernels."""
+        gradients = self.control.optimizer.gradients()
+        if has_batched_norm(gradients):
+            return nn.utils.get_total_norm(gradients, 1).to(self.device)
+        return super().gradient_norm()
+
     def _norm_of(self, parameter: Tensor, gradient: Tensor) -> Tensor:
         values = gradient.coalesce().values() if gradient.is_sparse else gradient
-        return real_view(values).abs().sum(dtype=torch.float32)
+        return sum_magnitudes(real_view(values)).float()
 
     # --- the account -----------------------------------------------------------------------------------
 

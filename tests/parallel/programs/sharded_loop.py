@@ -22,12 +22,13 @@ from torch.distributed.checkpoint.state_dict import (
 )
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard, register_fsdp_forward_method
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
 import structlearn
 from structlearn import methods, prepare
-from structlearn.torch_utils.shards import full_tensor
+from structlearn.torch_utils.shards import full_tensor, shard_like
 
 DEVICE = os.environ.get("PYTEST_DEVICE", "cpu")
 INPUTS = torch.linspace(-2, 2, 24).reshape(4, 6)
@@ -104,6 +105,40 @@ def auto_equals_ddp():
     model.train()
     assert_close(whole(in_evaluation), saved, **EXACT)
     assert not full_tensor(model.head.weight).equal(saved["head.weight"])
+
+
+def matrix_steps_do_not_depend_on_the_shards():
+    """Both axes have blocks of up to 4. Shards end inside blocks and at their borders, or are empty."""
+    shapes = [(19, 11), (19, 11), (16, 8), (12, 2, 3), (1, 8), (3, 1)]
+
+    def steps(*axes):
+        """Take four steps with the matrices split along each of these axes in turn, through the saved state."""
+        torch.manual_seed(0)
+        values, saved = [torch.randn(shape, dtype=torch.float64).to(DEVICE) for shape in shapes], None
+        for axis in axes:
+            if axis is not None:
+                placements = [Replicate(), Shard(axis)][-mesh().ndim :]
+                values = [distribute_tensor(value, mesh(), placements, src_data_rank=None) for value in values]
+            weights = list(map(nn.Parameter, values))
+            optimizer = methods.auto(weight_decay=0.1).optimizer(weights)
+            optimizer.scale, optimizer.rows, optimizer.matrices = 0.1, 1000, set(weights)
+            if saved:
+                state, shared = saved
+                for index, entries in state["state"].items():
+                    for key in ("lead", "exp_avg_sq"):
+                        entries[key] = shard_like(full_tensor(entries[key]), weights[index])
+                optimizer.load_state_dict(state)
+                optimizer.load_shared_state(shared)
+            for _ in range(4):
+                for weight in weights:
+                    weight.grad = shard_like(torch.randn(weight.shape, dtype=torch.float64).to(DEVICE), weight)
+                optimizer.step()
+            values = [full_tensor(weight).detach() for weight in weights]
+            saved = optimizer.state_dict(), optimizer.shared_state()
+        return values
+
+    with mock.patch("structlearn.schedule_free.matrix_steps.MAX_BLOCK", 4):
+        assert_close(steps(0, None, 0, 1), steps(None, None, None, None), rtol=0, atol=1e-8)
 
 
 def check_export(*chosen, norm=nn.BatchNorm1d):
