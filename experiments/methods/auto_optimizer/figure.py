@@ -1,4 +1,4 @@
-"""The tables and the figure of this experiment, from the runs that ``run.py`` has finished.
+"""The tables and the figures of this experiment, from the runs that ``run.py`` and ``run_timing.py`` have finished.
 
 python experiments/methods/auto_optimizer/figure.py [--results DIR] [--out DIR]
 """
@@ -10,11 +10,13 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import numpy as np
 import pandas as pd
 from curves import final_score, merit, read_curve, sign
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from tasks import CHANGED_BY_RULE_3, SEEDS, TASKS, UNSEEN, Task, Workload
+from timing import seconds_after
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
 from structlearn.analysis.style import GREY, PAGE_WIDTH, PALETTE, figure_style
@@ -23,10 +25,9 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 HERE: Final = Path(__file__).parent
-TITLES: Final = {"recipe": "tuned recipe", "muon": "tuned Muon", "rule2": "auto, rule 2", "auto": "auto"}
-COLORS: Final = {"recipe": "black", "muon": PALETTE[2], "rule2": PALETTE[1]}
-TIMED: Final = {side: TITLES[side] for side in COLORS}
-"""The sides whose runs are all from one machine."""
+TITLES: Final = {"recipe": "tuned recipe", "muon": "tuned Muon", "auto": "auto"}
+COLORS: Final = {"recipe": "black", "muon": PALETTE[2], "auto": PALETTE[1]}
+FROM_SCRATCH: Final = [name for name, task in TASKS.items() if task.head_factor is None]
 UNITS: Final = {"accuracy": "accuracy, %", "PSNR": "PSNR, dB"}
 
 
@@ -63,14 +64,40 @@ def summarize_seeds(task: Workload, rows: list[dict[Any, str]], settings_tried: 
 
 def read_results(folder: Path) -> Results:
     results: Results = {name: {} for name in TASKS}
-    for side in ("published", *TITLES):
+    for side in ("published", "rule2", *TITLES):
         if (folder / f"{side}.csv").exists():
             for name, runs in pd.read_csv(folder / f"{side}.csv", dtype=str, na_filter=False).groupby("task"):
                 results[str(name)][side] = summarize(TASKS[str(name)], runs)
     for name, sides in results.items():
-        if name not in CHANGED_BY_RULE_3 and "rule2" in sides:
-            sides["auto"] = sides["rule2"]
+        of_rule_2 = sides.pop("rule2", None)
+        if name not in CHANGED_BY_RULE_3 and of_rule_2 is not None:
+            sides["auto"] = of_rule_2
     return results
+
+
+def read_timings(folder: Path) -> dict[str, pd.DataFrame]:
+    """Return the timed runs of the tasks that have any."""
+    files = {name: folder / "timing" / f"{name}.csv" for name in TASKS}
+    timings = {name: pd.read_csv(file) for name, file in files.items() if file.exists()}
+    return {name: runs for name, runs in timings.items() if len(runs)}
+
+
+def add_times(sides: dict[str, Result], timed: pd.DataFrame | None) -> None:
+    """Give the curves the column `time`: a share of the recipe's whole run on the machine that timed that side."""
+    if "recipe" not in sides:
+        return
+    if "muon" in sides:
+        curve = sides["muon"].curve
+        sides["muon"] = sides["muon"]._replace(
+            curve=curve.assign(time=curve.train_seconds / sides["recipe"].curve.train_seconds.iloc[-1])
+        )
+    if timed is not None:
+        seconds = {
+            side: seconds_after(sides[side].curve.step.to_numpy(), timed[timed.side == side]).mean(0)
+            for side in sides.keys() & {"recipe", "auto"}
+        }
+        for side, times in seconds.items():
+            sides[side] = sides[side]._replace(curve=sides[side].curve.assign(time=times / seconds["recipe"][-1]))
 
 
 def task_title(name: str) -> str:
@@ -135,10 +162,10 @@ def score_table(results: Results) -> pd.DataFrame:
 
 
 def share_to_reach(task: Task, result: Result, recipe: Result, column: str) -> float:
-    """Return the share of the recipe's steps or seconds after which a side first has the recipe's final score."""
+    """Return the share of the recipe's steps or time after which a side first has the recipe's final score."""
     end = recipe.curve.iloc[-1]
     leads = (sign(task) * (result.curve.test - end.test)).round(9).to_numpy()
-    shares = (result.curve[column] / end[column]).to_numpy()
+    shares = (result.curve.step / end.step if column == "step" else result.curve.time).to_numpy()
     if not (leads >= 0).any():
         return math.inf
     first = int((leads >= 0).argmax())
@@ -155,15 +182,15 @@ def format_share(share: float) -> str:
 def speed_table(results: Results) -> pd.DataFrame:
     rows = {name: {"task": task_title(name)} for name in TASKS}
     medians = {"task": "median, from scratch"}
-    for side, title in TIMED.items():
-        for column, heading in (("step", f"{title}: steps"), ("train_seconds", f"{title}: time")):
+    for side, title in TITLES.items():
+        for column, heading in (("step", f"{title}: steps"), ("time", f"{title}: time")):
             from_scratch = []
             for name, sides in results.items():
                 rows[name][heading] = ""
-                if {side, "recipe"} <= sides.keys():
+                if {side, "recipe"} <= sides.keys() and column in sides[side].curve:
                     share = share_to_reach(TASKS[name], sides[side], sides["recipe"], column)
                     rows[name][heading] = format_share(share) + seed_note(sides[side])
-                    if TASKS[name].head_factor is None:
+                    if name in FROM_SCRATCH:
                         from_scratch.append(share)
             if from_scratch:
                 medians[heading] = f"{format_share(median(from_scratch))} ({len(from_scratch)} tasks)"
@@ -184,28 +211,49 @@ def settings_table(results: Results) -> pd.DataFrame:
         }
         for name, sides in results.items()
         for side, result in sides.items()
-        if side != "auto" or name in CHANGED_BY_RULE_3
+        if side != "auto"
     )
 
 
+def timing_table(timings: dict[str, pd.DataFrame]) -> pd.DataFrame:
+    rows = []
+    for name, task in TASKS.items():
+        row = {"task": task_title(name), "steps timed": "none"}
+        if name in timings:
+            runs = dict(list(timings[name].sort_values("seed").groupby("side")))
+            recipe, auto = (seconds_after(np.array([task.steps]), runs[side])[:, 0] for side in ("recipe", "auto"))
+            scores = runs["auto"].score
+            row |= {
+                "steps timed": f"{int(runs['auto'].step.iloc[0].split()[-1]):,} of {task.steps:,}",
+                "recipe, ms a step": f"{1e3 * recipe.mean() / task.steps:.2f}",
+                "auto, ms a step": f"{1e3 * auto.mean() / task.steps:.2f}",
+                "ratio": f"{auto.mean() / recipe.mean():.2f}",
+                "ratio of each seed": ", ".join(f"{ratio:.2f}" for ratio in auto / recipe),
+                "auto's score in these runs": f"{scores.mean():.4g}" if scores.notna().all() else "",
+            }
+        rows.append(row)
+    return pd.DataFrame(rows).fillna("")
+
+
 def line_width(side: str) -> float:
-    return 1.9 if side in {"auto", "rule2"} else 1.0
+    return 1.9 if side == "auto" else 1.0
 
 
 def draw_task(axes: Axes, name: str, sides: dict[str, Result]) -> None:
     """Draw each side's mean curve, and the recipe's final score."""
     axes.set_title(TASKS[name].title + ("*" if name in UNSEEN else ""))
     axes.set_ylabel(unit(TASKS[name]))
-    curves = {side: sides[side].curve for side in TIMED if side in sides and len(sides[side].curve)}
+    curves = {side: sides[side].curve for side in TITLES if side in sides}
+    curves = {side: curve for side, curve in curves.items() if len(curve) and "time" in curve}
     if not curves:
         axes.text(0.5, 0.5, "not run", ha="center", color=GREY)
         axes.set(xticks=[], yticks=[])
         return
     for side, curve in curves.items():
-        seconds, scores = curve.train_seconds.to_numpy(), curve.test.to_numpy()
-        axes.plot(seconds, scores, "o-", color=COLORS[side], linewidth=line_width(side), markersize=3, markevery=[-1])
+        times, scores = curve.time.to_numpy(), curve.test.to_numpy()
+        axes.plot(times, scores, "o-", color=COLORS[side], linewidth=line_width(side), markersize=3, markevery=[-1])
         if seed_note(sides[side]):
-            axes.text(seconds[-1], scores[-1], seed_note(sides[side]), color=COLORS[side], ha="right", va="bottom")
+            axes.text(times[-1], scores[-1], seed_note(sides[side]), color=COLORS[side], ha="right", va="bottom")
         if side == "recipe":
             axes.axhline(scores[-1], color=GREY, linestyle="--", linewidth=0.7, zorder=1)
     # The first scores are far off, and would flatten the part in which the sides differ.
@@ -216,32 +264,66 @@ def draw_task(axes: Axes, name: str, sides: dict[str, Result]) -> None:
     axes.locator_params(nbins=4)
 
 
+def add_legend(made: Figure, sides: list[str]) -> None:
+    lines = [Line2D([], [], color=COLORS[side], linewidth=line_width(side), label=TITLES[side]) for side in sides]
+    target = Line2D([], [], color=GREY, linestyle="--", linewidth=0.7, label="the recipe's final score")
+    made.legend(handles=[*lines, target], loc="outside upper center", ncols=5, fontsize=8.5)
+
+
 def figure(results: Results) -> Figure:
     with figure_style():
         made = Figure(figsize=(1.45 * PAGE_WIDTH, 5.4), layout="constrained")
         for axes, (name, sides) in zip(made.subplots(3, 5).flat, results.items(), strict=True):
             draw_task(axes, name, sides)
-        lines = [Line2D([], [], color=COLORS[side], linewidth=line_width(side), label=TITLES[side]) for side in TIMED]
-        target = Line2D([], [], color=GREY, linestyle="--", linewidth=0.7, label="the recipe's final score")
-        made.legend(handles=[*reversed(lines), target], loc="outside upper center", ncols=5, fontsize=8.5)
+        add_legend(made, list(reversed(TITLES)))
         made.supxlabel(
-            "Seconds of training on one CPU core. Test scores, means of three seeds; all sides take the same number of "
-            "steps. *Unseen task.",
+            "Training time on one CPU core, as a share of the tuned recipe's. Test scores, means of three seeds; all "
+            "sides take the same number of steps. *Unseen task.",
             fontsize=8,
         )
     return made
 
 
+def readme_figure(results: Results) -> Figure:
+    """Draw the best, the two middle and the worst of the tasks from scratch, by `auto`'s time to the recipe's score."""
+    shares = {
+        name: share_to_reach(TASKS[name], results[name]["auto"], results[name]["recipe"], "time")
+        for name in FROM_SCRATCH
+    }
+    ranked = sorted(shares, key=shares.__getitem__)
+    middle = len(ranked) // 2
+    # A share means little where the recipe itself has its final score even sooner.
+    recipes = {name: results[name]["recipe"] for name in ranked}
+    own = {name: share_to_reach(TASKS[name], recipe, recipe, "time") for name, recipe in recipes.items()}
+    best = next((name for name in ranked if shares[name] < own[name]), ranked[0])
+    chosen = {best: "best", ranked[middle - 1]: "median", ranked[middle]: "median", ranked[-1]: "worst"}
+    with figure_style():
+        made = Figure(figsize=(PAGE_WIDTH, 2.5), layout="constrained")
+        for axes, (name, place) in zip(made.subplots(1, len(chosen)), chosen.items(), strict=True):
+            draw_task(axes, name, {side: results[name][side] for side in ("recipe", "auto")})
+            outcome = f"reached at {shares[name]:.2f}" if math.isfinite(shares[name]) else "not reached"
+            axes.set_title(f"{TASKS[name].title}\n{place}: {outcome}", fontsize=8)
+        add_legend(made, ["auto", "recipe"])
+        made.supxlabel("Training time on one CPU core, as a share of the tuned recipe's", fontsize=8.5)
+    return made
+
+
 def main() -> None:
     folder, out = parse_figure_folders(__doc__, HERE)
-    results = read_results(folder)
+    results, timings = read_results(folder), read_timings(folder)
+    for name, sides in results.items():
+        add_times(sides, timings.get(name))
     tables = {
         "table": score_table(results),
         "table-speed": speed_table(results),
         "table-published": published_table(results),
         "table-settings": settings_table(results),
+        "table-timing": timing_table(timings),
     }
-    publish_results(tables, {"figure": figure(results)}, out)
+    figures = {"figure": figure(results)}
+    if all(name in timings and "auto" in results[name] for name in FROM_SCRATCH):
+        figures["figure-readme"] = readme_figure(results)
+    publish_results(tables, figures, out)
 
 
 if __name__ == "__main__":

@@ -34,14 +34,22 @@ class Run(NamedTuple):
     weight_decay: float | str = ""
 
 
-def train(task: Workload, keys: dict[str, Any], seed: int, folder: Path) -> dict[str, str]:
+def train(
+    task: Workload,
+    keys: dict[str, Any],
+    seed: int,
+    folder: Path,
+    *,
+    recorder: str | dict[str, Any] = "curves:RecordCurve",
+    stop: StopRequest | None = None,
+) -> dict[str, str]:
     """Train with a side's keys, and return the curve. Unlike `structlearn.train`, this starts no new process."""
     config: dict[str, Any] = {
         **keys,
         "seed": seed,
         "steps": task.steps,
         "task": {"name": task.objective} if task.objective else None,
-        "callbacks": [*keys.get("callbacks", []), "curves:RecordCurve"],
+        "callbacks": [*keys.get("callbacks", []), recorder],
         "evaluation": {"every_steps": task.steps // task.evaluations, "batch_size": task.evaluation_batch},
         "answer": "last",
         "checkpoint": {"every_epochs": task.evaluations},
@@ -51,7 +59,9 @@ def train(task: Workload, keys: dict[str, Any], seed: int, folder: Path) -> dict
         config[name] = section | {"folder": str(folder)} if "folder" in section else section
     gc.collect()  # or this run would pay for freeing the previous one
     with tempfile.TemporaryDirectory() as run_dir:
-        train_run(resolve_config(config | {"run_dir": run_dir}), SingleProcess(), StopRequest(), progress="none")
+        train_run(
+            resolve_config(config | {"run_dir": run_dir}), SingleProcess(), stop or StopRequest(), progress="none"
+        )
         return dict(json.loads(Path(run_dir, CURVE_FILE).read_text()))
 
 
@@ -74,15 +84,15 @@ class Experiment:
         if side == "published":
             setting = TASKS[name].published
         elif side == "recipe":
-            setting = self._tune_recipe(name)
+            setting = self.tune_recipe(name)
         elif side == "muon":
-            decay = muon_decay(TASKS[name], self._tune_recipe(name))
+            decay = muon_decay(TASKS[name], self.tune_recipe(name))
             setting = self._climb(side, name, Setting(TASKS[name].muon_lr, decay), "lr")
         if setting is not None:
             for seed in seeds:
                 self._row(side, Run(name, seed, *setting))
 
-    def _tune_recipe(self, name: str) -> Setting:
+    def tune_recipe(self, name: str) -> Setting:
         """Climb the rate and the decay in turn, until neither changes."""
         setting = TASKS[name].start
         while True:
