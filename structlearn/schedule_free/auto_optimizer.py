@@ -295,9 +295,10 @@ class AutoOptimizer(ScheduleFreeAdamW):
                 self._rescale_leads(batch, ratio)
                 if batch.stack is None:
                     self._step_batch(batch, group, lr, newest, unit)
-        for of_group, batcher in self._batchers:
-            if of_group == index:
-                self._step_matrices(batcher, group, lr, newest, unit)
+        batchers = [batcher for of_group, batcher in self._batchers if of_group == index]
+        for batcher in batchers:
+            self._step_matrices(batcher, group, lr, newest, unit)
+        _pass_on_nan([stack for batcher in batchers for stack in batcher.stacks], unit)
 
     def _measure(self, gradients: list[Tensor]) -> Tensor:
         """Update the peak norm, and return what the gradients are divided by: that norm, or more for a spike."""
@@ -353,7 +354,6 @@ class AutoOptimizer(ScheduleFreeAdamW):
                 with self._weights_and_leads([batch.parameters[index] for index in stepping]) as (weights, leads):
                     update.apply(weights, leads, [directions[index] for index in stepping])
                 del directions, weights, leads  # before the next batch allocates its own
-        _pass_on_nan(batcher.stacks, unit)
 
     def _squares_of(self, parameter: Tensor) -> Tensor:
         return self.state_of(parameter)["exp_avg_sq"]
