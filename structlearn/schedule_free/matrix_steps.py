@@ -136,10 +136,9 @@ class MatrixStack:
 
     def directions(self, squares: list[Tensor], unit: Tensor, replicas: Replicas) -> Sequence[Tensor]:
         """Return what :meth:`MatrixBatch.directions` does for this stack alone, with the gradients over `unit`."""
-        from structlearn.schedule_free.matrix_batch import MatrixBatch  # it imports this module
+        from structlearn._compat.auto.single_stack import stack_directions  # it imports this module
 
-        by_matrix = dict(zip(self.parameters, squares, strict=True))
-        return MatrixBatch([self]).directions(by_matrix.__getitem__, 1 / unit, 1.0, replicas)
+        return stack_directions(self, squares, unit, replicas)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the number of steps, the bases, the covariances and the floors."""
