@@ -297,7 +297,7 @@ class async_mean(ExchangeMethod, AsynchronousOptions):
       What compression leaves out is sent later.
     - Buffers, such as BatchNorm statistics, are averaged only for evaluation. The optimizer's state stays local. In a
       run, do not unfreeze a weight during training.
-    - It needs about 8 bytes per weight on the device, and 3 in host memory. A rank that falls behind by many rounds
+    - It needs about 9 bytes per weight on the device, and 3 in host memory. A rank that falls behind by many rounds
       needs up to 8 more on the host.
     """
 
