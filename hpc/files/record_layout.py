@@ -143,7 +143,11 @@ TABLES: Final = {
             "sent": Field(int, "Gossip messages pushed, requests to a parameter server, or averages contributed to."),
             "received": Field(int, "Gossip messages mixed in, replies of a parameter server, or averages received."),
             "skipped": Field(int, "Asynchronous messages not sent because an earlier one was still in flight."),
-            "bytes_sent": Field(int, "Bytes sent, including rank 0's replies as a parameter server."),
+            "bytes_sent": Field(
+                int,
+                "Bytes sent, including rank 0's replies as a parameter server. An all-reduce, as under `sync` and "
+                "local SGD, counts its values once, though up to twice as many travel. Other messages count in full.",
+            ),
             "mass": Field(float, "Weight in the consensus model; they sum to 1. A parameter server has all of it."),
             "seconds_blocked": Field(float, "Time spent waiting for other ranks, in averages and at pauses."),
         },

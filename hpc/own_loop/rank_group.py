@@ -338,7 +338,8 @@ class RankGroup:
             # At its usual pace a rank passes on as much push-sum weight as it receives.
             if time.monotonic() - self._stepped_at > min(self._step_s, _MAX_IDLE_STEP_S, self._pause_every_s):
                 self._stepped_at, self._idle_steps = time.monotonic(), self._idle_steps + 1
-                self.exchange.after_step(self.steps + self._idle_steps)
+                with self._participant.exchanging():
+                    self.exchange.after_step(self.steps + self._idle_steps)
 
     def _pause(self) -> bool:
         """Do what is due in a pause. Return whether this rank's meeting takes place, or it has left."""
@@ -347,7 +348,8 @@ class RankGroup:
             exchange.check_pause(self.steps, requested=False)  # or the request would cause another pause
         while self._votes:
             self._votes.popleft().wait()
-        exchange.quiesce()
+        with self._participant.exchanging() if self._is_asynchronous else nullcontext():
+            exchange.quiesce()
         self.consensus_errors += exchange.consensus_errors
         exchange.consensus_errors.clear()
         everyone = self._hear_calls()

@@ -119,7 +119,7 @@ def rank_findings(output: str, code: int, mpi: str, resources: Resources) -> lis
     message = f"world size {NUM_RANKS} {how}: {locations}; {library}; {format_count(cores, 'core')} each"
     found = [Finding("ranks", "ok", message)]
     if reports[0].get("without_mpi"):
-        message = "without MPI, gossip and the parameter server do not train, and the network is not measured"
+        message = "without MPI, gossip, async_mean and the servers do not train, and the network is not measured"
         remedy = "for those, give the ranks mpi4py, and set resources.mpi to the plugin of its library"
         found.append(Finding("exchange", "warn", message, remedy))
     if len({task["node"] for task in reports}) < resources.nodes:

@@ -290,7 +290,11 @@ class async_mean(ExchangeMethod, AsynchronousOptions):
     their mean. A round takes about one step. On a slow link it takes longer, and carries several steps of each rank.
 
     - No step waits for a round. If a rank has no new step, its background thread answers for it. A process that is
-      frozen as a whole stops the rounds, though not the other ranks' steps, until it continues or the deadline passes.
+      frozen as a whole stops the rounds. The other ranks then train on alone, up to the next evaluation or checkpoint.
+    - A rank that takes no step for eight rounds adds up the further means on its CPU. With a large model, that slows
+      the rounds of all ranks until its next step.
+    - If a rank is lost under `compute.fault_tolerance: shrink`, the survivors divide its slice. The steps of the
+      interrupted round may then count with unequal weights.
     - Results are not deterministic. An epoch ends when the ranks together have made its steps. It needs MPI, so it
       does not run under torchrun.
     - In a round, a rank sends two messages to every other rank. Together they are an eighth of a float32 all-reduce.

@@ -28,7 +28,7 @@ class scalp(UnitPruning, Scaled):
 
     With a `target`, keep the default `scaling`. `init_std` is then 0.1, and the default optimizer is `auto`. It stays
     SGD for a pretrained model, if an option of the optimizer or a run's `schedule` is given, beside what `auto` refuses
-    (`ema`, `swa`, proximal steps), and in a loop with `local_sgd` or `gossip`. Give AdamW a rate near 0.01.
+    (`ema`, `swa`, proximal steps), and in a loop with an exchange like `gossip`. Give AdamW a rate near 0.01.
     """
 
     name: Literal["scalp"] = "scalp"

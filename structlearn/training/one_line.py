@@ -75,8 +75,8 @@ def optimizer(
 
     - ``explain()`` returns what `auto` has decided for each parameter, and why.
     - ``eval()`` gives the parameters their final weights, and ``train()`` their training weights.
-    - ``close()`` ends the training, and leaves a model without hooks that has the final weights. With FSDP2, `gossip`
-      or `local_sgd`, all ranks call it.
+    - ``close()`` ends the training, and leaves a model without hooks that has the final weights. With FSDP2 or an
+      exchange, all ranks call it.
 
     With parameters in place of the model, as skorch and stable-baselines3 give them:
 

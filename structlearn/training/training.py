@@ -82,7 +82,7 @@ class Training(TrainingCore):
     """
 
     exchanges_weights: ClassVar[bool] = False
-    """Whether the class implements `local_sgd` and `gossip`."""
+    """Whether the class implements the exchanges, such as `gossip`."""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class Training(TrainingCore):
         self._loss = TrainingLoss.for_model(model, setting.task, criterion)
         check_methods(methods, criterion=self._loss.is_custom)
         if not self.exchanges_weights and any(isinstance(each, ExchangeMethod) for each in methods):
-            raise ValueError("local_sgd and gossip need a DistributedTraining; create it with structlearn.prepare")
+            raise ValueError("exchanges need a DistributedTraining; create it with structlearn.prepare")
         super().__init__(model, methods, setting, seed)
         self.inputs = self._loop = self._create_loop()
         self._state = SavedState(self._loop)
@@ -252,7 +252,7 @@ class Training(TrainingCore):
 
     @property
     def exchange_statistics(self) -> dict[str, Any]:
-        """What `local_sgd` or `gossip` has exchanged; empty without them."""
+        """What the ranks have exchanged; empty without an exchange."""
         return {}
 
     def consensus(self) -> AbstractContextManager[None]:

@@ -157,7 +157,7 @@ def test_rules_with_lists_name_all_that_there_are(rules: dict[str, dict[str, Any
     strategies = [tagged.__metadata__[0].tag for tagged in get_args(get_args(ExchangeConfig)[0])]
     strategies.remove("auto")  # which chooses one of the others
     strategies += ["powersgd", "compressed.gossip"]  # compressed local SGD is a subclass of the plain one
-    files = {"none": "no_exchange", "persyn": "local_sgd", "sync": "sync_ddp"}
+    files = {"none": "no_exchange", "persyn": "local_sgd", "sync": "sync_ddp", "async_mean": "compressed.async_mean"}
     assert set(rules["exchange strategies are independent"]["modules"].split()) == {
         f"structlearn.hpc.exchange.{files.get(name, name)}" for name in strategies
     }

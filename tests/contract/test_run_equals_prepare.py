@@ -41,6 +41,7 @@ CASES = {
     "ema": Case([EMA], norm=True),
     "swa": Case([SWA], norm=True),
     "local_sgd": Case([m.local_sgd(tau=2, outer_lr=0.7, outer_momentum=0.9)]),
+    "async_mean": Case([m.async_mean()]),
     "gossip": Case([m.gossip(rho=0.5)]),
     # Regularizers and penalties.
     "distill": Case([m.distill(teacher=teacher())]),

@@ -115,6 +115,7 @@ class AsyncMeanStrategy(AsynchronousExchange):
         self._rounds_weights = False
         self._offer: _Offer | None = None
         self._unsent_steps = 0
+        self._offers_since_pause = 0
         self._transport: MeanTransport | None = None
 
     def resume(self, epoch: int, step: int) -> None:
@@ -155,11 +156,14 @@ class AsyncMeanStrategy(AsynchronousExchange):
             return
         transport.offer(rows, self._unsent_steps)
         self._offer, self._unsent_steps = _Offer(rows, self._unsent_steps), 0
+        self._offers_since_pause += 1
 
     def _apply_received(self) -> None:
         """Leave the means to the next step or pause. They block no message meanwhile."""
 
     def _offset_factors(self, arrivals: Arrivals) -> _OffsetFactors:
+        if self._offers_since_pause < 2:  # the first also carries any change of the weights during the pause
+            return _OffsetFactors()
         if optimizer_traits(self._optimizer).exchanged_state:
             return _OffsetFactors(pending=-SCHEDULE_FREE_DAMPING)
         momentum = momentum_of(self._optimizer)
@@ -238,7 +242,8 @@ class AsyncMeanStrategy(AsynchronousExchange):
         if not arrivals.rounds and self._offer is None:
             return
         self._update_weights(arrivals, _OffsetFactors(), None)
-        self._offer, self._offset, self._unsent_steps = None, None, 0
+        self._offer = self._offset = None
+        self._unsent_steps = self._offers_since_pause = 0
         _add_blocks(weights, owner.take_residual().mul_(self.comm.size), owner.slices[self.comm.rank])
 
     def restructure(self, carry: CutTransform) -> None:

@@ -129,6 +129,19 @@ def test_under_schedule_free_the_weights_hold_half_of_the_own_last_step_until_a_
     ranks.assert_nothing_is_lost()
 
 
+def test_a_change_during_a_pause_is_not_extrapolated():
+    ranks = Ranks(2, momentum=0.9, compress="int8")
+    ranks.tick(dict.fromkeys(range(2)))
+    ranks.quiesce()
+    for model in ranks.models:
+        for parameter in model:
+            nn.init.ones_(parameter)
+    ranks.resume()
+    for _ in range(4):
+        ranks.tick(dict.fromkeys(range(2), 0 * ranks.made))
+        assert (ranks.weights - 1).abs().max() < 0.1
+
+
 def test_a_round_sends_four_bits_a_weight_each_way_and_none_is_made_while_nobody_trains():
     ranks = Ranks(4)
     for changes in [dict.fromkeys(range(4))] * 3 + [{}] * 3:
@@ -176,7 +189,8 @@ def test_rounding_to_bfloat16_is_not_sent_as_a_step():
 
 def test_survivors_keep_their_steps_of_an_incomplete_round_without_the_offset():
     ranks = Ranks(3, momentum=0.9, compress="int8")
-    ranks.tick(dict.fromkeys(range(3)))
+    for _ in range(2):
+        ranks.tick(dict.fromkeys(range(3)))
     mean, last = ranks.made / 3, ranks.noise()
     ranks.step(0, last)
     ranks.exchanges[0].abandon_communication()
