@@ -15,6 +15,8 @@ PROGRAMS, EXAMPLES = Path(__file__).parent / "programs", Path(__file__).parents[
 BODIES, FAILURES = PROGRAMS / "own_loop_bodies.py", PROGRAMS / "own_loop_failures.py"
 LINE_BODIES, LINE_ENDS = PROGRAMS / "one_line_bodies.py", PROGRAMS / "one_line_ends.py"
 NAMES = re.findall(r"^def (body_\w+)", BODIES.read_text(), re.MULTILINE)
+RANK_FACTOR_NOTICE = re.compile(r"The rates (include a factor of .* removes it|have no factor for other ranks)\.")
+"""What `auto` says at its first step, and when a rank has left."""
 
 
 @pytest.fixture
@@ -107,7 +109,7 @@ def test_one_line_on_two_ranks_of_mpi(ranks, tmp_path):
 def test_a_script_with_one_line_ends_quietly(end, ranks):
     done = ranks(2, str(LINE_ENDS), "gossip", end)
     assert (done.returncode, done.stdout) == (0, "ended\n" * 2), done.stderr
-    assert "rank" not in done.stderr
+    assert "rank" not in RANK_FACTOR_NOTICE.sub("", done.stderr)
 
 
 @pytest.mark.extended
