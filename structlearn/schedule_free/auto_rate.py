@@ -421,6 +421,13 @@ class AutoRate(LastGoodState, RateControl):
                 f"auto: this training began with rule {self.rule.number}, which ignores the option {option}; to "
                 f"use it, load only the model's weights",
             )
+        saved_scale = state.get("lr_scale", self.declared.lr_scale)
+        if saved_scale != self.declared.lr_scale:
+            self.report(
+                logging.WARNING,
+                f"auto: this training was saved with lr_scale={saved_scale:g}, and resumes with "
+                f"lr_scale={self.declared.lr_scale:g}; to keep its rates, give auto(lr_scale={saved_scale:g})",
+            )
         self.rule.load_state_dict(state)
         self.health = Health(**state["health"])
         self._pending = None if state["pending"] is None else DelayedRead(state["pending"])

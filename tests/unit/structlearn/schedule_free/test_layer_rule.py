@@ -180,6 +180,13 @@ def test_a_declaration_overrides_a_stored_verdict_or_says_that_it_cannot(rule, c
     assert ("ignores the option pretrained" in caplog.text) == (rule == 2)
 
 
+@pytest.mark.parametrize("lr_scale", [0.5, 1.0])
+def test_resuming_with_another_lr_scale_warns(lr_scale, caplog):
+    state = train(fine_tuned(), lr_scale=0.5).state_dict()
+    structlearn.optimizer(fine_tuned(), m.auto(lr_scale=lr_scale)).load_state_dict(state)
+    assert ("saved with lr_scale=0.5, and resumes with lr_scale=1;" in caplog.text) == (lr_scale == 1)
+
+
 # --- the account -------------------------------------------------------------------------------------------
 
 
