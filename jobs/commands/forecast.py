@@ -35,6 +35,8 @@ from structlearn.jobs.forecast.recommendation import (
 
 MAX_SPREAD: Final = 0.5
 """Largest relative spread of step times that a normal distribution can represent."""
+MAX_GOSSIP_RANKS: Final = 4
+"""On more ranks, gossip learns clearly less than `async_mean` (experiments/methods/many_ranks)."""
 _ALLOWED_RANGES: Final[dict[str, tuple[float, float]]] = {
     "latency_us": (0, 10**7), "bandwidth_gb": (0.0001, 10**4), "ranks_per_node": (1, 4096), "ranks": (2, 2**20),
     "parameters": (1, 10**13), "step_ms": (0.001, 10**8), "spread": (0, MAX_SPREAD), "slowest": (1, 1000),
@@ -122,6 +124,11 @@ def print_forecast(forecast: Forecast, figure: Path | None, *, as_json: bool) ->
         f"Take {describe_auto(forecast.rows)}.",
         f"That is what exchange.name: auto chooses; it aims to add less than {100 * MAX_COST:.0f} % to a step.",
     ]
+    if any(row.auto.startswith("gossip") and row.ranks > MAX_GOSSIP_RANKS for row in forecast.rows):
+        lines.append(
+            f"On more than {MAX_GOSSIP_RANKS} ranks, try async_mean in place of gossip: it sends more, but learns more "
+            f"from each sample. It is not forecast here."
+        )
     if sent < GOOD_ENOUGH_FRACTION:
         lines.append(f"Gossip sends only {100 * sent:.2g} % of its pushes: a message is in flight for several steps.")
     lines += [CAUTION, f"figure: {figure}" if figure else "--out FILE.png draws it."]

@@ -85,6 +85,13 @@ def test_mistakes_are_told(words: str, message: str, ask: Ask, tmp_path: Path) -
         ask(words)
 
 
+def test_advice_for_gossip_on_many_ranks_names_async_mean(ask: Ask) -> None:
+    assert "try async_mean" in ask(f"{WHOLE} --slowest 4 --ranks 32")
+    few = ask(f"{WHOLE} --slowest 4 --ranks 4")
+    assert "Take gossip" in few
+    assert "async_mean" not in few
+
+
 def test_skipped_pushes_are_told(ask: Ask) -> None:
     assert "Gossip sends only 11 %" in ask(f"{WHOLE} --bandwidth-gb 0.001")
     assert "Gossip sends only" not in ask(WHOLE)
