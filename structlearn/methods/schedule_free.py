@@ -126,7 +126,8 @@ class auto(ScheduleFreeMethod):
     64. If the gradient is not finite, or 1,000 times its usual size in two successive steps, training continues from
     that copy with a third of the rate, at most five times. No batch is repeated.
 
-    The state takes 12 bytes a parameter, plus the bases: 13.2 for GPT-2 124M, and more for narrow layers.
+    The state takes 12 bytes a parameter, plus the matrices that rotate the gradients into their eigenbases. That makes
+    13.2 bytes for GPT-2 124M, and more for narrow layers.
 
     **16-bit weights and sparse gradients.** Steps of bfloat16 and float16 weights are computed in float32, and their
     rounding errors are carried over to the next step. With sparse gradients, a step changes only the rows in use.
@@ -135,11 +136,14 @@ class auto(ScheduleFreeMethod):
 
     - Call `run.optimizer()` without arguments. `run.learning_rate` is the rate of the trained layers, or without any
       that of the new ones. Setting the logger `structlearn` to WARNING hides the first step's message.
-    - A scheduler, or an `lr` that the script sets, is ignored with one warning. But 0 freezes a parameter group, and a
-      group whose `lr` is more than a hundredth of the highest one gets that fraction of the rate.
+    - A scheduler, or an `lr` that the script sets, is ignored with one warning, whereas the `schedule` of a run's
+      configuration multiplies the rates. But an `lr` of 0 freezes a parameter group, and a group whose `lr` is more
+      than a hundredth of the highest one gets that fraction of the rate.
     - Two optimizers train against each other if the backward pass of one goes through the other's model, which takes no
       step from it, and is called both on the first model's outputs and on data: a GAN, or an actor and its critic. Beta
       is then 0.1, new layers get a tenth of their rate, and a warning says so. `adversarial` replaces this guess.
+      Cooperating models that step in turn can be mistaken for such a pair if one of them is compiled, is frozen during
+      the other's step, or has a torch optimizer.
     - Any loss will do, and so will your own clipping.
     - Warm-up and average start again when unfrozen or added parameters more than double the trained weights.
     - The ranks of DistributedDataParallel must have the same kind of device, or rounding lets their weights drift.
@@ -148,8 +152,9 @@ class auto(ScheduleFreeMethod):
     name: Literal["auto"] = "auto"
     weight_decay: NonNegative | Literal["auto"] | None = None  # type: ignore[assignment]
     """Decoupled weight decay, for the parameters that `decay` names. null: 0.1 for the matrices of new layers,
-    except a linear probe. A row of a table with its own rate decays when it is used: by 0.2 for each step that it has
-    missed, up to three. `auto` raises the decay by the validation loss."""
+    except a linear probe. If a new embedding table gets a higher rate than other layers, each of its vectors decays
+    only in the steps that use it, with a weight decay of 0.2 for each step that it has missed, up to three. The value
+    `auto` sets the decay from the validation loss."""
     pretrained: Annotated[Flag | tuple[Text, ...] | None, BeforeValidator(_check_pretrained)] = None
     """The layers that count as trained. true: all, even a new head; false: none; a list: those within these modules,
     named as in `model.named_modules()` or by patterns with `*`. null: each layer is judged by its weights."""

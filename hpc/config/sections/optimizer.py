@@ -232,17 +232,21 @@ class AlraoAdam(PerUnit, methods.alrao_adam):
 class Auto(methods.auto, OptimizerSection):
     """Chooses its learning rate, needs no schedule or warm-up, and recovers from divergence.
 
-    `structlearn.methods.auto` has the rule, and the notes of `schedule_free` apply. The run prints the rate after 200
-    steps, and the record's `lr` holds it. A model counts as pretrained if it has `model.weights`; for a custom model,
-    this is detected from the weights.
+    `structlearn.methods.auto` has the rule, and the notes of `schedule_free` apply. The run prints the rates at its
+    first step. The record's `lr` holds the rate of the trained layers, or that of the new ones if none is trained.
 
-    - `lr`, `record.smoothness_every` and proximal steps are refused. A `schedule` causes a warning, and multiplies the
-      rate.
+    Each layer is judged as trained or new by its weights. In a built-in model without `model.weights`, all layers are
+    new. With `model.weights`, at least some count as trained. The option `pretrained` replaces these decisions.
+
+    - `lr` and `record.smoothness_every` are refused. So are proximal steps, by which a penalty with `proximal: true`
+      shrinks the weights after each optimizer step.
+    - In a run, a `schedule` multiplies the rates, and causes a warning. In your own loop, a scheduler is ignored.
     - Losses and weights are also checked after each epoch. A run that diverges after five recoveries ends as
       `diverged`.
-    - Under `sync`, all ranks share one rate, and without compression each renews a part of the bases. Otherwise each
-      has its own, and the run reports one rate. If one diverges, all return to the mean of their last good states
-      (under `none`, each to its own).
+    - `auto` rotates the gradient of a weight matrix, and recomputes these rotations from time to time. Under `sync`
+      without compression, the ranks divide that work among themselves.
+    - Under `sync`, all ranks share one rate. Under other exchanges, each has its own, and the run reports one rate.
+      If one rank diverges, all return to the mean of their last good states (under `none`, each to its own).
     """
 
 
