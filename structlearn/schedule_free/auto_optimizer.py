@@ -66,6 +66,20 @@ def _split_by_size(parameters: list[Tensor]) -> Iterator[list[Tensor]]:
     yield batch
 
 
+def _gradient_norm(gradients: list[Tensor]) -> Tensor:
+    """Return the 2-norm of dense gradients. In float16 it would overflow long before any of their entries does."""
+    parts = []
+    halves = defaultdict(list)  # one call cannot take both sharded and whole tensors
+    for gradient in gradients:
+        if gradient.dtype == torch.float16:
+            halves[is_sharded(gradient)].append(gradient)
+        else:
+            parts.append(gradient)
+    for members in halves.values():
+        parts += torch._foreach_norm(members, 2, dtype=torch.float32)
+    return total_norm(parts)
+
+
 def _pass_on_nan(stacks: list[MatrixStack], unit: Tensor) -> None:
     """Let the weights show that the gradient had NaN, which the mask of the directions may take for zero.
 
@@ -307,7 +321,7 @@ class AutoOptimizer(ScheduleFreeAdamW):
         fading = max(EARLY_FADING / step, min(PEAK_FADING * FULL_SHARE / self.lead_share, NOISELESS_FADING))
         if all(gradient.is_cpu and gradient.dtype == torch.float32 and not is_sharded(gradient) for gradient in dense):
             return self._measure_on_host(dense, fading)
-        norm = total_norm(dense)
+        norm = _gradient_norm(dense)
         norm = norm.to(accumulation_dtype(norm))
         peak = torch.where(self.peak_norm == 0, norm, self.peak_norm)
         self.peak_norm = norm.clamp((1 - fading) * peak, MAX_SPIKE * peak)

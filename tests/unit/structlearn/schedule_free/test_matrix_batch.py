@@ -61,6 +61,21 @@ def test_float32_has_the_peak_norm_and_the_steps_of_float64():
     assert optimizer.gradient_unit() == pytest.approx(in_float64.gradient_unit(), rel=1e-5)
 
 
+@pytest.mark.parametrize("spike_step", [0, 3])
+def test_a_spike_whose_norm_overflows_float16_is_clipped(spike_step):
+    (weights, optimizer), (exact, in_float32) = start(dtype=torch.float16), start(dtype=torch.float32)
+    for weight, value in zip(weights, exact, strict=True):
+        value.data.copy_(weight)
+    for step in range(6):
+        for weight, value in zip(weights, exact, strict=True):
+            weight.grad = torch.randn_like(weight).clamp(-2, 2) * (30_000 if step == spike_step else 100)
+            value.grad = weight.grad.float()
+        optimizer.step()
+        in_float32.step()
+    assert optimizer.gradient_unit() == pytest.approx(in_float32.gradient_unit(), rel=1e-5)
+    torch.testing.assert_close(weights, exact, check_dtype=False, rtol=0, atol=3e-3)
+
+
 @pytest.mark.parametrize("has_floors", [True, False])
 def test_an_earlier_state_repeats_its_steps(has_floors):
     weights, optimizer = start(torch.channels_last)
