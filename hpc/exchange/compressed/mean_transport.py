@@ -173,9 +173,13 @@ class MeanTransport(Transport):
             return True
         if not self._steps:
             return False
-        self._median_step_s = statistics.median_low(self._step_times.values() or [0.0])
+        self._update_median_step()
         waited = clock() - max(self._round_ended_at, self._stepped_at)  # an offer follows soon after a step
-        return self._is_draining or waited > PATIENCE * self._median_step_s
+        patience_s = min(PATIENCE * self._median_step_s, self._deadline_s / 2)  # the ranks that have joined are waiting
+        return self._is_draining or waited > patience_s
+
+    def _update_median_step(self) -> None:
+        self._median_step_s = statistics.median_low(self._step_times.values() or [0.0])
 
     def _make_round(self) -> Iterator[None]:
         """Make one round, yielding whenever it must wait."""
@@ -186,6 +190,7 @@ class MeanTransport(Transport):
         yield from self._wait_until(lambda: len(self._steps) == self._size, "send its change to the mean")
 
         steps, self._steps = sum(self._steps.values()), {}
+        self._update_median_step()  # it also sets the time between two polls
         own = self.owner.start_mean()
         yield from self._wait_until(own.is_ready, "free this rank's device")
         self._mean[self.owner.slices[self._rank]] = rows = own.tensor.numpy()

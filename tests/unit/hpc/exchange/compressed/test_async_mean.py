@@ -163,6 +163,33 @@ def test_ranks_mix_while_one_is_stuck_in_a_step_and_it_catches_up_from_limited_m
     torch.testing.assert_close(ranks.weights, (ranks.made / 3).expand(3, -1), rtol=0, atol=1e-3)
 
 
+def test_a_long_first_step_does_not_slow_down_later_polls():
+    ranks = Ranks(2)
+    for exchange in ranks.exchanges:
+        exchange._inline = False  # like a thread that sleeps until its own rank offers a change
+    ranks.now += 100
+    ranks.step(0)
+    if ON_CUDA:
+        torch.cuda.synchronize()
+    for exchange in ranks.exchanges:
+        exchange.transport.progress()
+    ranks.tick({1: None})
+    for _ in range(3):
+        ranks.tick({0: None, 1: None})
+    assert ranks.exchanges[1].transport._min_sleep_s < 0.1  # of a step
+
+
+def test_ranks_in_steps_longer_than_the_deadline_join_before_it_ends():
+    ranks = Ranks(3)
+    deadline_s = ranks.exchanges[0].transport._deadline_s
+    ranks.now += 2 * deadline_s
+    ranks.tick(dict.fromkeys(range(3)))
+    ranks.tick({0: None})
+    ranks.now += 0.9 * deadline_s
+    ranks.tick({})
+    assert ranks.exchanges[0].transport.take_arrivals().include_offer
+
+
 def test_a_frozen_process_holds_up_no_step_and_ends_in_a_timeout():
     ranks = Ranks(2)
     ranks.tick({})
