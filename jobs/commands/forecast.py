@@ -126,8 +126,8 @@ def print_forecast(forecast: Forecast, figure: Path | None, *, as_json: bool) ->
     ]
     if any(row.auto.startswith("gossip") and row.ranks > MAX_GOSSIP_RANKS for row in forecast.rows):
         lines.append(
-            f"On more than {MAX_GOSSIP_RANKS} ranks, try async_mean in place of gossip: it sends more, but learns more "
-            f"from each sample. It is not forecast here."
+            f"On more than {MAX_GOSSIP_RANKS} ranks, try async_mean in place of gossip, unless an all-reduce takes "
+            f"over two steps. It learns more from each sample, and is not forecast here."
         )
     if sent < GOOD_ENOUGH_FRACTION:
         lines.append(f"Gossip sends only {100 * sent:.2g} % of its pushes: a message is in flight for several steps.")

@@ -288,6 +288,7 @@ class async_mean(ExchangeMethod, AsynchronousOptions):
 
     Each rank owns a slice of the weights. In a round, it receives that slice of the other ranks' new steps, and returns
     their mean. A round takes about one step. On a slow link it takes longer, and carries several steps of each rank.
+    With two steps in a round, it already learns no better than `gossip`.
 
     - No step waits for a round. If a rank has no new step, its background thread answers for it. A process that is
       frozen as a whole stops the rounds. The other ranks then train on alone, up to the next evaluation or checkpoint.

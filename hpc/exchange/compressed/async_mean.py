@@ -27,7 +27,7 @@ SCHEDULE_FREE_DAMPING: Final = 0.5
 """The share of its pending steps that a rank leaves out of its weights under Schedule-Free.
 
 With `auto`'s factor for many ranks, one rank's step is much noisier than the mean. On 4 to 64 simulated ranks, a
-transformer learned best with one half; experiments/methods/many_ranks has the figures.
+transformer learned best with one half.
 """
 
 
