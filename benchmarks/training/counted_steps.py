@@ -196,12 +196,14 @@ def sharded_auto_flops(ranks: int, width: int) -> int:
         return 2 * left.numel() * right[-1]
 
     distributed.init_process_group("fake", rank=0, world_size=ranks, store=FakeStore())
-    model = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(8)))
-    fully_shard(model, mesh=init_device_mesh("cpu", (ranks,)))
-    with patch.object(distributed, "all_reduce", all_reduce):
-        optimizer = structlearn.prepare(model, methods.auto(), trained=False).optimizer()
-        model(torch.randn(512, width)).square().mean().backward()
-        with FlopCounterMode(display=False, custom_mapping={torch.ops.aten.baddbmm_: in_place_flops}) as flops:
-            optimizer.step()
-    distributed.destroy_process_group()
+    try:
+        model = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(8)))
+        fully_shard(model, mesh=init_device_mesh("cpu", (ranks,)))
+        with patch.object(distributed, "all_reduce", all_reduce):
+            optimizer = structlearn.prepare(model, methods.auto(), trained=False).optimizer()
+            model(torch.randn(512, width)).square().mean().backward()
+            with FlopCounterMode(display=False, custom_mapping={torch.ops.aten.baddbmm_: in_place_flops}) as flops:
+                optimizer.step()
+    finally:
+        distributed.destroy_process_group()
     return flops.get_total_flops()
