@@ -108,7 +108,8 @@ def cut_state_argument(module: nn.Module, state: StateArgument, kept: list[int])
 
 def with_uncut_states(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
     """Return a pruned model's arguments for its uncut teacher, with zeros for the removed units."""
-    return _hook_of(model).resized(args, kwargs, 0) if _ATTRIBUTE in vars(model) else (args, kwargs)
+    hook: StateHook | None = model.__dict__.get(_ATTRIBUTE)  # torch 2.6 cannot compile `vars`
+    return (args, kwargs) if hook is None else hook.resized(args, kwargs, 0)
 
 
 def _hook_of(module: nn.Module) -> StateHook:
