@@ -148,15 +148,10 @@ openmpi-shm openmpi-tcp: openmpi-%: $(OPENMPI)/.installed
 openmpi-device: $(OPENMPI)/.installed
 	$(OPENMPI)/bin/python -m pytest $(ON_DEVICE) $(PYTEST) '$(SURVIVAL)::test_the_others_go_on[1!Engine._evaluate:3-1]' $(NONE)
 
-# With the lowest versions that pyproject.toml allows, whose warnings of each other are not ours. Six tests ask more
-# than these give: matplotlib 3.8 warns when it is imported, h5py 3.13 writes the time into a file, and torch 2.6 still
-# holds a gradient in its hook, so that it is copied, cannot write an unmerged BatchNorm as ONNX, cannot compile
-# `run.loss` with `fullgraph=True`, and leaves so many notes in an ONNX graph that int8 does not halve a tiny file.
+# With the lowest versions that pyproject.toml allows, whose warnings of each other are not ours. A test that asks more
+# than these give has the mark `skip_before` of tests/support/versions.py.
 lowest: $(LOWEST)/.installed
-	$(LOWEST)/bin/pytest $(WORKERS) -W ignore::DeprecationWarning -W ignore::FutureWarning \
-	  -k "not (report_needs_neither_torch or killed_at_any_moment_it_goes_on or large_gradient_is_not_copied \
-	  or large_onnx_weights or regularizer_compiles_to_one_graph or pruned_model_is_calibrated)" \
-	  $(VERSION_TESTS) $(PYTEST)
+	$(LOWEST)/bin/pytest $(WORKERS) -W ignore::DeprecationWarning -W ignore::FutureWarning $(VERSION_TESTS) $(PYTEST)
 
 # With the newest supported torch, and the pinned versions of all else.
 newest: $(NEWEST)/.installed-$(NEWEST_TORCH)

@@ -28,12 +28,16 @@ from structlearn.hpc.trained.pruned_folder import PRUNED_FILE, PRUNED_KEY
 from structlearn.structure import Plan, Structure
 from structlearn.structure.residual_blocks import is_removed
 from structlearn.tasks.batch_tree import map_tensors
+from tests.support.versions import skip_before
 from tests.support.with_sgd import resolve_with_sgd
 
 pytestmark = pytest.mark.placed
 
 transformers = pytest.importorskip("transformers")
 GROUPED = TEXT_SIZES | {"num_key_value_heads": 2}
+UNIFORM_T5 = pytest.param(  # it fails with 5.12.1; we have not tried the releases in between
+    "t5", marks=skip_before("transformers", "5.27", "has a T5 whose decoder keeps its heads, so no configuration fits")
+)
 STACK = {"layers": 2, "attention_heads": 4, "ffn_dim": 128}
 OTHERS = {
     "distilbert": (
@@ -104,7 +108,7 @@ def assert_same_outputs(loaded, model, example, **tolerance):
 
 @pytest.mark.extended(except_for=["gpt2"])
 @pytest.mark.scheduled(except_for=["gpt2", "bert", "llama", "one key", "t5", "vit"])
-@pytest.mark.parametrize("name", ["bert", "gpt2", "llama", "one key", "t5", "vit", "swin", *OTHERS])
+@pytest.mark.parametrize("name", ["bert", "gpt2", "llama", "one key", UNIFORM_T5, "vit", "swin", *OTHERS])
 def test_a_uniform_model_loads_by_from_pretrained(name, tmp_path):
     model, example = pruned(name)
     before, random = {key: each.clone() for key, each in model.state_dict().items()}, rng_state()

@@ -338,7 +338,8 @@ def test_copies_pickles_and_exports_are_plain_models(methods):
         copies = [copy.deepcopy(model), through_file(model)]
     for exported in (torch.jit.script(model), torch.jit.trace(model, batch())):
         torch.testing.assert_close(exported(batch()), expected)
-    torch.testing.assert_close(torch.export.export(model, (batch(),)).module()(batch()), expected)
+    program = torch.export.export(model, (batch(),), strict=False)  # the default, but not in torch 2.6
+    torch.testing.assert_close(program.module()(batch()), expected)
     train(model.train(), optimizer, stop=2)
     for other in copies:
         assert_same(other.train().eval()(batch()), expected)

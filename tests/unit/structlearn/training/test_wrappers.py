@@ -14,6 +14,7 @@ from structlearn import methods as m
 from structlearn.pruning.cut_decision import Decision
 from structlearn.structure import Plan
 from structlearn.training.cuts import by_step
+from tests.support.versions import skip_before
 
 PROGRAM = """
 import sys
@@ -140,7 +141,12 @@ def test_a_compiled_model_is_compiled_for_its_last_shape_and_trains_the_same(way
     torch.testing.assert_close(run.export_model().state_dict(), eager.export_model().state_dict())
 
 
-@pytest.mark.parametrize("way", ["wrap", "prepare", "one line", "function"])
+RECOMPILES = skip_before("torch", "2.7", "compiles again for a new hook, which exceeds this test's limit of one graph")
+
+
+@pytest.mark.parametrize(
+    "way", ["one line", *(pytest.param(way, marks=RECOMPILES) for way in ("wrap", "prepare", "function"))]
+)
 def test_long_stretches_between_cuts_run_compiled_in_one_graph_each(way, monkeypatch):
     """The LayerNorm makes the training record its inputs. The layer is so narrow that some cuts remove nothing."""
     monkeypatch.setattr(by_step, "MIN_COMPILED_STEPS", 4)
