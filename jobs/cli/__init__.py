@@ -29,7 +29,7 @@ app = PathExpandingTyper(
     cls=FlagHelpGroup,
     help=(
         "structlearn is a PyTorch package for researchers who compare training methods, on one machine or with MPI on "
-        "a SLURM cluster. It provides four published methods (Alrao, ScaLP, SHADE and gossip SGD), and adds an "
+        "a SLURM cluster. It provides published methods such as Alrao, ScaLP, SHADE and gossip SGD, and adds an "
         "automatic learning rate and pruning to a given size."
     ),
     pretty_exceptions_enable=False,
