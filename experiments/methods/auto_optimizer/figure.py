@@ -285,24 +285,19 @@ def figure(results: Results) -> Figure:
 
 
 def readme_figure(results: Results) -> Figure:
-    """Draw the best, the two middle and the worst of the tasks from scratch, by `auto`'s time to the recipe's score."""
+    """Sort the tasks from scratch by `auto`'s time to the recipe's score, and draw the middle one of every three."""
     shares = {
         name: share_to_reach(TASKS[name], results[name]["auto"], results[name]["recipe"], "time")
         for name in FROM_SCRATCH
     }
     ranked = sorted(shares, key=shares.__getitem__)
-    middle = len(ranked) // 2
-    # A share means little where the recipe itself has its final score even sooner.
-    recipes = {name: results[name]["recipe"] for name in ranked}
-    own = {name: share_to_reach(TASKS[name], recipe, recipe, "time") for name, recipe in recipes.items()}
-    best = next((name for name in ranked if shares[name] < own[name]), ranked[0])
-    chosen = {best: "best", ranked[middle - 1]: "median", ranked[middle]: "median", ranked[-1]: "worst"}
+    chosen = ranked[1::3]
     with figure_style():
         made = Figure(figsize=(PAGE_WIDTH, 2.5), layout="constrained")
-        for axes, (name, place) in zip(made.subplots(1, len(chosen)), chosen.items(), strict=True):
+        for axes, name in zip(made.subplots(1, len(chosen)), chosen, strict=True):
             draw_task(axes, name, {side: results[name][side] for side in ("recipe", "auto")})
-            outcome = f"reached at {shares[name]:.2f}" if math.isfinite(shares[name]) else "not reached"
-            axes.set_title(f"{TASKS[name].title}\n{place}: {outcome}", fontsize=8)
+            outcome = f"in {100 * shares[name]:.0f} % of the time" if math.isfinite(shares[name]) else "not reached"
+            axes.set_title(f"{TASKS[name].title}\n{outcome}", fontsize=8)
         add_legend(made, ["auto", "recipe"])
         made.supxlabel("Training time on one CPU core, as a share of the tuned recipe's", fontsize=8.5)
     return made
