@@ -88,7 +88,8 @@ def _pass_on_nan(stacks: list[MatrixStack], unit: Tensor) -> None:
     matrices = (local_shard(matrix) for stack in stacks for matrix in stack.parameters if matrix.grad is not None)
     if not unit.is_cpu:
         for matrix in islice(matrices, 1):
-            matrix[:1].add_(unit.to(matrix.device), alpha=0)
+            flag = unit * 0 if matrix.dtype == torch.float16 else unit  # a finite unit may overflow float16
+            matrix[:1].add_(flag.to(matrix.device), alpha=0)
     elif not math.isfinite(unit):
         for matrix in matrices:
             matrix.fill_(math.nan)
