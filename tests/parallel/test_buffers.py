@@ -14,6 +14,7 @@ CASES = {
     "downpour": {"exchange": {"name": "downpour", "tau": 2}},
     "gossip in bfloat16": {"exchange": {"name": "gossip", "rho": 1.0, "payload": "bfloat16"}, "ema": {}},
     "gossip in int8": {"exchange": {"name": "gossip", "rho": 1.0, "payload": "int8", "slices": 3}},
+    "async_mean": {"exchange": {"name": "async_mean"}},
 }
 
 

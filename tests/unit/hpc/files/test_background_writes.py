@@ -19,7 +19,7 @@ from structlearn.hpc.files import writer_thread
 from structlearn.hpc.files.checkpoints import manager, shard_markers, tensor_feed, tensorfile
 from structlearn.hpc.files.checkpoints.manager import CheckpointManager
 from structlearn.hpc.files.checkpoints.snapshot import copy_arrays
-from structlearn.hpc.files.record import Record, RecordContents
+from structlearn.hpc.files.record import Record, RecordContents, RecordWriter
 from structlearn.hpc.reporting.progress_display import SilentDisplay
 from structlearn.hpc.run import build_components
 from structlearn.hpc.run_folder import MANIFEST_FILE, complete_checkpoints
@@ -219,6 +219,26 @@ def test_the_full_disk_of_one_rank_is_the_error_of_all(victim, tmp_path, monkeyp
 
     on_three(tmp_path, body)
     assert not list(tmp_path.iterdir())
+
+
+def test_a_record_that_is_due_does_not_wait_for_the_one_that_is_being_written(tmp_path, monkeypatch):
+    free, written = threading.Event(), []
+
+    def write(contents, _path):
+        free.wait(LIMIT_S)
+        written.append(contents.attributes["epoch"])
+
+    monkeypatch.setattr("structlearn.hpc.files.record.MIN_WRITE_INTERVAL_S", 0)
+    monkeypatch.setattr(RecordContents, "write", write)
+    epochs = iter([1, 2, 3])
+    writer = RecordWriter(tmp_path / "record.h5", lambda *_: {"epoch": next(epochs)}, deadline_s=10.0)
+    try:
+        writer.write_if_due(Record())
+        writer.write_if_due(Record())  # a wait would end at the deadline, with an error
+    finally:
+        free.set()
+    writer.write(Record(), "done", "epochs")
+    assert written == [1, 3]
 
 
 # --- in a run ----------------------------------------------------------------------------------------------

@@ -51,6 +51,15 @@ def test_as_many_arrays_as_the_limit_asks_for(fake, pair, tmp_path, limit, sizes
     assert ("2 arrays of 3 jobs" in shown) == (limit == 3)
 
 
+def test_each_batch_script_is_kept_under_its_jobs_number(fake, pair, tmp_path) -> None:
+    fake(srun="", sbatch=counting(tmp_path), scontrol=slurm_config(3))
+    list(submit_jobs(calls(5), Resources(), pair.logs, "n"))
+    scripts = {file.name: file.read_text() for file in pair.logs.iterdir() if file.suffix == ".sh"}
+    assert scripts.keys() == {"101_submission.sh", "102_submission.sh"}
+    assert "--array=0-2" in scripts["101_submission.sh"]
+    assert "--array=0-1" in scripts["102_submission.sh"]
+
+
 def test_what_sbatch_would_get_is_shown_where_there_is_no_slurm(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     needs = Resources(

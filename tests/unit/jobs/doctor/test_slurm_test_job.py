@@ -214,7 +214,7 @@ def scheduler(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Scheduler:
 
         monkeypatch.chdir(tmp_path)
         monkeypatch.setattr("structlearn.jobs.ranks.probes.run_with_timeout", ask)
-        monkeypatch.setattr(slurm, "require_command", lambda _: None)
+        monkeypatch.setattr(slurm_test_job, "require_command", lambda _: None)
         monkeypatch.setattr(slurm, "submit_job", submit_one)
         monkeypatch.setattr(slurm_test_job, "choose_mpi_plugin", lambda resources: resources.mpi or "pmi2")
         monkeypatch.setattr(slurm_test_job, "POLL_S", 0.01)

@@ -116,9 +116,10 @@ def test_a_head_that_is_not_finite_takes_no_part(task: str, value: float) -> Non
 
 
 @pytest.mark.parametrize("task", ["classification", "regression"])
-def test_a_head_that_is_lost_has_no_gradient_whatever_it_answers(task: str) -> None:
+@pytest.mark.parametrize("output", [math.nan, 1.0])
+def test_a_head_that_is_lost_has_no_gradient_whatever_it_answers(task: str, output: float) -> None:
     answers, targets, posterior = example(task)
-    answers[1] = math.nan
+    answers[1] = output
     posterior = posterior.index_fill(0, torch.tensor([1]), -math.inf).log_softmax(0)
     outputs = answers.repeat(2, 1, 1, 1).requires_grad_()
     loss, _ = mixture_loss(task, outputs, targets, posterior)

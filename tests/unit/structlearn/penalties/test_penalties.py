@@ -205,3 +205,9 @@ def test_the_soft_threshold_in_closed_form(entries, amount):
     wanted = [math.copysign(max(0.0, abs(x) - amount), x) for x in entries]
     torch.testing.assert_close(weight.detach().flatten(), torch.tensor(wanted, dtype=torch.float64), rtol=0, atol=1e-12)
     assert all(found == 0 for found, x in zip(weight.flatten().tolist(), entries, strict=True) if abs(x) <= amount)
+
+
+def test_the_proximal_step_of_l2_divides_each_tensor_by_its_own_factor():
+    weights = [nn.Parameter(torch.tensor([6.0, -12.0])) for _ in range(3)]
+    L2(weights, factors=[1.0, 5.0, 0.0]).shrink(0.5)
+    assert [weight.tolist() for weight in weights] == [[3, -6], [1, -2], [6, -12]]  # w / (1 + 2 f amount)

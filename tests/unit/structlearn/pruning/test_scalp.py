@@ -89,6 +89,16 @@ def test_a_plan_is_the_algorithm_written_out(penalty, scaling):
     assert {name: list(units) for name, units in pruner.plan().keep.items()} == keep
 
 
+@pytest.mark.parametrize("penalty", PENALTIES)
+def test_the_cut_level_is_the_score_of_a_unit_whose_outgoing_weights_are_all_at_the_threshold(penalty):
+    model = adopt(nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 9)))
+    pruner = ScaLP(Structure(model, torch.randn(2, 3)), strength=0.1, threshold=0.02, penalty=penalty)
+    with torch.no_grad():
+        model[1].weight.copy_(0.02 / model[1].scale)
+    assert pruner.cut_level("0") == pytest.approx(0.02 * (9 if penalty == "l1" else 3))
+    assert pruner.verdicts()["0"].score.tolist() == pytest.approx([pruner.cut_level("0")] * 4)
+
+
 def test_weights_towards_units_that_go_do_not_hold_a_unit():
     """From the last layer to the first: all sets of a chain are done in one plan."""
     torch.manual_seed(0)

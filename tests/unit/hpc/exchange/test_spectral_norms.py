@@ -1,0 +1,62 @@
+"""An exchange that changes a rank's weights also updates spectral norm's vectors, before the next forward pass."""
+
+import threading
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils.parametrizations import spectral_norm
+
+from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.exchange import PauseSchedule, build_exchange
+from tests.support import channel
+
+RANKS, STEPS = 2, 12
+SECTIONS = {
+    "local_sgd": {"name": "persyn", "tau": 2, "compress": "none"},
+    "compressed local_sgd": {"name": "persyn", "tau": 2, "compress": "int8"},
+    "easgd in step": {"name": "easgd", "tau": 2, "mode": "sync"},
+    "easgd": {"name": "easgd", "tau": 2},
+    "downpour": {"name": "downpour", "tau": 2},
+    "gossip": {"name": "gossip", "rho": 1.0, "compress": "none", "progress": "inline"},
+    "compressed gossip": {"name": "gossip", "rho": 1.0, "compress": "int8", "progress": "inline"},
+    "async_mean": {"name": "async_mean", "progress": "inline"},
+}
+
+
+@pytest.mark.cpu("the ranks are threads that do not wait for a device")
+@pytest.mark.parametrize("name", SECTIONS)
+def test_mixed_weights_are_divided_by_their_largest_singular_value(name):
+    config = validate_config({"exchange": SECTIONS[name]})
+    layers = [spectral_norm(nn.Linear(6, 4, bias=False)) for _ in range(RANKS)]
+    layers[1].load_state_dict(layers[0].state_dict())
+    gradients = torch.randn(RANKS, STEPS, 4, 1) * torch.randn(RANKS, STEPS, 1, 6)
+    barrier = threading.Barrier(RANKS, timeout=channel.PATIENCE_S)
+
+    def train(comm):
+        """Return the estimate over the true singular value, after each step in which the weights were mixed."""
+        layer = layers[comm.rank]
+        weight, norm = layer.parametrizations.weight.original, layer.parametrizations.weight[0]
+        optimizer = torch.optim.SGD([weight], lr=1.0)
+        exchange = build_exchange(config, comm, layer, optimizer, PauseSchedule(10**6, None, RANKS))
+        exchange.resume(0, 0)
+        ratios = []
+        for step, gradient in enumerate(gradients[comm.rank], start=1):
+            weight.grad = gradient.clone()
+            exchange.after_backward()
+            optimizer.step()
+            unmixed = weight.detach().clone()
+            barrier.wait()
+            exchange.after_step(step)
+            if not torch.allclose(weight, unmixed, atol=1e-4):
+                ratios.append((norm._u @ weight @ norm._v / torch.linalg.matrix_norm(weight, 2)).item())
+        while exchange.check_pause(step, requested=True) is None:
+            step += 1
+            exchange.after_step(step)
+        exchange.quiesce()
+        exchange.close()
+        return ratios
+
+    ratios = [ratio for of_rank in channel.together(channel.World(RANKS), train) for ratio in of_rank]
+    assert ratios
+    assert ratios == pytest.approx([1.0] * len(ratios), abs=0.1)
