@@ -20,7 +20,7 @@ from tests.compat.surface import whole_surface
 NEXT = Path(__file__).with_name("next")
 FINISHED = {"alrao": 2, "pruned": 2, "photos": 1, "table": 1}
 """Runs that are stored at their end, with their numbers of ranks."""
-STOPPED = {"stopped": (2, 55), "sharded": (2, 35), "gossip": (2, 27), "frozen": (1, 50)}
+STOPPED = {"stopped": (2, 55), "sharded": (2, 35), "gossip": (2, 27), "async": (2, 27), "frozen": (1, 50)}
 """Runs that are stored in their middle, with their numbers of ranks and the step that asks for the stop."""
 REPRODUCIBLE = ("stopped", "frozen")
 """Those of them whose summary without a stop is stored too."""

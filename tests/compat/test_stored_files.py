@@ -71,10 +71,10 @@ def test_a_stopped_run_reaches_the_end_that_it_had_without_a_stop(resume, name):
 
 
 @pytest.mark.parallel
-@releases_with("sharded.yaml", "gossip.yaml", "compressed.yaml")
+@releases_with("sharded.yaml", "gossip.yaml", "async.yaml", "compressed.yaml")
 def test_a_stopped_run_whose_end_varies_continues_to_learn(resume, name):
     """The compressed run also goes from two ranks to one."""
-    ranks, accuracy = {"sharded": (2, 0.92), "gossip": (2, 0.86), "compressed": (1, 0.94)}[name]
+    ranks, accuracy = {"sharded": (2, 0.92), "gossip": (2, 0.86), "async": (2, 0.86), "compressed": (1, 0.94)}[name]
     assert resume(name, ranks=ranks)["test_accuracy"] >= accuracy
 
 
