@@ -23,8 +23,8 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
-  # torch's builds for CPUs are small, and the simulation of CUDA needs one.
-  PIP_EXTRA_INDEX_URL: ${{ vars.TORCH_CPU_INDEX }}
+  # torch's builds for CPUs are small, and the simulation of CUDA needs one. A pull request from a fork gets no variables.
+  PIP_EXTRA_INDEX_URL: ${{ vars.TORCH_CPU_INDEX || 'https://download.pytorch.org/whl/cpu' }}
 
 jobs:
   tests:
@@ -37,21 +37,21 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$PWD"
-      - name: make test test-extended
+      - name: make test test-share
         run: bash .ci/run
 
-  repetitions:
+  all:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     container:
       image: python:3.11-bookworm
       options: --privileged --init --shm-size 4g
     steps:
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$PWD"
-      - name: make test-scheduled
-        run: bash .ci/run test-scheduled
+      - name: make test-all
+        run: bash .ci/run test-all
 
   versions:
     runs-on: ubuntu-24.04
