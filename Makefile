@@ -17,19 +17,23 @@ FOLDER := import sysconfig; print(sysconfig.get_path("purelib"))
 
 # More options for pytest: make test PYTEST="-m 'not slow'"
 PYTEST ?=
-# The part of the tests that a step runs: all, main, extended or scheduled.
+# The part of the tests that a step runs: all, main or extended. With ONLY_SHARE=1, it runs only CI's share of them.
 SUITE ?= all
+ONLY_SHARE ?=
+SELECTION = $(if $(ONLY_SHARE),--share) $(PYTEST)
 # CI sets this, so that the device's tests cannot skip.
 REQUIRE_DEVICE ?=
 ON_DEVICE = --device cuda $(if $(REQUIRE_DEVICE),--require-device)
 # A step may have none of the tests that are wanted.
-NONE = $(if $(PYTEST)$(filter scheduled,$(SUITE)),|| test $$? = 5)
+NONE = $(if $(PYTEST)$(ONLY_SHARE)$(filter-out all,$(SUITE)),|| test $$? = 5)
 
 # Tests also wait, so there is one worker more than cores. A test of ranks fills two cores by itself.
 CORES ?= $(shell env -u OMP_NUM_THREADS nproc)
 # A worker takes whole files, which share their fixtures, and in their order, which has the longest tests early.
 XDIST := --dist loadfile --no-loadscope-reorder --numprocesses
 WORKERS = $(XDIST) $(shell echo $$(($(CORES) + 1)))
+# Each worker of `make test` costs half a minute for its imports, so there are four at most.
+MAIN_WORKERS = $(XDIST) $(shell echo $$(($(CORES) < 4 ? $(CORES) : 4)))
 RANK_WORKERS = $(XDIST) $(shell echo $$(($(CORES) < 4 ? 0 : $(CORES) / 2)))
 
 COMMUNICATION := tests/parallel -k "test_comm or chaos or rank_that_is_lost or thread and (replay or nothing_is_lost)"
@@ -37,13 +41,15 @@ SURVIVAL := tests/parallel/test_survival.py
 # What `lowest` and `newest` run.
 VERSION_TESTS ?= -m "not slow" tests/unit $(foreach name,comm defaults stop_and_resume,tests/parallel/test_$(name).py)
 LANES := mpich-tcp openmpi-shm openmpi-tcp openmpi-device
-TEST_STEPS := ranks slurm hosts methods hpc others shrink device likely $(LANES)
+TEST_STEPS := main unit ranks slurm hosts shrink device likely $(LANES)
+# The arguments of gate.py run side by side, and the steps within an argument in turn.
+ALL_STEPS := "slurm shrink $(LANES)" "ranks hosts" "lint imports types device docs" unit
 
 # Steps share the compiled files, so Python must write them. Each process uses one core.
 unexport PYTHONDONTWRITEBYTECODE
 $(TEST_STEPS) test-gpu coverage lowest newest: export OMP_NUM_THREADS = 1
 
-.PHONY: demo docs reference wheel test test-extended test-scheduled test-gpu quick tests coverage lowest newest
+.PHONY: demo docs reference wheel test test-share test-all test-costs test-gpu quick coverage lowest newest
 .PHONY: lint types imports lanes format clean $(TEST_STEPS)
 
 demo: $(DEMO_INSTALLED)
@@ -68,18 +74,22 @@ wheel: $(PACKAGING)/.installed
 	$(PACKAGING)/bin/pyproject-build
 	$(PACKAGING)/bin/twine check --strict dist/*
 
-# Every feature. The arguments of gate.py run side by side, and the steps within an argument in turn.
-# `methods` comes first, because its short tests suffer least while ranks fill the cores.
-test: $(INSTALLED) $(OPENMPI)/.installed
-	SUITE=main $(BIN)/python tests/gate.py "lint imports types" "slurm shrink" ranks "methods others hpc"
+# Every feature: the tests that tests/costly.txt does not list. They need nothing beyond the environment.
+test: $(INSTALLED)
+	$(BIN)/python tests/gate.py main
 
-# Long tests, more cases, the device and the site. `hosts` starts after most of the other ranks have ended.
-test-extended: $(INSTALLED) $(OPENMPI)/.installed
-	SUITE=extended $(BIN)/python tests/gate.py "slurm shrink" "ranks hosts" "device docs" "methods others hpc"
+# Everything: the static checks, the site and all tests, also on SLURM, other MPI libraries and the simulated device.
+test-all: $(INSTALLED) $(OPENMPI)/.installed
+	$(BIN)/python tests/gate.py $(ALL_STEPS)
 
-# Repetitions: further combinations, other MPI libraries and transports, and the experiments' figures and commands.
-test-scheduled: $(INSTALLED) $(OPENMPI)/.installed
-	SUITE=scheduled $(BIN)/python tests/gate.py "$(LANES) shrink" "ranks slurm hosts" device "methods others hpc"
+# What CI runs after `make test`: the static checks, the site, and a share of the other tests.
+test-share: $(INSTALLED) $(OPENMPI)/.installed
+	SUITE=extended ONLY_SHARE=1 $(BIN)/python tests/gate.py $(ALL_STEPS)
+
+# Measure what each case costs and which lines it runs, and write tests/costly.txt from that.
+test-costs: $(INSTALLED)
+	PYTEST_COSTS=build/measured PYTEST_LINES=1 $(BIN)/python tests/gate.py ranks unit
+	$(BIN)/python -m tests.choose
 
 # Every test that can use a device: on this machine's GPUs, or else on simulated ones.
 test-gpu: $(INSTALLED)
@@ -87,10 +97,7 @@ test-gpu: $(INSTALLED)
 
 # What to run all day: it starts no test after a minute.
 quick: $(INSTALLED)
-	$(BIN)/python tests/gate.py lint types likely
-
-tests: $(INSTALLED)
-	$(BIN)/python tests/gate.py slurm "ranks hosts" "methods others hpc"
+	$(BIN)/python tests/gate.py "lint imports" types likely
 
 # The lines that the main suite runs in pytest's own processes, also as pages in build/coverage.
 coverage: $(INSTALLED)
@@ -110,43 +117,37 @@ likely: $(INSTALLED)
 	files=$$($(BIN)/python tests/likely.py) && \
 	  $(BIN)/pytest $(PYTEST) -m "not slow and not parallel and not slurm" --within 60 $$files $(NONE)
 
+main: $(INSTALLED)
+	$(BIN)/pytest --quiet $(MAIN_WORKERS) --suite main $(PYTEST) $(NONE)
+
+unit: $(INSTALLED)
+	$(BIN)/pytest $(WORKERS) --suite $(SUITE) $(SELECTION) tests $(foreach folder,parallel slurm hosts,--ignore tests/$(folder)) $(NONE)
+
 ranks: $(INSTALLED)
-	$(BIN)/pytest $(RANK_WORKERS) --suite $(SUITE) $(PYTEST) tests/parallel $(NONE)
+	$(BIN)/pytest $(RANK_WORKERS) --suite $(SUITE) $(SELECTION) tests/parallel $(NONE)
 
-slurm: $(INSTALLED)
-	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/slurm $(NONE)
-
-hosts: $(INSTALLED)
-	$(BIN)/pytest --suite $(SUITE) $(PYTEST) tests/hosts $(NONE)
-
-methods: $(INSTALLED)
-	$(BIN)/pytest $(WORKERS) --suite $(SUITE) $(PYTEST) tests/unit/structlearn $(NONE)
-
-hpc: $(INSTALLED)
-	$(BIN)/pytest $(WORKERS) --suite $(SUITE) $(PYTEST) tests/unit/hpc $(NONE)
-
-others: $(INSTALLED)
-	$(BIN)/pytest $(WORKERS) --suite $(SUITE) $(PYTEST) tests $(foreach folder,parallel slurm hosts unit/structlearn unit/hpc,--ignore tests/$(folder)) $(NONE)
+slurm hosts: $(INSTALLED)
+	$(BIN)/pytest $(SELECTION) tests/$@ $(NONE)
 
 # Only Open MPI can continue without a lost rank.
 shrink: $(OPENMPI)/.installed
-	$(OPENMPI)/bin/python -m pytest --suite $(SUITE) $(PYTEST) $(SURVIVAL) $(NONE)
+	$(OPENMPI)/bin/python -m pytest $(SELECTION) $(SURVIVAL) $(NONE)
 
 # A selection of test-gpu.
 device: $(INSTALLED)
-	$(BIN)/pytest $(ON_DEVICE) --suite device-$(or $(filter scheduled,$(SUITE)),ci) $(PYTEST) $(NONE)
+	$(BIN)/pytest $(ON_DEVICE) --suite device-ci $(SELECTION) $(NONE)
 
 # The communication tests in the lanes that are not the default one (MPICH's shared memory).
 lanes: $(LANES)
 
 mpich-tcp: $(INSTALLED)
-	$(BIN)/pytest $(RANK_WORKERS) $(COMMUNICATION) --transport tcp $(PYTEST) $(NONE)
+	$(BIN)/pytest $(RANK_WORKERS) $(COMMUNICATION) --transport tcp $(SELECTION) $(NONE)
 
 openmpi-shm openmpi-tcp: openmpi-%: $(OPENMPI)/.installed
-	$(OPENMPI)/bin/python -m pytest $(RANK_WORKERS) $(COMMUNICATION) --transport $* $(PYTEST) $(NONE)
+	$(OPENMPI)/bin/python -m pytest $(RANK_WORKERS) $(COMMUNICATION) --transport $* $(SELECTION) $(NONE)
 
 openmpi-device: $(OPENMPI)/.installed
-	$(OPENMPI)/bin/python -m pytest $(ON_DEVICE) $(PYTEST) '$(SURVIVAL)::test_the_others_go_on[1!Engine._evaluate:3-1]' $(NONE)
+	$(OPENMPI)/bin/python -m pytest $(ON_DEVICE) $(SELECTION) '$(SURVIVAL)::test_the_others_go_on[1!Engine._evaluate:3-1]' $(NONE)
 
 # With the lowest versions that pyproject.toml allows, whose warnings of each other are not ours. A test that asks more
 # than these give has the mark `skip_before` of tests/support/versions.py.

@@ -170,7 +170,6 @@ def test_no_file_is_named_for_nothing(package: str) -> None:
     assert not names & {"common", "helpers", "misc", "tools", "util", "utils"}
 
 
-@pytest.mark.scheduled
 @pytest.mark.parametrize(("contract", "file", "line"), CASES)
 def test_a_rule_notices(contract: str, file: str, line: str, tree: Path, broken: Callable[..., list[str]]) -> None:
     path = tree / file

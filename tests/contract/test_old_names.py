@@ -93,7 +93,6 @@ def make(folder, names):
         (folder / name).touch()
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parallel
 def test_what_users_call_their_files_stops_no_command(python, tmp_path) -> None:
@@ -111,8 +110,6 @@ print(load("sweep").runs["state"].tolist())
     assert python("-c", wait, PYTHONPATH=".") == "['done']\n"
 
 
-@pytest.mark.extended(except_for=["files"])
-@pytest.mark.scheduled(only=["folders"])
 @pytest.mark.parametrize("names", CLASHES.values(), ids=CLASHES)
 def test_what_users_call_their_files_is_what_they_import(python, names, tmp_path) -> None:
     make(tmp_path, names)
@@ -160,8 +157,6 @@ assert prepare is structlearn.prepare and Training is structlearn.Training
     python("-c", program)
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["the clone"])
 @pytest.mark.parametrize("folder", ["elsewhere", "the clone"])
 def test_a_module_is_found_by_its_old_name_and_loaded_once(python, folder) -> None:
     names = [f"{package}.{name}" for package, text in RELEASED.items() for name in text.split()]
@@ -201,7 +196,6 @@ assert comm.connect_ranks
     python("-c", program)
 
 
-@pytest.mark.extended(except_for=["hpc.rank-hpc.rank"])
 @pytest.mark.parametrize(
     ("old", "new"),
     [

@@ -192,7 +192,6 @@ def test_a_record_without_an_epoch_can_be_read(tmp_path):
     assert records.runs["state"].tolist() == ["stopped"]
 
 
-@pytest.mark.extended
 def test_a_damaged_record_is_refused_and_never_read_wrong(run_dir, monkeypatch):
     monkeypatch.setattr("yaml.safe_load", cache(yaml.safe_load))  # most texts are whole, and the same each time
     file = run_dir / record_schema.RECORD_FILE

@@ -1,14 +1,19 @@
 """The options that select tests: no test is lost between the suites, and a device that is missing is noticed."""
 
+import os
 import re
 import subprocess
 import sys
+from collections import defaultdict
 from pathlib import Path
 
+import numpy as np
 import pytest
 import suite_plugin
 
 from structlearn.hpc.machine.gpus import count_cuda_devices
+from tests.choose import Case, choose, costly_text
+from tests.support.warm.cost_log import read_cases
 
 ROOT = Path(__file__).parents[2]
 WITHOUT_COMPILER = """
@@ -23,12 +28,29 @@ import pytest
 
 def test_new(): ...
 
-@pytest.mark.extended(except_for=["a-1"])
-@pytest.mark.scheduled(only=["b-*"])
-@pytest.mark.device_ci(only=["*-2"])
+@pytest.mark.parametrize("number", [1, 2])
+def test_listed(number): ...
+
+@pytest.mark.device_ci(only=["*-2"], except_for=["b-2"])
 @pytest.mark.parametrize("number", [1, 2])
 @pytest.mark.parametrize("letter", "ab")
 def test_cases(letter, number): ...
+
+@pytest.mark.needs("sh")
+def test_with_a_program(): ...
+
+@pytest.mark.needs("no-such-program")
+def test_without_its_program(): ...
+"""
+COSTLY = """# a comment
+
+tests/test_marked.py
+  test_listed
+  test_cases[a-2]
+  test_cases[b-1]
+
+tests/test_other.py
+  test_new
 """
 MAKEFILE = """
 lint:
@@ -36,47 +58,145 @@ lint:
 types imports:
 \ttouch $@
 """
+LOGGING_MAKEFILE = f"""
+main:
+\t{sys.executable} -m pytest --disable-plugin-autoload -p cost_plugin test_costs.py
+"""
+COSTS = """
+import os, types
+import pytest
+from tests.support.warm.cost_log import log_forked_process
+
+def fork(seconds):
+    log_forked_process(os.environ, types.SimpleNamespace(ru_utime=seconds, ru_stime=0))
+
+@pytest.fixture(scope="module")
+def shared():
+    fork(2000)
+
+def test_forks(shared):
+    fork(1000)
+
+def test_fails(shared):
+    assert False
+
+def test_skips():
+    pytest.skip()
+"""
 
 
-def run_marked(source, options, folder, cold):
-    (folder / "test_marked.py").write_text(source)
-    env = cold | {"PYTHONPATH": str(Path(suite_plugin.__file__).parent), "PYTEST_ADDOPTS": ""}
-    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "suite_plugin", "-rA", *options]
-    return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False)
+@pytest.fixture
+def plugins(cold):
+    """The environment of a pytest that has our plugins, but nothing of this session."""
+    env = {key: value for key, value in cold.items() if not key.startswith(("PYTEST", "MAKE"))}
+    return env | {"PYTHONPATH": f"{Path(suite_plugin.__file__).parent}{os.pathsep}{ROOT}"}
+
+
+@pytest.fixture
+def run_marked(tmp_path, plugins):
+    """Run pytest in a small project. Return the tests that passed, and the output."""
+    (tmp_path / "tests" / "slurm").mkdir(parents=True)
+    (tmp_path / "tests" / "slurm" / "test_root.py").write_text("def test_on_slurm(): ...")
+    (tmp_path / suite_plugin.COSTLY_FILE).write_text(COSTLY)
+
+    def run(source, *options):
+        (tmp_path / "tests" / "test_marked.py").write_text(source)
+        command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "suite_plugin", "-rA", *options]
+        done = subprocess.run(command, cwd=tmp_path, env=plugins, capture_output=True, text=True, check=False)
+        return re.findall(r"PASSED \S+::test_(.*)", done.stdout), done.stdout + done.stderr
+
+    return run
 
 
 @pytest.mark.parametrize(
     ("option", "expected"),
     [
-        ("--suite=main", ["test_new", "test_cases[a-1]"]),
-        ("-m=not extended", ["test_new", "test_cases[a-1]"]),
-        ("--suite=extended", ["test_cases[a-2]"]),
-        ("--suite=scheduled", ["test_cases[b-1]", "test_cases[b-2]"]),
-        ("--suite=device-ci", ["test_cases[a-2]"]),
-        ("--suite=device-scheduled", ["test_cases[b-2]"]),
+        ("--suite=main", ["new", "cases[a-1]", "cases[b-2]", "with_a_program"]),
+        ("--suite=extended", ["on_slurm", "listed[1]", "listed[2]", "cases[a-2]", "cases[b-1]", "with_a_program"]),
+        ("--suite=device-ci", ["cases[a-2]"]),
+        ("-m=device_ci", ["cases[a-2]"]),
     ],
 )
-def test_markers_choose_the_suite_and_main_has_the_rest(option, expected, tmp_path, cold):
-    done = run_marked(MARKED, [option], tmp_path, cold)
-    assert re.findall(r"PASSED test_marked.py::(.*)", done.stdout) == expected, done.stdout + done.stderr
+def test_main_has_all_that_is_not_listed_and_extended_has_the_rest(option, expected, run_marked):
+    passed, output = run_marked(MARKED, option)
+    assert passed == expected, output
 
 
-def test_the_gate_continues_after_a_failure_and_names_the_test_at_its_end(tmp_path, cold):
-    (tmp_path / "Makefile").write_text(MAKEFILE)
-    command = [sys.executable, ROOT / "tests" / "gate.py", "lint types", "imports"]
-    done = subprocess.run(command, cwd=tmp_path, env=cold, capture_output=True, text=True, check=False)
+def test_the_same_code_draws_the_same_share_and_other_code_another(run_marked):
+    source = "".join(f"def test_{number}(): ...\n" for number in range(200))
+    first, again, changed = (run_marked(text, "--share")[0] for text in (source, source, f"{source}# a change"))
+    assert first == again != changed
+    assert 0.5 < len(first) * suite_plugin.SHARES / 200 < 1.5
+
+
+def test_a_marker_that_names_no_case_fails_only_its_function(run_marked):
+    passed, output = run_marked(MARKED.replace("b-2", "renamed"), "--suite=main")
+    assert "a marker of test_cases names ['renamed'], but no case has such an id" in output
+    assert passed == ["new", "with_a_program"]
+
+
+def test_the_costly_list_names_only_functions_that_exist():
+    """A renamed test would return to `make test` unnoticed."""
+    listed = defaultdict(set)
+    for entry in suite_plugin.read_costly(ROOT):
+        file, *_, function = suite_plugin.function_of(entry).split("::")
+        listed[file].add(function)
+    for file, functions in listed.items():
+        missing = functions - set(re.findall(r"def (test\w*)", (ROOT / file).read_text(encoding="utf-8")))
+        assert not missing, f"rename or remove {missing} of {file} in {suite_plugin.COSTLY_FILE}"
+
+
+def run_gate(makefile, sequences, folder, env):
+    (folder / "Makefile").write_text(makefile)
+    command = [sys.executable, ROOT / "tests" / "gate.py", *sequences]
+    return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False)
+
+
+def test_the_gate_continues_after_a_failure_and_names_the_test_at_its_end(tmp_path, plugins):
+    done = run_gate(MAKEFILE, ["lint types", "imports"], tmp_path, plugins)
     assert done.returncode == 1
     assert {path.name for path in tmp_path.iterdir()} == {"Makefile", "types", "imports"}
     assert "--- lint failed\nFAILED tests/test_a.py::test_b - wrong\n" in done.stdout
 
 
-def test_a_marker_that_names_no_case_fails_only_its_function(tmp_path, cold):
-    done = run_marked(MARKED.replace("a-1", "renamed"), [], tmp_path, cold)
-    assert "a marker of test_cases names ['renamed'], but no case has such an id" in done.stdout
-    assert re.findall(r"PASSED test_marked.py::(.*)", done.stdout) == ["test_new"]
+def test_the_gate_ends_with_totals_that_include_forked_processes(tmp_path, plugins):
+    (tmp_path / "test_costs.py").write_text(COSTS)
+    (tmp_path / "structlearn.py").touch()  # so the gate's first import, which would load torch, ends at once
+    done = run_gate(LOGGING_MAKEFILE, ["main"], tmp_path, plugins)
+    totals = done.stdout.splitlines()[-1]
+    assert re.fullmatch(r"FAILED \(main\): 1 passed, 1 failed, 1 skipped, .* 3,\d\d\d CPU-seconds", totals), done.stdout
+    forks, fails, _ = read_cases(tmp_path / "build/costs/main")
+    assert (forks["seconds"] // 1000, fails["seconds"] // 1000) == (1, 0)
+    assert forks["fixture_seconds"]["test_costs.py::shared"] // 1000 == 2
 
 
-@pytest.mark.scheduled
+def test_the_budget_goes_to_the_cases_that_add_most_lines_for_a_second(tmp_path):
+    def case(name, seconds, lines, fixtures=()):
+        return Case(f"tests/test_a.py::{name}", seconds, set(fixtures), np.array(lines, np.int32))
+
+    cases = [
+        case("test_cheap", 0.01, [0, 1]),
+        case("test_cheap_after_its_fixture", 0.01, [0], ["costly"]),
+        case("test_cheapest_repetition", 0.5, [0, 1]),
+        case("test_grid[1]", 1.0, [2, 3, 4]),
+        case("test_grid[2]", 1.0, [2, 3, 4]),
+        case("test_new_lines", 2.0, [5, 6, 7, 8]),
+        case("test_required", 5.0, []),
+    ]
+    choice = choose(cases, np.ones(9), {"costly": 9.0}, budget_s=8.2, required=["*required"])
+    assert choice.seconds == pytest.approx(8.01)
+    (tmp_path / "tests").mkdir()
+    (tmp_path / suite_plugin.COSTLY_FILE).write_text(costly_text([case.name for case in cases], choice.names))
+    left_out = {entry.partition("::test_")[2] for entry in suite_plugin.read_costly(tmp_path)}
+    assert left_out == {"cheap_after_its_fixture", "cheapest_repetition", "grid[2]"}
+
+
+def test_the_workflow_needs_nothing_that_a_pull_request_from_a_fork_lacks():
+    workflow = (ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8")
+    assert "secrets." not in workflow
+    assert not re.findall(r"vars\.\w+\b(?! \|\| '[^']+')", workflow), "give each variable a literal fallback"
+
+
 @pytest.mark.skipif(count_cuda_devices() > 0, reason="a GPU needs no simulation")
 @pytest.mark.parametrize(("options", "code", "word"), [([], 0, "SKIPPED"), (["--require-device"], 4, "ERROR")])
 def test_without_a_compiler_device_tests_skip_with_the_reason_except_in_ci(options, code, word, cold, tmp_path):

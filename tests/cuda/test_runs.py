@@ -91,7 +91,6 @@ RECIPES = {
 }
 
 
-@pytest.mark.scheduled(only=["scalp", "shade"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("name", RECIPES)
 def test_two_ranks_learn_from_image_files_resume_and_export(name, images, stop_and_resume, tmp_path, environment):
@@ -133,7 +132,6 @@ EXCHANGES = {
 }
 
 
-@pytest.mark.scheduled(only=["sync", "local SGD, sign", "synchronous easgd"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_an_exchange_stops_and_resumes(name, stop_and_resume):
@@ -142,7 +140,6 @@ def test_an_exchange_stops_and_resumes(name, stop_and_resume):
     assert summary["test_accuracy"] > 0.5
 
 
-@pytest.mark.scheduled(only=["sync, powersgd", "local SGD"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("name", ["sync", "sync, powersgd", "local SGD", "local SGD, sign"])
 def test_all_backends_give_one_result(name, stop_and_resume, tmp_path):
@@ -156,7 +153,6 @@ def test_all_backends_give_one_result(name, stop_and_resume, tmp_path):
     assert losses[1:] == pytest.approx([losses[0]] * 2, rel=1e-3)
 
 
-@pytest.mark.scheduled(only=["*-sgd"])
 @pytest.mark.parametrize("optimizer", ["sgd", "adagrad", "adam", "auto", "alrao"])
 @pytest.mark.parametrize("devices", [("cpu", "cuda:0"), ("cuda:0", "cpu")], ids=" to ".join)
 def test_a_run_resumes_on_the_other_kind_of_device(optimizer, devices, stop_and_resume):
@@ -190,7 +186,6 @@ def published(tmp_path_factory):
     return root
 
 
-@pytest.mark.scheduled(only=["fashion-mnist", "cifar100"])
 @pytest.mark.parametrize("name", ["mnist", "fashion-mnist", "cifar10", "cifar100", "svhn", "imagenet"])
 def test_a_published_dataset_trains(name, published, stop_and_resume):
     data = {"name": name, "root": str(published), "batch_size": 8, "validation": 0.1}

@@ -8,8 +8,6 @@ import pytest
 from doc_pages import ROOT
 from documented_commands import documented_commands
 
-pytestmark = pytest.mark.extended
-
 COMMANDS = documented_commands()
 SCRIPTS = [command for command in COMMANDS if "python" in command.words]
 LAUNCHES_ITS_FILE = """
@@ -56,7 +54,6 @@ def test_the_files_that_commands_name_exist():
         assert all(file.is_file() for file in files), command
 
 
-@pytest.mark.scheduled
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_every_script_starts_as_documented(errors):
@@ -64,7 +61,6 @@ def test_every_script_starts_as_documented(errors):
     assert not failures, "\n".join(failures)
 
 
-@pytest.mark.scheduled
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_ranks_that_cannot_import_their_package_are_noticed(errors):

@@ -40,7 +40,6 @@ def shortened(found: list[Block], changes: dict[str, str]) -> list[Block]:
     return found
 
 
-@pytest.mark.extended(except_for=["readme"])
 @pytest.mark.device
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page in RUNNABLE if blocks(page)], ids=page_id)

@@ -9,8 +9,6 @@ from pathlib import Path
 import pytest
 from doc_pages import DOCS
 
-pytestmark = pytest.mark.extended
-
 BUILD = """
 from pathlib import Path
 from website.__main__ import build_html

@@ -7,8 +7,6 @@ import pytest
 from tests.hosts.lab import HOSTS, PATIENCE_S, Lab, missing
 from tests.hosts.scenarios import OPEN_MPI, OUTAGE_S, mpiexec_python
 
-pytestmark = pytest.mark.extended
-
 RANK = """
 import time
 from pathlib import Path

@@ -9,7 +9,6 @@ from tests.hosts.scenarios import OPEN_MPI, STEPS, Scenario, play, warm_environm
 from tests.slurm import cluster
 
 pytestmark = [
-    pytest.mark.extended,
     pytest.mark.parallel,
     pytest.mark.slow,
     pytest.mark.timeout(1300),  # the lab's own waits say more
@@ -68,7 +67,6 @@ def test_a_sweep_resumes_by_itself_on_another_host(scenario, outcome):
     assert outcome.last_hosts == [host for host in lab.HOSTS if host != scenario.host]
 
 
-@pytest.mark.scheduled(only=["torchrun-*"])
 @scenarios(
     Scenario("MPICH", "sync", "outage"),
     Scenario("Open MPI", SHRINK, "outage"),
@@ -107,7 +105,6 @@ def test_a_run_that_cannot_continue_names_the_host_and_resumes(scenario, outcome
     assert "from a checkpoint of 3 ranks" in outcome.output
 
 
-@pytest.mark.scheduled(only=["Open MPI-*"])
 @scenarios(Scenario("Open MPI", "gossip", "killed"), Scenario("MPICH", "sync", "killed"))
 def test_a_run_that_its_launcher_has_killed_looks_neither_alive_nor_done(outcome):
     assert outcome.interrupted in {"lost", "stopped"}  # now and then, a rank outlives mpiexec and writes the status

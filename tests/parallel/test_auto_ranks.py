@@ -25,8 +25,6 @@ EXCHANGES = {
 PARTS = ("references", "resizing", "recovery")
 
 
-@pytest.mark.extended(except_for=["2-references"])
-@pytest.mark.scheduled(only=["1-*"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)

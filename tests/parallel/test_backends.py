@@ -89,7 +89,6 @@ def test_ranks_connect_although_their_agents_have_counted_different_restarts(as_
     assert as_torchrun("restarted.py") == [(0, "['0', '1']\n")] * 2
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.skipif(ON_CUDA and torch.cuda.device_count() < 2, reason="NCCL needs a GPU for each rank")
 def test_a_run_is_stopped_fails_and_resumes_under_torchrun_to_the_bits_of_mpi(as_torchrun, train, env, tmp_path):

@@ -16,7 +16,6 @@ def records_of(train, run_dir, *options):
     return load(run_dir)
 
 
-@pytest.mark.extended(except_for=["dense"])
 @pytest.mark.parametrize("more", [(), ("--sparsity.name", "magnitude")], ids=["dense", "sparse"])
 def test_two_ranks_measure_what_one_does_with_both_batches(more, train, tmp_path):
     one = records_of(train, tmp_path / "one", *WATCHED, *more, "--data.batch_size", "128")
@@ -26,8 +25,6 @@ def test_two_ranks_measure_what_one_does_with_both_batches(more, train, tmp_path
         np.testing.assert_allclose(ours.drop(columns="run"), theirs.drop(columns="run"), rtol=5e-3)
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["persyn*"])
 @pytest.mark.parametrize("exchange", ["sync", "persyn --exchange.tau 3"])
 def test_three_ranks_train_as_without_measuring(exchange, train, tmp_path):
     options = ("--ranks", "3", "--exchange.name", *exchange.split(), "--model.batch_norm", "true")
@@ -39,7 +36,6 @@ def test_three_ranks_train_as_without_measuring(exchange, train, tmp_path):
         assert plain.epochs[column].tolist() == measured.epochs[column].tolist()
 
 
-@pytest.mark.extended
 def test_the_variance_does_not_depend_on_the_number_of_ranks(train, tmp_path):
     still = ("--optimizer.lr", "1e-12", "--record.noise_every", "1", "--data.batch_size", "8", "--model.widths", "[16]")
     one = records_of(train, tmp_path / "one", *still).noise

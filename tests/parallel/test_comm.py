@@ -26,7 +26,6 @@ def test_alone(name):
     BODIES["bodies"][name](SingleProcess())
 
 
-@pytest.mark.extended(except_for=["bodies-2"])
 @pytest.mark.device_ci(only=["sync_bodies-2"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("number", [2, 3])
@@ -39,8 +38,6 @@ def test_many(file, number, ranks):
     assert Counter(done.stdout.split("\n")) == {"": 1} | {f"passed {name}": number for name in names}, done.stderr
 
 
-@pytest.mark.extended(except_for=["bodies-2"])
-@pytest.mark.scheduled(only=["*-3"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("number", [2, 3])
 @pytest.mark.parametrize("file", BODIES)

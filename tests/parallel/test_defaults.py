@@ -42,16 +42,12 @@ def accuracy(train, *options, sgd=True):
     return summary["test_accuracy"]
 
 
-@pytest.mark.extended(except_for=["scala"])
-@pytest.mark.scheduled(only=["scala-adam", "l2", "alrao-*"])
 @pytest.mark.parametrize("name", ALONE)
 def test_a_method_trains_with_its_defaults(name, train):
     floor, *options = ALONE[name]
     assert accuracy(train, *options) > floor
 
 
-@pytest.mark.extended(except_for=["downpour"])
-@pytest.mark.scheduled(only=["alrao-*"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("name", TOGETHER)
 def test_two_ranks_train_with_the_defaults_of_their_exchange(name, train):
@@ -59,7 +55,6 @@ def test_two_ranks_train_with_the_defaults_of_their_exchange(name, train):
     assert accuracy(train, "--ranks", "2", *options) > floor
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 def test_a_parameter_server_trains_with_the_default_optimizer(train):
     options = ("--ranks", "2", "--exchange", "{name: downpour, tau: 10}", "--model.widths", "[32]")

@@ -43,7 +43,6 @@ def test_a_student_of_another_run_resumes_bit_identical(train, tmp_path):
     assert differences(tmp_path / "whole", tmp_path / "broken") == []
 
 
-@pytest.mark.extended
 def test_the_teacher_of_the_first_cut_is_saved_once_and_survives_another_number_of_ranks(train, tmp_path):
     options = (*COMMON, *LOCAL_SGD, "--model.name", "troubled:build", "--optimizer.name", "auto")
     options += ("--pruning", "{name: budget, flops: 0.5, distill: true}")
@@ -59,7 +58,6 @@ def test_the_teacher_of_the_first_cut_is_saved_once_and_survives_another_number_
     assert differences(tmp_path / "whole", tmp_path / "broken") == []
 
 
-@pytest.mark.extended
 def test_the_weighted_logits_of_the_uncut_model_teach_two_ranks_as_they_teach_one(train, tmp_path):
     losses = []
     for ranks in (1, 2):

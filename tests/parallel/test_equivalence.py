@@ -28,7 +28,6 @@ def epochs(run_dir, column):
         return file[f"epochs/{column}"][()]
 
 
-@pytest.mark.extended(except_for=[""])
 @pytest.mark.parallel
 @pytest.mark.parametrize("more", [(), ("--ema.decay", "0.9")], ids=["", "averaged"])
 def test_sync_on_two_ranks_follows_one_rank_with_twice_the_batch(more, train, tmp_path):
@@ -41,8 +40,6 @@ def test_sync_on_two_ranks_follows_one_rank_with_twice_the_batch(more, train, tm
     np.testing.assert_allclose(epochs(one, "test_loss"), epochs(two, "test_loss"), atol=1e-5)
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["none", "sync"])
 @pytest.mark.parallel
 @pytest.mark.parametrize(
     "exchange", [("none",), ("sync",), ("persyn", "--exchange.tau", "7"), EASGD], ids=lambda it: it[0]
@@ -64,7 +61,6 @@ def test_an_average_that_forgets_at_once_is_what_represents_the_ranks(exchange, 
     np.testing.assert_array_equal(epochs(plain, "train_loss"), epochs(averaged, "train_loss"))
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 def test_accumulated_gradients_are_exchanged_once_a_step(train, tmp_path):
     options = (*MODEL, "--record.every_steps", "1")
@@ -90,7 +86,6 @@ def root(outputs, targets):
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.parametrize(
     "loss",
@@ -123,7 +118,6 @@ def test_ranks_warn_of_a_loss_that_does_not_decompose_and_evaluate_it_on_all_sam
     )
 
 
-@pytest.mark.extended(except_for=["batch"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("per", ["batch", "example"])
 def test_alrao_in_sync_follows_one_rank_with_twice_the_batch_posterior_and_all(train, tmp_path, per):
@@ -141,7 +135,6 @@ def test_alrao_in_sync_follows_one_rank_with_twice_the_batch_posterior_and_all(t
     np.testing.assert_allclose(losses(one), losses(two), rtol=0, atol=1e-5)
 
 
-@pytest.mark.extended(except_for=["scalp"])
 @pytest.mark.parallel
 @pytest.mark.parametrize(
     "pruning",
@@ -169,7 +162,6 @@ def test_pruning_in_sync_cuts_what_one_rank_with_twice_the_batch_cuts(pruning, t
 PENALTIES = "[{name: group_lasso, strength: 1e-4, proximal: %s}, {name: l2, factors: usual, strength: 1e-3}]"
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.parametrize("proximal", ["true", "false"])
 def test_penalties_in_sync_follow_one_rank_with_twice_the_batch(proximal, train, tmp_path):
@@ -237,7 +229,6 @@ def test_a_strategy_does_what_a_loop_by_hand_does(name, tau, train, tmp_path):
     np.testing.assert_allclose(losses(run_dir), by_hand(values, 2, tau), rtol=0, atol=1e-5)
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.parametrize(("payload", "ended_by"), [("float32", "epochs"), ("float16", "diverged")])
 def test_gradients_that_float16_cannot_hold_end_the_run_as_diverged(payload, ended_by, train, tmp_path):

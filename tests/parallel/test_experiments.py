@@ -7,7 +7,6 @@ import pytest
 
 CONSENSUS = Path(__file__).parents[2] / "experiments" / "reproductions" / "blot" / "consensus"
 
-pytestmark = pytest.mark.extended
 PLAN = """
 {seed: 0, workers: 2, dim: 4, rho: [0.5], steps: [8], variance: [1, 4],
  ranks: {runs: [1], every: [2], running: [0.5], pace_s: 0.001}}

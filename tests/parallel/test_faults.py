@@ -31,7 +31,6 @@ def model(tmp_path):
     shutil.copy(ROOT / "tests" / "support" / "troubled.py", tmp_path)
 
 
-@pytest.mark.extended(except_for=["kill-*"])
 @pytest.mark.parallel
 @pytest.mark.parametrize(
     ("trouble", "message"),

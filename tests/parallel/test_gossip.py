@@ -35,7 +35,6 @@ def model(tmp_path):
     shutil.copy(ROOT / "tests" / "support" / "troubled.py", tmp_path)
 
 
-@pytest.mark.scheduled
 @pytest.mark.parallel
 @pytest.mark.slow
 def test_a_sample_of_the_chaos_experiment(ranks):
@@ -77,8 +76,6 @@ def assert_nobody_left(run_dir):
     assert not [line for line in lines if str(run_dir) in line]
 
 
-@pytest.mark.extended(except_for=["term-thread"])
-@pytest.mark.scheduled(only=["term-inline", "kill-thread"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("progress", ["thread", "inline"])
@@ -119,8 +116,6 @@ def test_a_run_that_was_stopped_or_killed_goes_on_with_all_that_it_had(trouble, 
     assert_nobody_left(run_dir)
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["3"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("drop", [1, 3])
 def test_a_run_is_resumed_before_and_after_heads_are_dropped(drop, train, tmp_path):

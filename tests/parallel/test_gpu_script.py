@@ -9,7 +9,7 @@ from devices import DEVICE
 
 from benchmarks.gpu_cases import EXCHANGES, METHODS
 
-pytestmark = [pytest.mark.extended, pytest.mark.parallel, pytest.mark.slow]
+pytestmark = [pytest.mark.parallel, pytest.mark.slow]
 
 SCRIPT = Path(__file__).parents[2] / "benchmarks" / "gpu.py"
 
@@ -28,7 +28,6 @@ def run_script(environment, tmp_path):
     return run
 
 
-@pytest.mark.scheduled
 def test_the_whole_script_times_every_case_and_the_device(run_script):
     rows = run_script()
     assert {row[1] for row in rows if row[0] == "small CNN" and float(row[3]) > 0} >= {*METHODS, *EXCHANGES}

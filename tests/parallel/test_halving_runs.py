@@ -46,7 +46,6 @@ def structlearn(tmp_path, environment, monkeypatch):
     return run
 
 
-@pytest.mark.extended
 def test_paused_runs_lose_nothing_even_by_clean(structlearn, tmp_path) -> None:
     sweep = {"grid": {"optimizer.lr": [1e-5, 0.05, 1e30, 1e-6]}, "halving": {"factor": 3}}
     structlearn("submit s.yaml --cluster debug", sweep=sweep)
@@ -78,7 +77,6 @@ def test_a_regression_is_halved_by_its_loss(structlearn, tmp_path) -> None:
         assert about["halving"]["best"]["score"] == min(record["epochs/valid_loss"][[1, 3, 4]])
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(ON_CUDA and torch.cuda.device_count() < 2, reason="a local job needs a GPU for each rank")
 def test_jobs_of_this_machine_promote_a_run_of_two_ranks(structlearn, tmp_path) -> None:
     sweep = {"zip": {"optimizer.lr": [0.05, 1e-6], "resources.ranks": [2, 1]}, "halving": {"from_epochs": 2}}

@@ -8,8 +8,6 @@ import pytest
 pytestmark = [pytest.mark.parallel, pytest.mark.slow]
 
 
-@pytest.mark.extended(except_for=["data-0-reading the data"])
-@pytest.mark.scheduled(only=["evaluation-*"])
 @pytest.mark.parametrize(
     ("place", "rank", "activity"), [("data", 0, "reading the data"), ("evaluation", 2, "evaluating")]
 )

@@ -78,7 +78,6 @@ def whole(out, *runs, **options):
     return landscapes.read(out).loss
 
 
-@pytest.mark.extended
 def test_stopped_on_two_ranks_and_killed_on_one_it_ends_on_two_with_the_numbers_of_one(command, folder, tmp_path):
     line, out = f"a --points 5 --out {tmp_path} --json", tmp_path
     stopped = command(f"{line} --ranks 2", "1 2 15")  # in rank 1's first point: the first round has one point a rank

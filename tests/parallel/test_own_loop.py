@@ -38,7 +38,6 @@ def without_mpi(environment):
     return run
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 def test_three_ranks_of_mpi(ranks, tmp_path):
     done = ranks(3, str(BODIES), str(tmp_path))
@@ -81,7 +80,6 @@ def test_a_rank_that_saves_alone_is_told(ranks):
     assert re.search(r"rank 1 has waited in run.state_dict\(\) while the others took 195 steps", done.stderr)
 
 
-@pytest.mark.extended(except_for=["local_sgd-raises-*"])
 @pytest.mark.parametrize(
     ("method", "mistake", "message"),
     [
@@ -104,7 +102,6 @@ def test_one_line_on_two_ranks_of_mpi(ranks, tmp_path):
     assert done.stdout.count("passed body_") == 2 * LINE_BODIES.read_text().count("def body_")
 
 
-@pytest.mark.extended(only=["lingers"])
 @pytest.mark.parametrize("end", ["finalizes", pytest.param("lingers", marks=pytest.mark.slow)])
 def test_a_script_with_one_line_ends_quietly(end, ranks):
     done = ranks(2, str(LINE_ENDS), "gossip", end)
@@ -112,14 +109,12 @@ def test_a_script_with_one_line_ends_quietly(end, ranks):
     assert "rank" not in RANK_FACTOR_NOTICE.sub("", done.stderr)
 
 
-@pytest.mark.extended
 def test_a_script_with_one_line_ends_quietly_under_torchrun(without_mpi):
     for done in without_mpi(2, LINE_ENDS, "local_sgd", "returns"):
         assert (done.returncode, done.stdout) == (0, "ended\n"), done.stderr
         assert "structlearn: rank" not in done.stderr
 
 
-@pytest.mark.extended
 def test_a_failure_in_a_script_with_one_line_ends_all_ranks(ranks):
     done = ranks(2, str(LINE_ENDS), "gossip", "raises")
     assert done.returncode != 0
@@ -140,7 +135,6 @@ def test_a_rank_that_exits_with_an_error_ends_those_that_train(method, ranks):
     assert "ended" not in done.stdout
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 def test_ranks_that_all_exit_with_an_error_can_save_first(ranks):
     done = ranks(2, str(LINE_ENDS), "gossip", "all exit", env=REAL_INTERPRETER)

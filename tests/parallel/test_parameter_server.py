@@ -81,8 +81,6 @@ def chaos(seed, name, master, progress):
     print("passed", flush=True)
 
 
-@pytest.mark.extended(except_for=["easgd-beside-thread"])
-@pytest.mark.scheduled(except_for=["easgd-beside-thread", "downpour-own-inline"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("progress", ["thread", "inline"])
 @pytest.mark.parametrize("master", ["beside", "own"])
@@ -109,8 +107,6 @@ def model(tmp_path):
     shutil.copy(SUPPORT / "troubled.py", tmp_path)
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["term"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["kill", "term"])
@@ -126,8 +122,6 @@ def test_an_interrupted_synchronous_run_ends_bit_identical(trouble, train, tmp_p
     assert identical.differences(whole, broken) == []
 
 
-@pytest.mark.extended(except_for=["easgd-kill 1 27-beside"])
-@pytest.mark.scheduled(except_for=["easgd-kill*-beside", "downpour-term*-own"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("home", ["beside", "own"])

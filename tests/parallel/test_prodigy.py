@@ -13,8 +13,6 @@ EXCHANGES = {
 }
 
 
-@pytest.mark.extended(except_for=["sync"])
-@pytest.mark.scheduled(only=["local_sgd", "downpour"])
 @pytest.mark.parametrize("exchange", EXCHANGES)
 def test_a_run_learns_on_two_ranks_and_continues_on_one(train, tmp_path, exchange):
     options = ("--optimizer.name", "prodigy", "--model.widths", "[32]", "--data.batch_size", "16", *EXCHANGES[exchange])

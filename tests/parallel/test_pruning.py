@@ -95,8 +95,6 @@ def live(name, method, run_dir):
         print(json.dumps({"everyone": everyone, "epochs": engine.state.record["epochs"].columns}), flush=True)
 
 
-@pytest.mark.extended(except_for=["sync-2-scalp"])
-@pytest.mark.scheduled(except_for=["sync-2-*", "persyn-3-*", "gossip-4-*", "easgd, *", "downpour-2-norm*", "async*"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "size", "method"), LIVES, ids=str)

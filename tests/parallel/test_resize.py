@@ -124,8 +124,6 @@ def live(name, run_dir, steps):
         print(json.dumps({**place, "state": state}), flush=True)
 
 
-@pytest.mark.extended(except_for=["gossip"])
-@pytest.mark.scheduled(except_for=["gossip", "sync", "easgd", "persyn, pruned"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXCHANGES)

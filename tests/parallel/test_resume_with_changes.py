@@ -23,7 +23,6 @@ def answer(run_dir):
         return {name: each[()] for name, each in file["tensors/answer"].items()}
 
 
-@pytest.mark.extended(except_for=["{name: sync}"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("exchange", ["{name: sync}", "{name: persyn, tau: 3}"])
 def test_three_epochs_and_two_more_are_five(exchange, train, tmp_path):
@@ -36,7 +35,6 @@ def test_three_epochs_and_two_more_are_five(exchange, train, tmp_path):
     assert [name for name in whole | longer if whole.get(name) != longer.get(name)] == []
 
 
-@pytest.mark.extended(except_for=["{name: gossip, rho: 0.3, slices: 2}-{name: sync}"])
 @pytest.mark.parallel
 @pytest.mark.parametrize(
     ("before", "after"),

@@ -24,7 +24,6 @@ def start(ranks):
     return run
 
 
-@pytest.mark.extended(except_for=["ddp"])
 @pytest.mark.device_ci(only=["ddp"])
 @pytest.mark.parametrize("kind", ["ddp", "mpi", "files"])
 def test_a_signal_to_one_rank_stops_all_and_they_resume_with_the_same_bits(tmp_path, start, kind):

@@ -32,7 +32,6 @@ def test_auto_trains_exports_and_resumes_as_without_shards(run_cases):
     )
 
 
-@pytest.mark.extended
 def test_other_methods_and_loops_work_too(run_cases):
     run_cases(
         2,
@@ -47,11 +46,9 @@ def test_other_methods_and_loops_work_too(run_cases):
     )
 
 
-@pytest.mark.extended
 def test_other_places_of_the_state_work_too(run_cases):
     run_cases(2, "large_and_unused_layers_resume", "offloading_changes_nothing")
 
 
-@pytest.mark.extended
 def test_other_meshes_work_too(run_cases):
     run_cases(4, "auto_equals_ddp", "matrix_steps_do_not_depend_on_the_shards", "resuming_is_exact")

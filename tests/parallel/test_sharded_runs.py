@@ -361,8 +361,6 @@ class Cases:
         assert "because 2 ranks average" in run.parts.optimizer.explain()  # each group counts once
 
 
-@pytest.mark.extended(except_for=["core"])
-@pytest.mark.scheduled(only=["models"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @pytest.mark.parametrize(

@@ -81,8 +81,6 @@ def lived(ranks, tmp_path):
     return run
 
 
-@pytest.mark.extended(except_for=["persyn"])
-@pytest.mark.scheduled(except_for=["persyn", "sync", "gossip", "downpour"])
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_all_ranks_begin_each_level_alike_and_no_exchange_revives_a_weight(name, lived):
     optimizer = {"name": "alrao", "lr_max": 1.0} if name in {"sync", "gossip"} else {"name": "sgd", "lr": 0.05}
@@ -101,8 +99,6 @@ def test_three_ranks_keep_the_weights_that_one_keeps(lived):
     assert three == one * 3
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["easgd in step"])
 @pytest.mark.parametrize("name", ["persyn", "easgd in step"])
 def test_a_ticket_goes_on_between_two_levels_with_the_same_bits_or_with_other_ranks(name, lived, tmp_path):
     sections = {"sparsity": TICKET, "exchange": EXCHANGES[name]}

@@ -18,8 +18,6 @@ def state(run_dir):
     return json.loads((run_dir / "status.json").read_text())["state"]
 
 
-@pytest.mark.extended(except_for=["0-torch"])
-@pytest.mark.scheduled(only=["0-mpi4py", "1-torch"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("module", ["torch", "mpi4py"])
 @pytest.mark.parametrize("rank", [0, 1])
@@ -42,7 +40,6 @@ def test_a_rank_that_never_comes_to_mpi_is_waited_for_no_longer_than_agreed(rank
     assert re.search(r"structlearn: rank [01]: waited 3 s for the other ranks to start MPI", done.stderr), done.stderr
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.parametrize("number", [1, 2])
 def test_a_signal_while_torch_is_loaded_stops_the_run(number, ranks, train, tmp_path):
@@ -109,8 +106,6 @@ def test_a_run_does_not_go_on_with_other_samples(train, tmp_path):
     assert state(tmp_path / "run") == "done"  # a mistake in how it is started again says nothing about it
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["1-plain", "2-bar"])
 @pytest.mark.slow
 @pytest.mark.parametrize("progress", ["plain", "bar"])
 @pytest.mark.parametrize("number", ["1", "2"])
@@ -146,7 +141,6 @@ def test_ranks_that_would_meet_at_other_places_are_refused(ranks, tmp_path):
     assert "rank 1 has another configuration than rank 0 (checkpoint.every_epochs 2, not 1)" in done.stderr
 
 
-@pytest.mark.extended(except_for=["stopped"])
 @pytest.mark.slow
 @pytest.mark.parametrize("after", ["stopped", "done"])
 def test_signals_at_the_end_do_not_change_the_exit_code(after, train, tmp_path):
@@ -164,7 +158,6 @@ def test_signals_at_the_end_do_not_change_the_exit_code(after, train, tmp_path):
     assert state(tmp_path / "run") == after
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 def test_a_run_that_is_done_stays_done(train, tmp_path):
     """Whatever becomes of a second start."""

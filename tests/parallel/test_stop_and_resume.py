@@ -105,8 +105,6 @@ def assert_nobody_left(run_dir):
     wait_until(lambda: not alive(run_dir))
 
 
-@pytest.mark.extended(except_for=["sync-2-kill"])
-@pytest.mark.scheduled(except_for=["sync-2-*", "none-1-term", "sync, *-2-kill", "persyn, budget-*term", "easgd*term"])
 @pytest.mark.parallel
 @pytest.mark.parametrize("trouble", ["kill", "term"])
 @pytest.mark.parametrize(
@@ -151,7 +149,6 @@ class Lazy:
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.parametrize("name", ["load", "Lazy"])
 def test_data_of_ones_own_are_the_same_on_every_rank_and_when_resumed(name, train, tmp_path):
@@ -179,8 +176,6 @@ def test_an_exception_in_one_rank_ends_all_with_its_message(train, tmp_path):
     assert_nobody_left(run_dir)
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["freeze*"])
 @pytest.mark.parallel
 @pytest.mark.parametrize(("trouble", "code"), [("sleep 1 5", 1), ("freeze 1 20", 75)])
 def test_a_rank_that_does_not_answer_is_named_and_nothing_hangs(trouble, code, train, tmp_path):

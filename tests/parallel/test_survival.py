@@ -71,8 +71,6 @@ def told(done, run_dir):
     return summary, tables
 
 
-@pytest.mark.extended(except_for=["2@Reporter.show_step:30-2"])
-@pytest.mark.scheduled(only=["1@*", "3@Engine*", "*-0+1+2"])
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm
@@ -107,7 +105,6 @@ def test_the_others_go_on(kills, lost, ranks, tmp_path):
     assert tables["resized"]["ranks"][-1] == RANKS - len(lost)
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm
@@ -120,7 +117,6 @@ def test_the_survivors_of_async_mean_divide_the_slice_of_a_lost_rank(ranks, tmp_
     assert summary["test_accuracy"] > 0.5
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm
@@ -137,7 +133,6 @@ def test_the_mean_of_swa_and_the_smoothness_go_on(ranks, tmp_path):
     assert tables["smoothness"]["step"]
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm
@@ -151,7 +146,6 @@ def test_the_others_meet_a_budget_if_a_rank_is_lost_in_a_cut(ranks, tmp_path):
     assert 900 < summary["parameters"] <= 1000
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm
@@ -169,7 +163,6 @@ def test_auto_recovers_before_and_after_the_loss_of_a_rank(ranks, tmp_path):
     assert tables["epochs"]["test_loss"][-1] < tables["epochs"]["test_loss"][2]
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm
@@ -180,7 +173,6 @@ def test_ranks_that_would_all_be_ended_are_refused(ranks, tmp_path):
     assert "compute.fault_tolerance: shrink needs Open MPI, started with its mpiexec --with-ft ulfm" in done.stderr
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm
@@ -201,7 +193,6 @@ def test_another_library_is_refused_before_ranks_start(train, tmp_path):
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm
@@ -231,7 +222,6 @@ def test_the_best_network_outlives_the_rank_that_writes_it(ranks, tmp_path):
     assert summary["test_accuracy"] == hits / sum(len(targets) for _, targets in batches) > 0.2
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm
@@ -248,7 +238,6 @@ def test_the_others_keep_the_budget_in_steps_and_their_callbacks(ranks, tmp_path
         assert (seen["world_size"], seen["calls"]["epoch_start"], seen["calls"]["epoch_end"]) == (2, 6, 6)
 
 
-@pytest.mark.extended
 @pytest.mark.parallel
 @pytest.mark.slow
 @needs_ulfm

@@ -11,8 +11,6 @@ from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command
 from tests.support import hanging
 from tests.support.identical import differences
 
-pytestmark = pytest.mark.extended
-
 RUN = ("--epochs", "2", "--data.name", "digits", "--exchange.name", "persyn", "--exchange.tau", "7", "--ranks", "2")
 NEVER = """
 import time

@@ -5,7 +5,7 @@ import sys
 import psutil
 import pytest
 
-pytestmark = [pytest.mark.extended, pytest.mark.slurm, pytest.mark.slow]
+pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 
 WORLD = """
 import os

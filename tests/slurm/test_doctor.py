@@ -59,7 +59,6 @@ def queue(cluster) -> str:
     return cluster.run("squeue", "--noheader", "--name=structlearn-doctor", "--states=PENDING,RUNNING")
 
 
-@pytest.mark.extended
 def test_what_a_cluster_without_accounting_offers(doctor, slurm):
     code, found, err = doctor(slurm)
     assert code == 0, (found, err)
@@ -89,7 +88,6 @@ def test_two_ranks_on_two_nodes_find_each_other(doctor, slurm, tmp_path):
     assert (left(tmp_path), queue(slurm)) == ([], "")
 
 
-@pytest.mark.extended
 def test_accounts_are_told_where_there_is_accounting(doctor, slurm_accounting):
     slurm_accounting.run("sacctmgr", "-i", "add", "account", "physics")
     slurm_accounting.run("sacctmgr", "-i", "add", "user", "root", "account=physics")
@@ -98,7 +96,6 @@ def test_accounts_are_told_where_there_is_accounting(doctor, slurm_accounting):
     assert "physics" in found["accounts"]["finding"].partition(";")[0].split(", ")
 
 
-@pytest.mark.extended
 def test_a_plugin_that_does_not_suit_is_named(doctor, slurm, tmp_path):
     (tmp_path / "here").mkdir()
     (tmp_path / "here" / "sweep.yaml").write_text("run_dir: x\nresources: {mpi: none, partition: high, ranks: 6}\n")
@@ -111,7 +108,6 @@ def test_a_plugin_that_does_not_suit_is_named(doctor, slurm, tmp_path):
     assert "srun --mpi=list" in found["ranks"]["remedy"]
 
 
-@pytest.mark.extended
 def test_what_the_site_refuses_is_told_with_its_remedy(doctor, slurm, tmp_path):
     code, found, _ = doctor(slurm, "--test-job", "--resources.partition", "nowhere")
     assert code == 1
@@ -120,7 +116,6 @@ def test_what_the_site_refuses_is_told_with_its_remedy(doctor, slurm, tmp_path):
     assert left(tmp_path) == []
 
 
-@pytest.mark.extended
 def test_a_job_that_fails_before_its_ranks_says_so(doctor, slurm):
     code, found, _ = doctor(slurm, "--test-job", "--resources.setup", "['module load mpi || exit 3']")
     assert code == 1
@@ -128,7 +123,6 @@ def test_a_job_that_fails_before_its_ranks_says_so(doctor, slurm):
     assert "resources.setup" in found["test job"]["remedy"]
 
 
-@pytest.mark.extended
 def test_a_job_that_waits_too_long_is_cancelled(doctor, slurm, tmp_path):
     blocker = slurm.sbatch("sleep 600", "-N2", "--exclusive", "-p", "high")
     slurm.wait_for(blocker, "RUNNING")
@@ -141,7 +135,6 @@ def test_a_job_that_waits_too_long_is_cancelled(doctor, slurm, tmp_path):
     assert (left(tmp_path), queue(slurm)) == ([], "")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_one_leaves_nothing_behind(number, start, slurm, tmp_path):
     blocker = slurm.sbatch("sleep 600", "-N2", "--exclusive", "-p", "high")

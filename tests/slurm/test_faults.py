@@ -12,7 +12,6 @@ from structlearn.jobs.sweep.attempts import read_attempts
 from tests.slurm import faults
 
 pytestmark = [
-    pytest.mark.extended,
     pytest.mark.slurm,
     pytest.mark.slow,
     pytest.mark.timeout(1300),  # its own waits say more
@@ -105,7 +104,6 @@ def suffered(request, cluster, tmp_path_factory, environment):
     pool.shutdown(cancel_futures=True)
 
 
-@pytest.mark.scheduled(only=["told to stop while*", "other node failed at the start", "slurmctld restarted"])
 @pytest.mark.parametrize("name", CASES)
 def test_a_run_that_is_disturbed_ends_with_the_same_bits(name, suffered, differences):
     sweep, case = suffered[name].result(), CASES[name]

@@ -10,7 +10,7 @@ from structlearn.hpc.config import yaml_io
 from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
-pytestmark = [pytest.mark.extended, pytest.mark.slurm, pytest.mark.slow]
+pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 
 SWEEP = {
     "run_dir": "sweep",

@@ -8,7 +8,7 @@ import pytest
 
 from structlearn.analysis.plots import landscapes
 
-pytestmark = [pytest.mark.extended, pytest.mark.slurm, pytest.mark.slow]
+pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 COMMAND = (sys.executable, "-m", "structlearn.jobs")
 
 

@@ -6,7 +6,6 @@ from structlearn.jobs.sweep.attempts import read_attempts
 from tests.slurm import faults
 
 pytestmark = [
-    pytest.mark.extended,
     pytest.mark.slurm,
     pytest.mark.slow,
     pytest.mark.timeout(1300),  # its own waits say more

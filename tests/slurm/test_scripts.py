@@ -51,7 +51,6 @@ def test_preempted_scripts_leave_no_process_and_start_again(slurm, tmp_path, col
         assert place.endswith(f" {text}\n")
 
 
-@pytest.mark.extended
 def test_a_script_that_cannot_finish_in_time_fails(slurm, tmp_path, cold):
     sweep = faults.Sweep(slurm, tmp_path / "sweep", environment=cold)
     sweep.submit({"command": "sleep 600", "max_requeues": 0, "resources": {"timeout_min": 1, "signal_s": 50}})
@@ -61,7 +60,6 @@ def test_a_script_that_cannot_finish_in_time_fails(slurm, tmp_path, cold):
     assert [each["kind"] for each in sweep.states()] == ["failed"]
 
 
-@pytest.mark.extended
 def test_one_rank_runs_as_by_hand_and_can_still_start_mpi(slurm, tmp_path, cold):
     (tmp_path / "train.py").write_text(
         "import os, sys\nnames = ' '.join(os.environ)\nfrom mpi4py import MPI\n"

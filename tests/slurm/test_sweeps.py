@@ -87,7 +87,6 @@ def test_a_sweep_is_made_once(structlearn, sweep, differences):
     assert differences(folder / found[0]["id"]) == []
 
 
-@pytest.mark.extended
 def test_cancelled_runs_go_on_when_they_are_retried(structlearn, sweep):
     folder = sweep(epochs=200, sweep={"seeds": 1})
     structlearn("submit", "sweep.yaml", "--cluster", "slurm")

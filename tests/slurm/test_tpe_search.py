@@ -12,7 +12,6 @@ from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from tests.slurm import faults
 
 pytestmark = [
-    pytest.mark.extended,
     pytest.mark.slurm,
     pytest.mark.slow,
     pytest.mark.timeout(1300),  # its own waits say more

@@ -15,7 +15,7 @@ from structlearn.jobs.sweep.job_names import split_job_name
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from tests.slurm import limits
 
-pytestmark = [pytest.mark.extended, pytest.mark.slurm, pytest.mark.slow]
+pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 
 HELD = ("--resources.sbatch.hold", "true")
 

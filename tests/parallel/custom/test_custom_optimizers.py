@@ -35,8 +35,6 @@ def read_checkpoint(run_dir):
     return [shared | each for each in states.values()]
 
 
-@pytest.mark.extended(except_for=["persyn"])
-@pytest.mark.scheduled(except_for=["persyn"])
 @pytest.mark.parametrize(
     "exchange",
     [

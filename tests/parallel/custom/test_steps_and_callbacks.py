@@ -34,7 +34,6 @@ def seen(run_dir, rank):
     return json.loads((run_dir / f"seen-{rank}.json").read_text())
 
 
-@pytest.mark.extended
 def test_a_killed_run_ends_as_a_whole_one_and_other_ranks_keep_its_steps(train, tmp_path):
     assert finish(train, "whole", "--ranks", "2")["ended_by"] == "steps"
     assert train(*RUN, "--run_dir", "broken", "--ranks", "2", env={"TROUBLE": "kill 1 36"}).returncode == 75
@@ -52,7 +51,6 @@ def test_a_killed_run_ends_as_a_whole_one_and_other_ranks_keep_its_steps(train, 
         assert seen(tmp_path / "resized", rank)["calls"] == seen(tmp_path / "whole", 0)["calls"]
 
 
-@pytest.mark.extended(except_for=["persyn --exchange.tau 3"])
 @pytest.mark.parametrize(
     "exchange", ["persyn --exchange.tau 3", "gossip --exchange.rho 0.5", "downpour --exchange.tau 2"]
 )

@@ -71,7 +71,6 @@ def test_two_ranks_with_accumulation_equal_one_on_padded_dicts(train, tmp_path):
     assert losses[0][-1] < losses[0][0] / 2
 
 
-@pytest.mark.extended(except_for=["options0"])
 @pytest.mark.parametrize(
     "options",
     [
@@ -88,7 +87,6 @@ def test_an_interrupted_stream_ends_bit_identical(train, tmp_path, options):
     assert identical.differences(tmp_path / "whole", tmp_path / "broken") == []
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("budget", [("--epochs", "5"), ("--steps", "30")])
 def test_a_stream_continues_at_its_place_with_other_ranks(train, tmp_path, budget):
     options = ("--data.name", "tags:Shuffled", *NO_SPLIT, *budget, "--data.batch_size", "4", "--run_dir", "run")

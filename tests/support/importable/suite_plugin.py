@@ -1,45 +1,105 @@
-"""``pytest --suite NAME``: select tests by their markers, which pyproject.toml lists.
+"""``pytest --suite NAME`` and ``--share``: which tests run. CONTRIBUTING.md describes the suites.
 
-Each test is in exactly one of the suites ``main``, ``extended`` and ``scheduled``. Without a marker it is in ``main``.
+On a function, ``device`` and ``device_ci`` may name cases by their ids, in which ``*`` stands for any text::
 
-On a function, a suite's marker may name cases by their ids, in which ``*`` stands for any text::
-
-    @pytest.mark.extended(except_for=["mlp-sgd"])
     @pytest.mark.device_ci(only=["bert-*"])
 
 ``pytest.param(marks=...)`` cannot do that for a case of several ``parametrize`` marks.
 """
 
+import hashlib
+import shutil
 from collections import defaultdict
 from fnmatch import fnmatchcase
+from functools import cache
 
 import pytest
 
-SUITES = {
-    "all": lambda _: True,
-    "main": lambda markers: not markers & {"extended", "scheduled"},
-    "extended": lambda markers: "extended" in markers and "scheduled" not in markers,
-    "scheduled": lambda markers: "scheduled" in markers,
-    "device": lambda markers: bool(markers & {"device", "device_ci", "gpu"}),
-    "device-ci": lambda markers: bool(markers & {"device_ci", "gpu"}) and "scheduled" not in markers,
-    "device-scheduled": lambda markers: bool(markers & {"device_ci", "gpu"}) and "scheduled" in markers,
-}
-MARKERS = ("extended", "scheduled", "device", "device_ci")
+COSTLY_FILE = "tests/costly.txt"
+ROOT_ONLY_FOLDERS = ("tests/slurm/", "tests/hosts/")
+CODE_FOLDERS = ("structlearn", "hpc", "jobs", "analysis", "tests")
+SHARES = 5
+"""``--share`` keeps one test function in so many."""
+MARKERS = ("device", "device_ci")
 NAMED_CASES = pytest.StashKey[list[str]]()
 UNKNOWN_CASES = pytest.StashKey[list[str]]()
 
 
+def function_of(case):
+    """Return a case's id without its parameters."""
+    return case.partition("[")[0]
+
+
+@cache
+def read_costly(root):
+    """Return the ids of the listed functions and cases. In the list, they are indented under their file."""
+    listed, file = set(), ""
+    for line in (root / COSTLY_FILE).read_text(encoding="utf-8").splitlines():
+        if line.startswith(" "):
+            listed.add(f"{file}::{line.strip()}")
+        elif line and not line.startswith("#"):
+            file = line.strip()
+    return listed
+
+
+def is_in_main(case, root):
+    listed = read_costly(root)
+    return case not in listed and function_of(case) not in listed and not case.startswith(ROOT_ONLY_FOLDERS)
+
+
+def _is_in_main(item):
+    return is_in_main(item.nodeid, item.config.rootpath)
+
+
+def _has_marker(item, *names):
+    return any(marker.name in names for marker in item.iter_markers())
+
+
+@cache
+def _code_hash(root):
+    """Return a hash of all Python files of the package and its tests. It needs no git, and survives a rebase."""
+    digest = hashlib.sha256()
+    for folder in CODE_FOLDERS:
+        for file in sorted((root / folder).rglob("*.py")):
+            digest.update(file.read_bytes())
+    return digest.hexdigest()
+
+
+def _is_drawn(item):
+    """Cases of one function are drawn together, because they share fixtures and cached runs."""
+    text = _code_hash(item.config.rootpath) + function_of(item.nodeid)
+    return int(hashlib.sha256(text.encode()).hexdigest(), 16) % SHARES == 0
+
+
+SUITES = {
+    "all": lambda _: True,
+    "main": _is_in_main,
+    "extended": lambda item: not _is_in_main(item) or _has_marker(item, "needs"),  # CI's `make test` skips those
+    "device": lambda item: _has_marker(item, "device", "device_ci", "gpu"),
+    "device-ci": lambda item: _has_marker(item, "device_ci", "gpu"),
+}
+
+
 def pytest_addoption(parser):
     parser.addoption("--suite", choices=tuple(SUITES), help="default: all, or device with --device cuda")
+    parser.addoption("--share", action="store_true", help=f"keep one function in {SHARES}, drawn by the code's hash")
 
 
 def pytest_itemcollected(item):
-    """Take a marker off the cases that it leaves out, so that ``-m`` agrees with ``--suite``."""
+    """Take a marker off the cases that it leaves out, so that ``-m`` agrees with ``--suite``. Apply ``needs``."""
     for marker in [marker for marker in item.own_markers if marker.name in MARKERS and marker.kwargs]:
         named = item.stash.setdefault(NAMED_CASES, [])
         named += [pattern for patterns in marker.kwargs.values() for pattern in patterns]
         if not _is_among(item, **marker.kwargs):
             item.own_markers.remove(marker)
+    for marker in list(item.iter_markers("needs")):
+        for program in marker.args:
+            item.add_marker(pytest.mark.skipif(not _is_on_path(program), reason=f"{program} is not on the path"))
+
+
+@cache
+def _is_on_path(program):
+    return shutil.which(program) is not None
 
 
 def _is_among(item, only=("*",), except_for=()):
@@ -55,10 +115,11 @@ def pytest_collection_modifyitems(config, items):
     if not any("::" in argument for argument in config.args) and not config.getoption("lf", False):
         _find_unknown_cases(items)
     suite = config.getoption("--suite") or ("device" if config.getoption("--device", "cpu") == "cuda" else "all")
+    only_share = config.getoption("--share")
     selected, others = [], []
     for item in items:
-        markers = {marker.name for marker in item.iter_markers()}
-        (selected if SUITES[suite](markers) else others).append(item)
+        is_selected = SUITES[suite](item) and (not only_share or _is_drawn(item))
+        (selected if is_selected else others).append(item)
     config.hook.pytest_deselected(items=others)
     items[:] = selected
 

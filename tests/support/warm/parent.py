@@ -33,6 +33,7 @@ import types
 import weakref
 from pathlib import Path
 
+from cost_log import log_forked_process, log_warm_up, record_lines_of_forked_process
 from shown import COMMAND, ENVIRONMENT, TAKEN, address, show, without_unbuffered
 
 LIBRARIES = ("torch._dynamo", "torch.export", "torch.profiler", "mpi4py", "pytest")
@@ -71,7 +72,7 @@ class Parent:
         self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.listener.bind(address(path))
         self.listener.listen(100)
-        self.children = {}  # by connection: the child's process number and a descriptor of it
+        self.children = {}  # by connection: the child's process number, a descriptor of it, and its environment
         self.selector = selectors.DefaultSelector()
         self.selector.register(os.pidfd_open(owner), selectors.EVENT_READ, None)
         self.selector.register(self.listener, selectors.EVENT_READ, None)
@@ -84,7 +85,7 @@ class Parent:
                     if request := self.fork():
                         return request
                 elif key.data is None:  # the tests are over
-                    for pid, _ in self.children.values():
+                    for pid, *_ in self.children.values():
                         os.kill(pid, signal.SIGKILL)
                     shutil.rmtree(os.path.dirname(sys.argv[1]), ignore_errors=True)
                     sys.exit()
@@ -111,14 +112,14 @@ class Parent:
             os.close(each)
         with contextlib.suppress(OSError):  # who asked has been killed, which its end of the connection says as well
             connection.send(TAKEN)
-        self.children[connection] = pid, os.pidfd_open(pid)
+        self.children[connection] = pid, os.pidfd_open(pid), request["environ"]
         self.selector.register(connection, selectors.EVENT_READ, connection)
         self.selector.register(self.children[connection][1], selectors.EVENT_READ, connection)
         return None
 
     def attend(self, key):
         """A signal for a child, its end, or that of the process that it stands for."""
-        pid, descriptor = self.children[key.data]
+        pid, descriptor, environ = self.children[key.data]
         if key.fileobj is key.data:
             try:
                 said = key.data.recv(1)
@@ -128,7 +129,8 @@ class Parent:
                 os.kill(pid, said[0])
                 return
             os.kill(pid, signal.SIGKILL)
-        _, status = os.waitpid(pid, 0)
+        _, status, usage = os.wait4(pid, 0)
+        log_forked_process(environ, usage)
         with contextlib.suppress(OSError):  # who asked has been killed
             key.data.send(status.to_bytes(4, "big"))
         for each in (key.data, descriptor):
@@ -333,8 +335,10 @@ def main():
         each.atexit = False
     gc.collect()
     gc.freeze()
+    log_warm_up()
     asked = parent.serve()
     become(asked)
+    record_lines_of_forked_process()
     try:
         run(asked["argv"], asked["path"])
     except SystemExit as asked_for:

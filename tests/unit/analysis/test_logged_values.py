@@ -143,7 +143,6 @@ def test_a_script_counts_with_its_best_epoch_and_load_keeps_the_last_values(tmp_
     assert pd.read_csv(tmp_path / "out" / "runs.csv")["run"].tolist() == [256]
 
 
-@pytest.mark.extended(except_for=["valid_loss---256-best epoch"])
 @pytest.mark.parametrize(
     ("name", "answer", "metric", "winner", "counted"),
     [

@@ -136,7 +136,6 @@ def test_a_choice_by_the_test_says_so(tmp_path: Path, write_run: Make, config_of
     assert "(lr 0.2; 1 seed); chosen by the test, as there is no validation score. Run: 0.2." in text
 
 
-@pytest.mark.extended
 def test_the_same_records_give_the_same_bytes(shared_sweep: Path, sweep_page: Path, tmp_path: Path) -> None:
     report(shared_sweep, tmp_path / "two")
     one = sorted(path.name for path in sweep_page.parent.iterdir())
@@ -159,8 +158,6 @@ def test_what_others_wrote_is_text_and_never_markup(tmp_path: Path, write_run: M
     assert evil in page.text
 
 
-@pytest.mark.extended(except_for=["0"])
-@pytest.mark.scheduled(only=["10"])
 @pytest.mark.parametrize("epochs", [0, 1, 10])
 @pytest.mark.usefixtures("one_layout")
 def test_a_single_run_of_any_length_has_a_page(tmp_path: Path, write_run: Make, epochs: int) -> None:

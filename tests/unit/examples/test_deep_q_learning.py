@@ -163,8 +163,6 @@ def test_alrao_answers_as_its_most_trusted_head_or_as_the_mean_of_all(example, p
     torch.testing.assert_close(mean, (weights[:, None, None] * answers).sum(0))
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["alrao-change1", "adam-change0"])
 @pytest.mark.parametrize("change", [PENDULUM, LANDER])
 @pytest.mark.parametrize("method", ["alrao", "adam"])
 def test_a_short_run_ends_and_the_same_seed_gives_the_same(example, change, method):

@@ -36,7 +36,6 @@ def started(environment, *command):
     return ended.stdout
 
 
-@pytest.mark.extended(except_for=["by_hand"])
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
@@ -50,7 +49,6 @@ def test_an_example_learns_and_ends_with_a_smaller_network(environment, command)
     learnt(started(environment, EXAMPLES / command[0]))
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @needs("transformers")
 def test_the_trainer_example_learns_and_saves_a_sparse_model(monkeypatch, capsys):
@@ -77,7 +75,6 @@ def on_two_ranks(environment, body, folder):
         return "".join(pool.map(lambda env: started(env, body, EXAMPLES, folder), ranks))
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 def test_processes_of_ddp_end_with_the_same_network(tmp_path, environment):
     body = tmp_path / "body.py"
@@ -181,7 +178,6 @@ torch.save(dict(digits.named_parameters()), f"{sys.argv[2]}/{trainer.global_rank
 """
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.cpu("Lightning would need a GPU for each process")
 @needs("lightning")

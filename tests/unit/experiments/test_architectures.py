@@ -9,8 +9,6 @@ import pytest
 
 FOLDER = Path(__file__).parents[3] / "experiments" / "methods" / "architectures"
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def script(monkeypatch):

@@ -2,11 +2,7 @@
 
 from itertools import combinations, product
 
-import pytest
-
 from tests.stress.defaults.covering import covering
-
-pytestmark = pytest.mark.extended
 
 
 def test_all_pairs_meet_in_few_rows_but_for_those_that_are_kept_apart():

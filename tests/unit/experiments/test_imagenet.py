@@ -3,10 +3,6 @@
 import runpy
 from pathlib import Path
 
-import pytest
-
-pytestmark = pytest.mark.extended
-
 ROOT = Path(__file__).parents[3]
 RESULTS = ROOT / "experiments" / "methods" / "imagenet" / "results"
 

@@ -9,8 +9,6 @@ from waiting import PATIENCE_S, wait_until
 
 from tests.stress import leftover_processes
 
-pytestmark = pytest.mark.extended
-
 psutil = pytest.importorskip("psutil")
 SLEEP = "import time; time.sleep(600)"
 

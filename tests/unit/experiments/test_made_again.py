@@ -8,13 +8,10 @@ from pathlib import Path
 import matplotlib as mpl
 import pytest
 
-pytestmark = pytest.mark.extended
-
 ROOT = Path(__file__).parents[3]
 PINNED = (ROOT / "constraints.txt").read_text().split()
 
 
-@pytest.mark.scheduled(except_for=["budget_pruning"])
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "name",

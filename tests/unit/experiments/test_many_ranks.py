@@ -11,8 +11,6 @@ from experiments.methods.many_ranks.plan import Results, Run
 from experiments.methods.many_ranks.simulation import PACE_S, simulate
 from experiments.methods.many_ranks.training import train_baseline, train_rank
 
-pytestmark = pytest.mark.extended
-
 RUN = Run("cnn", ranks=4, rate=0.1, steps=8)
 
 

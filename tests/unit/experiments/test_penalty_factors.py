@@ -5,8 +5,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.extended
-
 pd = pytest.importorskip("pandas", reason="the extra analysis is not installed")
 HERE = Path(__file__).parents[3] / "experiments" / "reproductions" / "wolinski" / "penalty_factors"
 

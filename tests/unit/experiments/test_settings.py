@@ -17,7 +17,6 @@ from structlearn.hpc.config.loading import config_from_stored, config_to_dict, l
 
 ROOT = Path(__file__).parents[3]
 
-pytestmark = pytest.mark.extended
 TRAINING = ("answer", "epochs", "exchange", "optimizer", "penalties", "pruning", "regularizers", "schedule")
 
 

@@ -11,7 +11,6 @@ import torch
 
 HERE = Path(__file__).parents[3] / "experiments" / "reproductions" / "shrinknets" / "shrinknets_regression"
 
-pytestmark = pytest.mark.extended
 PLAN = """
 seeds: 2
 descent: {steps: 12, batch: 16, momentum: 0.9}

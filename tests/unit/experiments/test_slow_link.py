@@ -10,8 +10,6 @@ import torch
 
 from experiments._shared import limited_link
 
-pytestmark = pytest.mark.extended
-
 pd = pytest.importorskip("pandas", reason="the extra analysis is not installed")
 FOLDER = Path(__file__).parents[3] / "experiments" / "methods" / "slow_link"
 

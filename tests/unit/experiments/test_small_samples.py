@@ -7,8 +7,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-pytestmark = pytest.mark.extended
-
 pd = pytest.importorskip("pandas", reason="the extra analysis is not installed")
 HERE = Path(__file__).parents[3] / "experiments" / "reproductions" / "blot" / "small_samples"
 METHODS = ["none", "weight_decay", "dropout", "shade", "reve"]

@@ -5,14 +5,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from experiments._shared.sweep import keep_records
 from structlearn.analysis import load
 
 SCRIPT = Path(__file__).parents[3] / "experiments" / "_shared" / "sweep.py"
 
-pytestmark = pytest.mark.extended
 SWEEP = """
 epochs: 1
 data: {name: digits, train_size: 64}

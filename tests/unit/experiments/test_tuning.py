@@ -6,8 +6,6 @@ import pytest
 
 from experiments._shared.tuning import StoredRuns, climb
 
-pytestmark = pytest.mark.extended
-
 
 class Run(NamedTuple):
     rate: int

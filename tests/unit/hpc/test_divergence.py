@@ -22,8 +22,6 @@ def spoil(factor, step):
     return [{"name": "auto_runs:Spoil", "factor": factor, "step": step}]
 
 
-@pytest.mark.extended(except_for=["2-early-nan"])
-@pytest.mark.scheduled(except_for=["2-early-nan", "1-late-*", "2-last-1*"])
 @pytest.mark.parametrize("factor", ["nan", 1e6])
 @pytest.mark.parametrize("step", [10, 210, 240], ids=["early", "late", "last"])
 @pytest.mark.parametrize("rule", [1, 2])
@@ -34,7 +32,6 @@ def test_a_run_recovers_and_says_so(rule, factor, step, run, tmp_path):
     assert done.epochs["lr"][-1] == pytest.approx(rate / BACKOFF)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("precision", ["float32", "float16"])
 def test_stops_around_a_recovery_change_no_bit(precision, run, tmp_path):
     sections = {"callbacks": spoil("nan", 90), "compute": {"precision": precision, "threads": 1}}

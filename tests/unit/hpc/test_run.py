@@ -68,7 +68,7 @@ def test_an_option_trains(sections, tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("g++") is None, reason="torch.compile needs a C++ compiler, and there is no g++")
+@pytest.mark.needs("g++")
 @pytest.mark.filterwarnings("default")  # torch's compiler warns of its own doings
 @pytest.mark.timeout(600)
 @pytest.mark.usefixtures("scalar_kernels")

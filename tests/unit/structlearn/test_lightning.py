@@ -66,7 +66,6 @@ def train(interruptions, *, own_generator=False, callbacks=list, plugins=list, *
     return trainer.global_step, [each.tolist() for each in module.state_dict().values()]
 
 
-@pytest.mark.extended(except_for=["options0-6"])
 @pytest.mark.parametrize(
     ("options", "epochs"),
     [

@@ -19,7 +19,6 @@ def simulated(rng, scale, count, *, batch=32, ranks=4, size=1.0):
     return pd.DataFrame({"run": "a", **columns})
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("scale", "count", "ranks"), [(10, 12, 4), (100, 40, 2), (1000, 40, 2)])
 def test_the_interval_holds_the_truth_19_times_in_20(scale, count, ranks):
     rng = np.random.default_rng(0)

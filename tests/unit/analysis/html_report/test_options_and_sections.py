@@ -143,7 +143,6 @@ def test_arguments_replace_the_file_but_add_to_its_labels(tmp_path, encoding) ->
     assert read_options(file, only=(), label="c=d", width=12, with_failed=False) == expected
 
 
-@pytest.mark.extended
 def test_both_commands_the_function_and_a_file_give_the_same_report(three, tmp_path, capsys) -> None:
     given = {
         "only": "optimizer.lr<0.1", "label": "optimizer:sgd=_$a^$ <i>", "order": "optimizer=sgd", "export": "csv",
@@ -186,7 +185,6 @@ def test_the_command_names_the_best_setting_and_a_report_that_it_replaces(three,
     assert (out / "pareto_size.png").exists()
 
 
-@pytest.mark.extended
 def test_other_runs_in_a_folder_of_the_same_name_are_noticed(write_run, tmp_path) -> None:
     said = []
     for name in "ab":

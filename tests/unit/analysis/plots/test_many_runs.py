@@ -11,8 +11,6 @@ from structlearn.analysis.plots import learning_curves, time_profile
 from structlearn.analysis.plots.throughput_forecast import throughput_figure
 from structlearn.analysis.records.reader import parse_yaml, translate_hdf5_errors
 
-pytestmark = pytest.mark.extended
-
 
 def test_many_lines_are_one_object_with_the_same_points(
     tmp_path: Path, write_run: Any, config_of: Any, monkeypatch: Any

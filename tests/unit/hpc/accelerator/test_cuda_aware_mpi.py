@@ -239,8 +239,6 @@ def test_values_are_added_where_they_are(kind, device, dtype, divisor):
             assert torch.equal(mine.double().cpu(), expected)
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["32-*", "37-*"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16])
 @pytest.mark.parametrize(("ranks", "sends"), [(2, 2), (7, 6), (32, 10), (37, 12)])
 def test_a_relay_gives_the_same_bits_with_two_messages_for_each_doubling_of_ranks(dtype, ranks, sends):

@@ -43,7 +43,6 @@ class Counting:
         return nn.functional.cross_entropy(model(batch[0]), batch[1]) * (1 + len(self.calls) % 7)
 
 
-@pytest.mark.extended(except_for=["alrao"])
 @pytest.mark.parametrize("name", RUNS)
 def test_measuring_leaves_the_training_as_it_is(name, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[3] / "support")

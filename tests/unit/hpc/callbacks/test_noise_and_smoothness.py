@@ -95,8 +95,6 @@ def trained(run_dir, record, **sections):
     return engine
 
 
-@pytest.mark.extended(except_for=["cut"])
-@pytest.mark.scheduled(except_for=["cut", "regularisers", "accumulated, averaged", "Alrao"])
 @pytest.mark.parametrize("name", RUNS)
 def test_measuring_changes_no_bit_of_the_training(name, tmp_path):
     sections, watched = dict(RUNS[name]), {"noise_every": 3} if name == "Alrao" else WATCHED
@@ -128,8 +126,6 @@ def test_a_stopped_run_has_the_rows_of_a_whole_one(tmp_path):
         assert engine.state.record[table].columns == whole.state.record[table].columns
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["1"])
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_a_network_that_stands_still_has_the_noise_of_its_samples(accumulate, tmp_path):
     still = {"optimizer": {"name": "sgd", "lr": 1e-12}, "data": {"name": "digits", "batch_size": 8}, "epochs": 3}

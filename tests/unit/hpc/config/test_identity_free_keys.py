@@ -83,7 +83,6 @@ def test_what_is_free_changes_no_number(tmp_path: Path, python: Callable[..., st
     assert python(compare, "one", "two") == "identical\n"
 
 
-@pytest.mark.extended
 def test_images_from_a_folder_and_from_a_copied_packed_file_give_the_same_bits(
     tmp_path: Path, python: Callable[..., str], monkeypatch: pytest.MonkeyPatch, environment: dict[str, str]
 ) -> None:

@@ -133,7 +133,6 @@ def refused(values: dict[str, Any]) -> tuple[str, ...]:
     return ()
 
 
-@pytest.mark.extended
 @given(CONFIGS)
 @settings(deadline=None, max_examples=200)
 def test_values_and_text_come_back(config: Config) -> None:
@@ -141,7 +140,6 @@ def test_values_and_text_come_back(config: Config) -> None:
     assert validate_config(yaml_io.parse_yaml(config_to_yaml(config), "text")) == config
 
 
-@pytest.mark.extended
 @given(CONFIGS, CONFIGS)
 @settings(deadline=None, max_examples=100)
 def test_equal_identity_and_only_that_means_no_difference(one: Config, other: Config) -> None:
@@ -156,7 +154,6 @@ def test_equal_identity_and_only_that_means_no_difference(one: Config, other: Co
     ]
 
 
-@pytest.mark.extended
 @given(CONFIGS, JSON, st.randoms(use_true_random=False))
 @settings(deadline=None, max_examples=300)
 def test_any_value_in_any_place_is_taken_or_refused_by_its_key(config: Config, value: Any, chance: Any) -> None:

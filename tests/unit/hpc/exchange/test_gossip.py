@@ -46,7 +46,6 @@ CHAOS = {
 }
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @given(**CHAOS)
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])

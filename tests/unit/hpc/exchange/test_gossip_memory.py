@@ -36,7 +36,6 @@ def small_messages(monkeypatch):
     monkeypatch.setattr(message_format, "_needs_staging", lambda _device: True)
 
 
-@pytest.mark.extended
 @pytest.mark.cpu("it mocks the buffers, and meta stands for the device")
 @pytest.mark.parametrize("shrinks", [False, True])
 @pytest.mark.parametrize(("rho", "payload"), [(0.01, "float32"), (0.1, "float32"), (1, "float32"), (1, "int8")])

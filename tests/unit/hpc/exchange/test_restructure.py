@@ -130,7 +130,6 @@ STRATEGIES = {
 }
 
 
-@pytest.mark.extended(except_for=["gossip-Least"])
 @pytest.mark.parametrize("kind", [Least, Mending])
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_the_consensus_model_is_pruned(name, kind):
@@ -204,7 +203,6 @@ def mixture(seed):
     return run, run.optimizer()
 
 
-@pytest.mark.extended(except_for=["gossip"])
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_the_consensus_model_loses_its_heads(name):
     world = World(3, delay_s=0.002)

@@ -64,7 +64,6 @@ def small_alone(monkeypatch):
     monkeypatch.setattr(module, "MIN_UNPACKED_BYTES", 40)
 
 
-@pytest.mark.extended
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(
     size=st.integers(2, 3), shapes=shapes, limit=st.integers(1, 200), alone=st.sampled_from([1, 40, 10**6]),

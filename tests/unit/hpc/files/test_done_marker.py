@@ -37,7 +37,6 @@ def test_other_samples_of_the_same_size_and_date_are_noticed(start, tmp_path):
     assert "the samples are not those" in start("--epochs", "1").stderr
 
 
-@pytest.mark.extended(except_for=["record.h5"])
 @pytest.mark.parametrize("file", ["record.h5", "status.json", "checkpoints/*/shared.h5", "logs/seal"])
 def test_a_damaged_file_is_repaired_by_a_restart(file, start, tmp_path):
     start("--epochs", "2")

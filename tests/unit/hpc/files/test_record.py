@@ -297,7 +297,6 @@ def test_the_config_may_be_long_and_hold_any_letter(path):
         assert file.attrs["config"].decode() == text
 
 
-@pytest.mark.extended
 def test_a_flipped_bit_is_an_error_and_never_a_wrong_figure(path):
     filled().write(path, ATTRIBUTES)
     content, whole = path.read_bytes(), contents(path)

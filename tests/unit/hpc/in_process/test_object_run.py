@@ -73,7 +73,6 @@ def forgotten():
     return shutil.copytree("r", "copy")
 
 
-@pytest.mark.extended(except_for=["budget", "built-in"])
 @pytest.mark.parametrize(
     "keys",
     [
@@ -107,7 +106,6 @@ def test_a_copy_is_trained_from_the_given_weights(capsys):
     assert not torch.equal(trained.head.weight, net.head.weight)
 
 
-@pytest.mark.extended(except_for=["loader"])
 @pytest.mark.parametrize(
     "keys",
     [
@@ -130,7 +128,6 @@ def test_data_of_any_form_take_options_and_can_be_scored_again(keys):
     assert structlearn.evaluate(forgotten(), keys["data"])["test_loss"] == pytest.approx(summary["test_loss"])
 
 
-@pytest.mark.extended(only=["2"])
 @pytest.mark.parametrize("interrupts", [1, 2])
 def test_an_interrupted_run_resumes_to_the_same_model(interrupts):
     net = Net()

@@ -102,8 +102,6 @@ def test_a_run_that_stops_before_at_and_between_cuts_ends_with_the_same_bits(run
     runs.BudgetRun(tmp_path).train().assert_same_bits(whole)
 
 
-@pytest.mark.extended(except_for=["auto, BatchNorm-False"])
-@pytest.mark.scheduled(only=["a stream, by steps-True", "dicts-True", "carried state-True", "prodigy-*"])
 @pytest.mark.parametrize(
     ("name", "pretrained"),
     [(name, False) for name in CASES]
@@ -140,7 +138,6 @@ def test_flops_are_met_by_torchs_count_and_the_model_can_start_another_run(runs,
     assert runs.count_parameters(second.answer) <= SHARE * runs.count_parameters(pruned)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "sections",
     [

@@ -127,8 +127,6 @@ def test_a_run_with_two_penalties_does_what_a_loop_by_hand_does(tmp_path):
     assert max(abs(a - b) for a, b in zip(seen, plain, strict=True)) > 0.001  # the penalties did something
 
 
-@pytest.mark.extended(except_for=["two of them"])
-@pytest.mark.scheduled(only=["pruned", "Adam", "Alrao"])
 @pytest.mark.parametrize("name", RUNS)
 def test_a_stopped_and_resumed_run_ends_bit_identical(name, tmp_path):
     """Penalties carry nothing; the network that they are on comes back, cut or not."""

@@ -188,8 +188,6 @@ def test_a_run_does_bit_for_bit_what_a_loop_by_hand_does_and_records_the_tasks_l
     assert all(torch.equal(value, state[name]) for name, value in model.state_dict().items())
 
 
-@pytest.mark.extended(except_for=["shade"])
-@pytest.mark.scheduled(only=["reve", "*dropout", "dropconnect", "*_noise", "label_smoothing"])
 @pytest.mark.parametrize("name", RUNS)
 def test_a_stopped_and_resumed_run_ends_bit_identical(name, whole, tmp_path):
     class Soon:
@@ -313,7 +311,6 @@ def test_a_compiled_network_is_regularised_as_the_plain_one(tmp_path, monkeypatc
     assert one == pytest.approx(other, rel=1e-3)
 
 
-@pytest.mark.extended
 def test_a_run_with_all_of_them_learns(tmp_path, capsys):
     weak = {**ALL[-1], "strength": 1e-4}  # the default is a prior, and strong where samples are few
     regularizers = [*ALL[:-1], weak]

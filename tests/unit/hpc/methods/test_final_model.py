@@ -96,7 +96,6 @@ CASES = {
 }
 
 
-@pytest.mark.extended(except_for=["early stopping"])
 @pytest.mark.parametrize("name", CASES)
 def test_the_best_network_is_the_answer_with_its_own_score(name, tmp_path, capsys):
     summary, said, epochs, answer = trained(tmp_path, capsys, **CASES[name])
@@ -160,7 +159,6 @@ def test_a_regression_goes_by_its_loss(tmp_path, capsys):
     assert answer == 1 + np.argmin(epochs["valid_loss"]) < 6
 
 
-@pytest.mark.extended(except_for=["15-"])
 @pytest.mark.parametrize("sections", [{}, {"ema": {"decay": 0.8}}], ids=["", "ema"])
 @pytest.mark.parametrize("stopped", [15, 45])
 def test_a_run_that_is_interrupted_answers_as_a_whole_one(sections, stopped, tmp_path):

@@ -75,7 +75,6 @@ def engine_of(run_dir, stop, **sections):
     return engine
 
 
-@pytest.mark.extended(except_for=["snip-sgd"])
 @pytest.mark.parametrize("optimizer", ["sgd", "alrao"])
 @pytest.mark.parametrize("name", ["snip", "magnitude", "random"])
 def test_a_run_keeps_its_share_learns_and_exports_a_smaller_network(name, optimizer, tmp_path, capsys):
@@ -107,7 +106,6 @@ def test_snip_scores_by_ten_samples_of_each_class():
     assert np.bincount(dataset.train.targets[np.unique(batches)]).tolist() == [10] * 10
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("task", ["regression", "text"])
 def test_other_tasks_are_pruned(task, tmp_path, capsys):
     if task == "text":
@@ -148,7 +146,6 @@ def test_each_level_of_a_ticket_is_a_fresh_run_with_its_mask(tmp_path, capsys):
         assert (row.epoch, row.step, row.test_accuracy) == (best + 1, 20 * (best + 1), own["test_accuracy"][best])
 
 
-@pytest.mark.extended(except_for=["rewound"])
 @pytest.mark.parametrize(
     "sections",
     [

@@ -97,7 +97,6 @@ def engine_of(run_dir, stop=None, **sections):
     return engine
 
 
-@pytest.mark.extended(except_for=["scalp"])
 @pytest.mark.parametrize("name", METHODS)
 def test_units_go_and_the_record_says_which_layers_have_how_many(name, tmp_path, capsys):
     summary, said, found, attributes = train(tmp_path, capsys, **METHODS[name])
@@ -129,8 +128,6 @@ def test_units_go_and_the_record_says_which_layers_have_how_many(name, tmp_path,
     }
 
 
-@pytest.mark.extended(except_for=["scalp"])
-@pytest.mark.scheduled(except_for=["scalp", "norm", "bn_lasso", "shrinknets", "scalp of Alrao"])
 @pytest.mark.parametrize("name", METHODS)
 def test_a_run_that_is_stopped_and_resumed_at_each_epoch_ends_bit_identical(name, tmp_path):
     """Each time the network is built at its full size, and cut to what it had come to."""
@@ -209,7 +206,6 @@ def test_the_learning_rate_falls_twice_in_fine_tuning(tmp_path, capsys):
     np.testing.assert_allclose(found["epochs/lr"], 1e-30 * np.array([1, 1, 1, 1, 0.1, 0.01]), rtol=1e-12)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("stopped", [1, 2, 3, 4, 5])
 def test_the_answer_outlives_a_stop_in_any_phase(stopped, tmp_path):
     whole = engine_of(tmp_path / "whole", **STILL)

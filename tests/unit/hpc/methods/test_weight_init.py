@@ -115,7 +115,6 @@ METHODS = {
 }
 
 
-@pytest.mark.extended(except_for=["alone"])
 @pytest.mark.parametrize("name", METHODS)
 def test_with_any_method_the_export_has_no_factors_and_answers_as_the_trained_network(name, tmp_path):
     ended, exported = (

@@ -26,7 +26,6 @@ SUPPORT = Path(__file__).parents[3] / "support"
 RUN = ("--run_dir", "run", "--epochs", "1", "--progress", "none")
 
 
-@pytest.mark.extended(except_for=["model-*"])
 @pytest.mark.parametrize(
     ("place", "activity", "advice"),
     [

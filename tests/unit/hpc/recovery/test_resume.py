@@ -65,7 +65,6 @@ METHODS = {
 }
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("sections", METHODS.values(), ids=METHODS)
 def test_three_epochs_and_two_more_are_five(sections, tmp_path):
     train(tmp_path / "whole", epochs=5, **sections)

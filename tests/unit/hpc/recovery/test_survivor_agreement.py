@@ -121,8 +121,6 @@ def test_what_one_loss_has_recorded_outlives_the_next(tmp_path):
     assert engine.state.checkpoint_state(engine.components)[0]["answer"] is shared["answer"] is not None
 
 
-@pytest.mark.extended(except_for=["record_exchange-1"])
-@pytest.mark.scheduled(only=["*-2"])
 @pytest.mark.parametrize("epoch", [1, 2, 3])
 @pytest.mark.parametrize("method", ["record_exchange", "record_measured", "_save", "show_epoch"])
 def test_a_loss_anywhere_in_the_end_of_an_epoch_sends_all_back_into_it(method, epoch, tmp_path, monkeypatch):

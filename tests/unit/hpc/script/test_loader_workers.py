@@ -34,7 +34,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("start_method", ["fork", pytest.param("spawn", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("start_method", ["fork", "spawn"])
 def test_workers_serve_the_rest_of_the_epoch_and_end_with_the_script(tmp_path, environment, start_method):
     (tmp_path / "logs").mkdir()
     (tmp_path / CONFIG_COPY).write_text("{}")

@@ -46,7 +46,6 @@ METHODS = {
 }
 
 
-@pytest.mark.extended(except_for=["plain"])
 @pytest.mark.parametrize("name", METHODS)
 def test_four_batches_a_step_are_one_batch_four_times_as_large(name, tmp_path):
     rows = []

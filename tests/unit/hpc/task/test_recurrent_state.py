@@ -70,7 +70,6 @@ def test_the_score_is_that_of_long_passes(tmp_path):
     assert engine._evaluate("valid").loss == pytest.approx(total / dataset.valid.targets.numel(), rel=1e-5)
 
 
-@pytest.mark.extended(except_for=["plain"])
 @pytest.mark.parametrize(
     "sections",
     [

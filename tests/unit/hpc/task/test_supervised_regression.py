@@ -107,7 +107,6 @@ class Positive(nn.Module):
         return nn.functional.softplus(self.layer(x))
 
 
-@pytest.mark.extended(except_for=["sgd"])
 @pytest.mark.parametrize(
     "sections",
     [{}, {"optimizer": {"name": "alrao"}}, {"model": {"name": "mine:positive"}}],

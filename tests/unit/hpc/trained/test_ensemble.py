@@ -99,7 +99,6 @@ def test_a_regression_is_averaged_in_the_units_of_its_targets():
     assert found["test_loss"] == pytest.approx(((mean - TABLE.price[300:]) ** 2).mean(), rel=1e-5)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", ["tags", "masks", "tokens", "text"])
 def test_other_tasks_on_a_published_test_part(name):
     key = "probability" if name == "tags" else "probabilities"

@@ -218,8 +218,6 @@ def test_a_pruned_run_is_exported_as_small_as_it_has_become(name, run_of) -> Non
     assert not [module for module in model.modules() if isinstance(module, Scaled | Switch)]
 
 
-@pytest.mark.extended(except_for=["mlp"])
-@pytest.mark.scheduled(only=["pruned, Alrao", "weldon, *"])
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_files_compute_what_the_run_ended_with(name, run_of, file_of, in_a_fresh_interpreter) -> None:
@@ -263,8 +261,6 @@ def test_safetensors_hold_the_weights_and_how_they_are_put_together(
     np.testing.assert_allclose(answers["y"], original(run, x).numpy(), rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.extended(except_for=["mlp"])
-@pytest.mark.scheduled(except_for=["mlp", "pruned*"])
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_safetensors_names_are_those_of_the_plain_network(name, run_of, tmp_path) -> None:
@@ -285,7 +281,6 @@ def test_safetensors_names_are_those_of_the_plain_network(name, run_of, tmp_path
     assert about["data"]["outputs"] == len(about["data"]["labels"]) or name == "regression"
 
 
-@pytest.mark.extended(except_for=["pt2-400000"])
 @pytest.mark.parametrize(("kind", "more"), [("pt2", 400_000), ("onnx", 120_000), ("safetensors", 30_000)])
 def test_a_file_is_as_large_as_its_network(kind, more, run_of, file_of) -> None:
     """Four bytes a number and what describes them; the checkpoint holds the optimiser's state as well."""

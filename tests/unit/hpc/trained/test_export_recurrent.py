@@ -63,7 +63,6 @@ class Layers(nn.Module):
         return x.reshape(-1, 4), hidden, cells, state
 
 
-@pytest.mark.extended(except_for=["onnx"])
 @pytest.mark.parametrize("kind", ["onnx", "pt2"])
 def test_every_kind_of_cell_takes_any_length_and_batch(kind, tmp_path):
     model, path = Layers(), tmp_path / f"model.{kind}"
@@ -87,7 +86,6 @@ class Packed(nn.Module):
         return padded, padded.mean(1), hidden, cells
 
 
-@pytest.mark.extended(except_for=["False-False"])
 @pytest.mark.parametrize(("keeps_length", "is_sorted"), [(False, False), (True, True)])
 def test_packed_sequences_take_any_lengths_in_onnx(keeps_length, is_sorted, tmp_path):
     model, path = Packed(keeps_length, is_sorted), tmp_path / "model.onnx"
@@ -116,7 +114,6 @@ class Squeezing(nn.Linear):
         return super().forward(x.mean(1)).squeeze()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "inputs", "note"),
     [
@@ -132,7 +129,6 @@ def test_what_a_trace_has_fixed_is_said(kind, inputs, note, tmp_path):
     assert bool(note) == bool(written.notes)
 
 
-@pytest.mark.extended(except_for=["onnx"])
 @pytest.mark.parametrize("kind", ["onnx", "pt2"])
 def test_the_built_in_lstm_takes_any_length(kind, tmp_path):
     (tmp_path / "text.txt").write_text("".join(np.random.default_rng(0).choice(list("abc "), 800)))

@@ -202,7 +202,6 @@ def test_a_tokenizer_beside_the_users_function_keeps_its_added_tokens(tmp_path, 
     assert AutoTokenizer.from_pretrained(tmp_path)("two")["input_ids"] == [2, 12, 3]
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("onnx_registry_once")
 def test_an_onnx_file_of_an_adapted_model_has_its_classes_and_its_tokenizer_beside_it(tmp_path):
     export("lora head", tmp_path / "model.onnx")

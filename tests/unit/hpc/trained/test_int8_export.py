@@ -90,7 +90,6 @@ def test_a_pruned_model_is_calibrated_on_training_samples_and_scores_as_printed(
     assert matrices == {(onnx.TensorProto.INT8, 64, width), (onnx.TensorProto.INT8, 10, width)}
 
 
-@pytest.mark.extended(except_for=["prices"])
 @pytest.mark.parametrize("name", ["prices", "masks", "stream"])
 def test_other_tasks_score_as_the_run_does(name):
     files = int8_export.export_int8(trained(name), Path(f"{name}.onnx")).files

@@ -106,8 +106,6 @@ def assert_same_outputs(loaded, model, example, **tolerance):
         torch.testing.assert_close(generated(loaded, cache=True).logits, generated(model, cache=False).logits)
 
 
-@pytest.mark.extended(except_for=["gpt2"])
-@pytest.mark.scheduled(except_for=["gpt2", "bert", "llama", "one key", "t5", "vit"])
 @pytest.mark.parametrize("name", ["bert", "gpt2", "llama", "one key", UNIFORM_T5, "vit", "swin", *OTHERS])
 def test_a_uniform_model_loads_by_from_pretrained(name, tmp_path):
     model, example = pruned(name)
@@ -217,7 +215,6 @@ print(json.dumps(model(torch.tensor(json.loads(sys.argv[2]))).logits.tolist()))
 """
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 def test_save_pretrained_of_an_export_loads_without_structlearn(tmp_path):
     run = trained_to(*build("bert"), torch.arange(2), flops=0.3, uniform=True)
@@ -290,7 +287,6 @@ def test_a_folder_keeps_what_it_has(plain, tmp_path):
         load_pruned(tmp_path, transformer("plain")[0])
 
 
-@pytest.mark.extended(except_for=["True"])
 @pytest.mark.device_ci
 @pytest.mark.slow
 @pytest.mark.parametrize("uniform", [True, False])

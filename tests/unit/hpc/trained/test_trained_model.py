@@ -114,7 +114,6 @@ def content(run_dir):
     return {path: hashlib.sha256(path.read_bytes()).digest() for path in run_dir.rglob("*") if path.is_file()}
 
 
-@pytest.mark.extended(except_for=["digits"])
 @pytest.mark.parametrize("name", RUNS)
 def test_a_run_scores_as_its_record_says_and_its_folder_stays(name, run_of):
     run_dir = run_of(name)

@@ -206,7 +206,6 @@ def test_labels_masks_and_outputs_have_their_own_columns():
     assert points["probabilities"] == pytest.approx(model_of(trained("stream"))(rows[:, :2]).softmax(-1).numpy())
 
 
-@pytest.mark.extended(except_for=["bert-onnx"])
 @pytest.mark.usefixtures("onnx_registry_once")
 @pytest.mark.filterwarnings("ignore::UserWarning:torch.export._unlift", "ignore::UserWarning:torch.fx.graph")  # 2.6
 @pytest.mark.parametrize(("name", "kind"), [("bert", "onnx"), ("gpt", "pt2")])

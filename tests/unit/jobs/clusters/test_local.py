@@ -489,7 +489,6 @@ def test_a_sweep_on_this_machine(sweep, tmp_path, capsys) -> None:
     assert first[0].ended <= second[0].began
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parallel
 def test_a_sweep_goes_on_after_a_kill_and_a_cancel(sweep, tmp_path) -> None:

@@ -436,7 +436,6 @@ def test_analysis_reads_the_file_as_it_reads_the_folder(folder, tmp_path, load) 
     assert damaged.got.startswith("left out when it was collected: record.h5 cannot be read (")
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.usefixtures("one_layout")
 def test_a_report_of_the_file_is_that_of_the_folder(folder, tmp_path, load) -> None:
@@ -507,7 +506,6 @@ def test_files_that_analysis_does_not_take(folder, tmp_path, load) -> None:
         load(out)
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 def test_a_damaged_file_is_refused_and_never_read_wrong(folder, tmp_path, load, monkeypatch) -> None:
     from structlearn.analysis import RecordError

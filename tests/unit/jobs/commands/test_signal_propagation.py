@@ -27,7 +27,6 @@ def test_it_warns_and_draws_and_writes_nothing_else(signal, tmp_path):
     assert (tmp_path / "signal.png").read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.extended
 def test_it_takes_the_file_of_a_sweep_and_keys_and_answers_in_json(signal, tmp_path):
     (tmp_path / "deep.yaml").write_text(DEEP + "sweep: {seeds: 500}\noptimizer: {name: alrao}\n")
     done = signal("deep.yaml", "--model.initialisation", "edge", "--json", "--out", "a/b.pdf")
@@ -37,14 +36,12 @@ def test_it_takes_the_file_of_a_sweep_and_keys_and_answers_in_json(signal, tmp_p
     assert (tmp_path / "a" / "b.pdf").read_bytes().startswith(b"%PDF")
 
 
-@pytest.mark.extended
 def test_it_measures_the_pruned_network(signal):
     done = signal("--model.widths", str([64] * 12), "--sparsity", "{name: random, share: 0.7, rescale: false}")
     assert "warning: values vanish" in done.stdout
     assert "rescale the weights that are kept" in done.stdout
 
 
-@pytest.mark.extended(except_for=["words0-ends in .png or .pdf"])
 @pytest.mark.parametrize(
     ("words", "told"),
     [

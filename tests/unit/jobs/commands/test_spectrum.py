@@ -175,7 +175,6 @@ def test_flat_takes_each_position(command):
     assert found["layers"][0]["features"] == 9 * 8
 
 
-@pytest.mark.extended
 def test_it_works_in_a_process_of_its_own(run_of, environment, tmp_path):
     line = [sys.executable, "-m", "structlearn.jobs", "spectrum", run_of("digits")]
     done = subprocess.run(line, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)

@@ -412,7 +412,6 @@ Trial(Path({str(tmp_path)!r}), Resources(ranks=2, nodes=2, gpus_per_rank=1), "pm
     )
 
 
-@pytest.mark.extended
 @pytest.mark.cpu("its two ranks would share a GPU")
 def test_ranks_without_mpi_are_tested_through_gloo(fake, tmp_path):
     fake(

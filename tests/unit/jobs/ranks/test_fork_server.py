@@ -35,7 +35,6 @@ print(type(child).__name__, child.wait(120))
 """
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 def test_runs_of_a_worker_have_the_same_bits_and_nothing_of_each_other(cold, train, tmp_path):
     (tmp_path / "mine.py").write_text(MODEL)
@@ -58,7 +57,6 @@ def test_runs_of_a_worker_have_the_same_bits_and_nothing_of_each_other(cold, tra
         assert not differences(run_dir, tmp_path / run_dir.name)
 
 
-@pytest.mark.extended(except_for=["as a rule"])
 @pytest.mark.parametrize(
     ("before", "after", "kind"),
     [

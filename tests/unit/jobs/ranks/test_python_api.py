@@ -81,7 +81,6 @@ def started(environment, tmp_path):
     return start
 
 
-@pytest.mark.extended(except_for=["1"])
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, pytest.param(2, marks=pytest.mark.parallel)])
 def test_an_interrupted_script_goes_on_to_what_the_command_gives(ranks, started, train, tmp_path) -> None:
@@ -96,7 +95,6 @@ def test_an_interrupted_script_goes_on_to_what_the_command_gives(ranks, started,
     assert identical.differences(tmp_path / "runs" / "example", tmp_path / "whole") == []
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 def test_a_run_whose_script_is_killed_stops_at_a_checkpoint(started, tmp_path) -> None:
     process = started(1)
@@ -124,7 +122,6 @@ def test_a_notebook_gets_what_the_run_says_and_its_summary(capsys) -> None:
     assert analysis.load(summary["run_dir"]).runs["state"].tolist() == ["done"]
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 def test_what_a_rank_finds_wrong_is_raised_here(tmp_path, monkeypatch, capsys) -> None:
     (tmp_path / "odd.py").write_text("def build(input_shape, outputs):\n    raise ValueError('too odd')\n")

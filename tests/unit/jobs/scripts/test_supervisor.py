@@ -141,7 +141,6 @@ def test_code_75_starts_the_script_again(write):
     until(lambda: (state := query_run_states(folder)[0]).kind == "done" and (state.starts, state.stops) == (2, 1))
 
 
-@pytest.mark.extended(except_for=["mpiexec"])
 @pytest.mark.parametrize("launcher", ["mpiexec", pytest.param("torchrun", marks=pytest.mark.slow)])
 def test_ranks_know_their_place_and_the_first_crash_ends_all(write, launcher):
     script = """

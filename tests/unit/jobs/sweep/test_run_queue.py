@@ -263,7 +263,6 @@ def test_one_paused_run_is_taken_to_its_end(lab) -> None:
     assert lab.counts() == {"paused": 7, "done": 2}
 
 
-@pytest.mark.extended(except_for=["True-0"])
 @pytest.mark.parametrize("steps", [0, 8, 9, 10, 30, 33])
 @pytest.mark.parametrize("ended", [True, False])
 def test_a_cancelled_sweep_promotes_nothing_until_it_is_retried(lab, monkeypatch, steps, ended) -> None:

@@ -33,7 +33,6 @@ def gradients(model: nn.Module, x: Tensor) -> None:
     nn.functional.cross_entropy(answer, torch.arange(len(x)) % 3).backward()
 
 
-@pytest.mark.extended(except_for=["torch.float32-mlp-{}"])
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 @pytest.mark.parametrize("name", ["mlp", "conv", "lstm"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)

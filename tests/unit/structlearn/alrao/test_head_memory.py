@@ -19,7 +19,6 @@ def one_megabyte(monkeypatch):
 
 @pytest.mark.usefixtures("one_megabyte")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")  # from within Dynamo
-@pytest.mark.extended(only=["compiled"])
 @pytest.mark.parametrize("mode", ["eager", "compiled"])
 def test_the_first_batch_says_once_how_many_heads_can_fit(caplog, mode):
     def call_twice(model, *, fullgraph):

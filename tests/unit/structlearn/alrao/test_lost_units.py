@@ -262,8 +262,6 @@ def test_the_way_without_a_look_gives_the_same_bits(
     assert all(torch.equal(one, other) for one, other in zip(*results, strict=True))
 
 
-@pytest.mark.extended(except_for=["looked at-mlp"])
-@pytest.mark.scheduled(except_for=["looked at-*"])
 @both_ways
 @pytest.mark.parametrize("name", MODELS)
 def test_every_model_takes_steps_at_all_rates(name: str) -> None:

@@ -47,7 +47,6 @@ def assert_same(one: nn.Module, other: nn.Module, **tolerance: float) -> None:
         torch.testing.assert_close(mine, theirs, **tolerance)
 
 
-@pytest.mark.extended(except_for=["torch.float32-mlp-{}"])
 @pytest.mark.parametrize("options", OPTIONS, ids=str)
 @pytest.mark.parametrize("name", ["mlp", "conv", "lstm"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)

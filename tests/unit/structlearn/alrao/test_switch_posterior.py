@@ -87,7 +87,6 @@ def test_the_posterior_is_that_of_all_sequences_over_more_steps(steps: int, coun
     assert_as_enumerated(rows.tolist(), theta)
 
 
-@pytest.mark.scheduled
 @pytest.mark.device_ci
 @pytest.mark.slow
 def test_the_posterior_is_that_of_all_sequences_of_four_over_eight_steps() -> None:
@@ -220,7 +219,6 @@ def test_losers_keep_about_one_part_in_all_steps_and_a_change_becomes_unlikely()
     assert_fates(FATES)
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.cpu("100,000 steps of the recursion, which only NumPy makes quickly")
 def test_after_many_steps_a_change_is_unlikely() -> None:

@@ -25,8 +25,6 @@ def hidden_widths(model):
     return [each.out_features for each in model if isinstance(each, nn.Linear)][:-1]
 
 
-@pytest.mark.extended(except_for=["mlp-flops"])
-@pytest.mark.scheduled(except_for=["*-flops", "mlp-*"])
 @pytest.mark.parametrize(
     ("kind", "measure"),
     [(kind, "flops") for kind in MODELS]
@@ -184,7 +182,6 @@ OTHERS = {
 }
 
 
-@pytest.mark.extended(except_for=["auto-flops"])
 @pytest.mark.parametrize(
     ("others", "measure"),
     [(others, "flops") for others in OTHERS] + [(others, "parameters") for others in ("alrao", "scala", "variational")],
@@ -207,7 +204,6 @@ def test_alraos_heads_can_be_dropped_between_two_cuts():
     assert_within(0.3, fraction("flops", train(run, optimizer, task, range(7, STEPS)).export_model(), task))
 
 
-@pytest.mark.extended(except_for=["auto"])
 @pytest.mark.parametrize("others", ["auto", "alrao_adam", "ema", "scala"])
 def test_a_training_resumed_after_any_step_ends_with_the_same_bits(others):
     task = problem("normalized mlp")
@@ -224,7 +220,6 @@ def test_a_training_resumed_after_any_step_ends_with_the_same_bits(others):
         torch.testing.assert_close(model.state_dict(), whole.export_model().state_dict(), rtol=0, atol=0)
 
 
-@pytest.mark.extended(except_for=["mlp"])
 @pytest.mark.parametrize("kind", MODELS)
 def test_any_pretrained_model_meets_the_budget_and_is_exported_without_hooks(kind):
     task = problem(kind)

@@ -54,7 +54,6 @@ def test_uniform_heads_stay_if_the_width_is_the_output():
     ]
 
 
-@pytest.mark.extended(except_for=["bert-options0"])
 @pytest.mark.parametrize(("name", "options"), [("bert", {"uniform": True}), ("llama", {}), ("torch", {})])
 def test_a_training_meets_its_budget(name, options):
     model, example = transformer(name)

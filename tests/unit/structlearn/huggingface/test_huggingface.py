@@ -179,8 +179,6 @@ def test_trainer_refuses_an_exchange(name, tmp_path):
         trainer_of(prepared("bert", EXCHANGES[name]), "bert", tmp_path)
 
 
-@pytest.mark.extended(except_for=["bert-auto"])
-@pytest.mark.scheduled(except_for=["bert-*"])
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.parametrize("kind", ["bert", "gpt2"])
 def test_trainer_gives_the_weights_of_a_plain_loop_or_the_method_is_refused(kind, name, tmp_path):
@@ -218,7 +216,6 @@ def test_accumulated_batches_with_different_numbers_of_tokens_equal_one_large_ba
     torch.testing.assert_close(run.model.state_dict(), model.state_dict())
 
 
-@pytest.mark.extended(except_for=["bert-alrao_adam shade reve swa"])
 @pytest.mark.parametrize(
     ("kind", "names"),
     [

@@ -43,8 +43,6 @@ def small(name: str, **more: Any) -> tuple[nn.Module, torch.Tensor]:
     return build(name, shape, 5, **options, **more), torch.randn(2, *shape)
 
 
-@pytest.mark.extended(except_for=["mlp"])
-@pytest.mark.scheduled(only=["densenet121", "googlenet"])
 @pytest.mark.parametrize("name", NETWORKS)
 def test_the_number_of_parameters_is_within_half_of_what_a_unit_has(name: str) -> None:
     model, x = small(name)

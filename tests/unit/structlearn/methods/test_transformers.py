@@ -139,7 +139,6 @@ def test_scala_scales_every_layer_by_its_rule_and_learns_at_the_rate_one(kind):
     checked_export(run, kind)
 
 
-@pytest.mark.extended(except_for=["bert-scalp"])
 @pytest.mark.parametrize("name", ["scalp", "shrinknets", "norm"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_pretrained_model_keeps_its_function_also_when_a_dead_head_and_a_dead_unit_are_removed(kind, name):

@@ -262,7 +262,6 @@ def test_bn_lasso_is_on_the_scales_of_batch_norms_alone():
 # --- proximal steps ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.extended(except_for=["linear-l1-bayesian"])
 @pytest.mark.parametrize("factors", ["bayesian", "usual"])
 @pytest.mark.parametrize("name", ["l1", "group_lasso", "reversed_group_lasso", "sparse_group_lasso"])
 @pytest.mark.parametrize("kind", ["linear", "grouped", "transposed", "heads", "embedding"])

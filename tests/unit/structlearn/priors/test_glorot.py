@@ -46,7 +46,6 @@ def test_powers(inputs, p):
     assert glorot_strength(lambda w: np.abs(w) ** p, inputs) == pytest.approx(wanted, rel=1e-10)
 
 
-@pytest.mark.extended
 @settings(deadline=None, max_examples=40)
 @given(inputs=INPUTS, d=st.integers(1, 1000))
 def test_heavy_tails(inputs, d):
@@ -55,7 +54,6 @@ def test_heavy_tails(inputs, d):
     assert found == pytest.approx((inputs + d + 2) / 2, rel=1e-9)
 
 
-@pytest.mark.extended(except_for=["3-<lambda>1"])
 @pytest.mark.parametrize(
     "penalty",
     [

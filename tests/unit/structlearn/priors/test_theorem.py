@@ -150,7 +150,6 @@ def test_a_posterior_without_enough_moments_has_an_infinite_divergence():
 # --- learned variance: Wolinski 2020, corollary 7 -----------------------------------------------------------
 
 
-@pytest.mark.extended
 @settings(deadline=None, max_examples=40)
 @given(st.floats(1e-2, 1e2), st.floats(-10, 10))
 def test_corollary_7_forwards(sigma, constant):

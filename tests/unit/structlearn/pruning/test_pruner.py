@@ -170,8 +170,6 @@ def test_without_proximal_steps_nothing_comes_after_a_step(method):
     assert all(torch.equal(before[name], each) for name, each in model.state_dict().items())
 
 
-@pytest.mark.extended(except_for=["scalp-l2-False-mlp"])
-@pytest.mark.scheduled(except_for=["scalp-l2-*", "*-residual"])
 @pytest.mark.parametrize("name", NETWORKS)
 @pytest.mark.parametrize(("method", "proximal"), STEPS)
 def test_training_continues_across_cuts(method, name, proximal):
@@ -222,7 +220,6 @@ def test_phases_count_the_units_that_are_left():
     assert (training.pruner.factor, training.pruner.best) == (0.1, False)
 
 
-@pytest.mark.extended(except_for=["scalp-l2"])
 @pytest.mark.parametrize("method", METHODS)
 def test_resumed_training_is_the_same_bit_for_bit(method):
     """A new network takes the plan, then the weights, the optimiser's and the method's state."""

@@ -121,7 +121,6 @@ def test_a_plan_changes_nothing():
     assert all(torch.equal(before[name], each) for name, each in model.state_dict().items())
 
 
-@pytest.mark.extended(except_for=["mlp-uniform"])
 @pytest.mark.parametrize("scaling", SCALINGS)
 @pytest.mark.parametrize("name", NETS)
 @given(seed=st.integers(0, 10**6), penalty=st.sampled_from(PENALTIES), epochs=st.integers(1, 3))

@@ -192,7 +192,6 @@ def accuracy_after_pruning(targets, *, distill=None, trained_outputs=True, sampl
     return float((run.export_model()(X[2000:]).argmax(1) == targets[2000:]).float().mean())
 
 
-@pytest.mark.extended(except_for=["reversed-initial weights"])
 @pytest.mark.parametrize("trained_outputs", [True, False], ids=["initial weights", "copy before the first cut"])
 @pytest.mark.parametrize("order", [[3, 2, 1, 0], [1, 0, 2, 3]], ids=["reversed", "two swapped"])
 def test_a_teacher_with_other_classes_costs_at_most_two_points(order, trained_outputs):

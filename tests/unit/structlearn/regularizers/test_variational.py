@@ -97,7 +97,6 @@ def test_gradients_are_those_of_the_reparametrisation():
     torch.testing.assert_close(net[0].log_deviation.grad, to_sigma * sigma)
 
 
-@pytest.mark.extended
 def test_it_finds_the_posterior_of_a_linear_model():
     """Wolinski 2020, example 1.3.3: y = b x + s xi has the posterior precision 1 / s0^2 + sum x^2 / s^2."""
     rng = np.random.default_rng(0)

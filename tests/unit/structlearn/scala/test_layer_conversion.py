@@ -57,8 +57,6 @@ def plain_kinds(model: nn.Module) -> list[type]:
     return [type(layer) for layer in model.modules()]
 
 
-@pytest.mark.extended(except_for=["uniform-mlp"])
-@pytest.mark.scheduled(except_for=["uniform-*"])
 @pytest.mark.parametrize("name", MODELS)
 @SEQUENCE
 @torch.no_grad()

@@ -40,8 +40,6 @@ def plain_units(name: str) -> tuple[dict[str, int], dict[str, str]]:
     return structure.widths, structure.fixed
 
 
-@pytest.mark.extended(except_for=["mlp-2"])
-@pytest.mark.scheduled(only=["*-64"])
 @BOTH
 @pytest.mark.parametrize("name", MODELS)
 def test_units_are_those_of_the_plain_network_and_factors_go_along(name: str, examples: int) -> None:
@@ -84,7 +82,6 @@ def case(name: str, examples: int) -> tuple[nn.Module, Tensor]:
     return network(name, examples)
 
 
-@pytest.mark.extended(except_for=["grouped-2"])
 @BOTH
 @pytest.mark.parametrize("name", ["grouped", "lenet", "googlenet", "mobilenet_v2", "resnet18", "densenet121"])
 @torch.no_grad()

@@ -96,7 +96,6 @@ def test_an_earlier_state_repeats_its_steps(has_floors):
     )
 
 
-@pytest.mark.extended
 @pytest.mark.cpu
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")  # from an import within torch
 def test_a_compiled_step_is_the_same_step():
@@ -162,7 +161,6 @@ def test_each_rank_computes_its_rows_of_a_product(length, block, ranks, monkeypa
     torch.testing.assert_close(sum(covariances), blocks @ blocks.mT)
 
 
-@pytest.mark.extended
 @pytest.mark.cpu
 @skip_before("torch", "2.7", "cannot run FSDP2 on a CPU")
 def test_one_of_eight_shards_makes_an_eighth_of_the_products():

@@ -51,8 +51,6 @@ def with_switches(name: str, init: str) -> tuple[nn.Module, Tensor, set[str]]:
     return net, x, before
 
 
-@pytest.mark.extended(except_for=["eval-positive-mlp"])
-@pytest.mark.scheduled(except_for=["eval-positive-*", "*-mlp*"])
 @pytest.mark.parametrize("name", NETWORKS)
 @pytest.mark.parametrize("init", ["positive", "normal"])
 @pytest.mark.parametrize("mode", ["eval", "train"])

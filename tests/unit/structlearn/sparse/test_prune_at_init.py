@@ -190,7 +190,6 @@ NETWORKS = {
 }
 
 
-@pytest.mark.extended(except_for=["sigmoids, whose constants are absorbed"])
 @pytest.mark.parametrize("name", NETWORKS)
 def test_a_network_has_the_same_output_without_its_dead_units(name):
     kind, shape, options, share = NETWORKS[name]

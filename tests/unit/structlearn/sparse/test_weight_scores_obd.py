@@ -39,7 +39,6 @@ def by_brute_force(net, x, y, criterion, name):
     return (slopes.T @ curvature @ slopes).diagonal().view(weight.shape) * weight**2 / 2
 
 
-@pytest.mark.extended(except_for=["1"])
 @pytest.mark.parametrize("certain", [1, 10])
 def test_scores_are_those_of_the_gauss_newton_matrix(certain):
     net, x, y = case()

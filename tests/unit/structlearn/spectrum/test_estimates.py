@@ -38,7 +38,6 @@ def test_the_extremes_of_the_identity_are_near_the_edges_of_marchenko_and_pastur
     assert (1 - sqrt(0.5)) ** 2 < values[:, -1].mean() < values[:, 0].mean() < (1 + sqrt(0.5)) ** 2
 
 
-@pytest.mark.extended
 def test_the_share_of_the_squared_error_that_is_removed():
     truth, samples = PopulationCovariance(np.diag(LEVELS)), drawn(LEVELS, 200, 100)
 
@@ -56,7 +55,6 @@ def test_the_share_of_the_squared_error_that_is_removed():
     assert removed(lambda each: clean_eigenvalues(each, "autoencoder")) > 0.45
 
 
-@pytest.mark.extended(except_for=["analytical-50"])
 @pytest.mark.parametrize(
     ("estimator", "n"), [*((name, n) for name in FORMULAS for n in (50, 200)), ("autoencoder", 200)]
 )

@@ -24,7 +24,6 @@ def halving(structure):
     return Plan({name: tuple(range(1, size, 2)) for name, size in structure.widths.items()})
 
 
-@pytest.mark.extended(except_for=["plain"])
 @pytest.mark.parametrize("name", MODELS)
 def test_heads_and_width_are_cut_and_the_model_trains(name):
     model, example = transformer(name)

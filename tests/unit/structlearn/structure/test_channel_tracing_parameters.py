@@ -46,7 +46,6 @@ class ByHand(nn.Module):
         return y
 
 
-@pytest.mark.extended(except_for=["LSTM-1-False"])
 @pytest.mark.parametrize("both", [False, True])
 @pytest.mark.parametrize("layers", [1, 2])
 @pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU, nn.RNN])

@@ -43,7 +43,6 @@ def test_exactly_the_sets_that_other_uses_need_are_protected(kind):
     assert Structure(kind(), X[:2]).protected == PROTECTED[kind]
 
 
-@pytest.mark.extended(except_for=["TwoHeads"])
 @each_model
 def test_all_uses_work_in_training_and_in_the_export_within_the_budget(kind):
     model = kind()
@@ -146,7 +145,6 @@ def test_the_only_hidden_layer_is_pruned_beside_a_dead_head():
     assert not Structure(model, X[:2]).protected
 
 
-@pytest.mark.extended(except_for=["1-TwoHeads"])
 @pytest.mark.parametrize("kind", [TwoHeads, Experts, NumberedExits])
 @pytest.mark.parametrize("stop", [1, 3])
 def test_a_resumed_training_ends_alike(kind, stop):

@@ -48,8 +48,6 @@ def switched(module: nn.Module, _: object, y: Tensor) -> Tensor:
     return answer
 
 
-@pytest.mark.extended(except_for=["mlp-plain"])
-@pytest.mark.scheduled(except_for=["*-plain", "lenet-*"])
 @pytest.mark.parametrize("variant", ["plain", "scala", "switches", "maxmin"])
 @pytest.mark.parametrize("name", NETS)
 def test_cutting_silent_units_changes_nothing(name: str, variant: str) -> None:
@@ -67,7 +65,6 @@ def test_cutting_silent_units_changes_nothing(name: str, variant: str) -> None:
     cut_and_compare(model, example, PLANS)
 
 
-@pytest.mark.extended(except_for=["mlp"])
 @pytest.mark.parametrize("name", NETS)
 def test_all_cuts_are_one_plan_from_the_start(name: str) -> None:
     """A checkpoint holds the plan: a network made anew takes the shape, the order of units, and then the weights."""
@@ -196,7 +193,6 @@ class ByStep(nn.Module):
         return self.head(self.gru(self.lstm(x)[0]))
 
 
-@pytest.mark.extended(except_for=["Grouped-example0-widths0"])
 @pytest.mark.parametrize(
     ("kind", "example", "widths"),
     [
@@ -269,7 +265,6 @@ class Random(nn.Module):
         return answer
 
 
-@pytest.mark.extended
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 2**31), st.integers(0, 2**31))
 def test_random_networks(seed: int, draw: int) -> None:

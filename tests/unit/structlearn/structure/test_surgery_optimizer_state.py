@@ -91,8 +91,6 @@ def train(
     return losses
 
 
-@pytest.mark.extended(except_for=["lenet-sgd"])
-@pytest.mark.scheduled(except_for=["lenet-*", "*-adam"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("name", NETS)
 def test_the_cut_network_trains_like_the_masked_one(name: str, optimizer: str) -> None:

@@ -128,7 +128,6 @@ def test_the_arguments_of_a_torch_optimizer_get_a_clear_error():
         structlearn.optimizer(model, BUDGET)
 
 
-@pytest.mark.extended(only=["holder-budget", "empty steps-budget", "twice-budget"])
 @pytest.mark.device_ci(only=["moved-budget"])
 @BOTH
 @pytest.mark.parametrize(
@@ -168,7 +167,6 @@ def test_a_model_may_be_moved_and_cast_in_mid_training(methods):
     assert {state["lead"].dtype for state in optimizer.state.values()} == {torch.float64}
 
 
-@pytest.mark.extended(only=["True"])
 @pytest.mark.parametrize("is_compiled_first", [True, False])
 def test_a_compiled_model_is_compiled_only_for_its_last_shape(is_compiled_first):
     graphs = []
@@ -209,7 +207,6 @@ def test_a_model_is_compiled_whole_without_a_wrapper(form, methods, monkeypatch)
         assert_same(call(batch()), eager.eval()(batch()))
 
 
-@pytest.mark.extended(except_for=["model first-whole-budget"])
 @BOTH
 @pytest.mark.parametrize("way", ["whole", "forward", "list"])
 @pytest.mark.parametrize("order", ["model first", "optimizer first", "before the line"])

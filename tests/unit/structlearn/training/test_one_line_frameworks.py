@@ -139,7 +139,6 @@ def test_trainer_resumes_and_saves_the_model_that_is_evaluated(methods, tmp_path
     torch.testing.assert_close(logits(saved), logits(model))
 
 
-@pytest.mark.extended(only=["budget"])
 def test_lora_saves_the_model_that_is_evaluated(methods, tmp_path, monkeypatch):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: int(ON_CUDA))
     model = fit_with_trainer(lora(), methods, tmp_path)

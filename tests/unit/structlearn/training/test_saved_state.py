@@ -81,7 +81,6 @@ def assert_same(run, expected):
     assert run.learning_rate == expected.learning_rate
 
 
-@pytest.mark.extended(except_for=["auto-model first"])
 @pytest.mark.parametrize("order", ["model first", "optimizer first", "model before there is an optimizer"])
 @pytest.mark.parametrize("name", METHODS)
 def test_the_two_state_dicts_resume_bit_for_bit(name, order):

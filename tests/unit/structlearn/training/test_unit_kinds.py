@@ -58,7 +58,6 @@ def test_a_training_that_has_cut_other_kinds_refuses_the_state():
         train(prepared(m.budget(parameters=0.7)), range(6)).load_state_dict(state)
 
 
-@pytest.mark.extended(except_for=["shrinknets-then0-others0-True"])
 @pytest.mark.parametrize(
     ("method", "then", "others", "own_optimizer"),
     [

@@ -149,8 +149,6 @@ def test_both_entries_judge_prodigy_alike(choice, is_refused):
         assert not refusal(("auto", {}), choice)
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(except_for=["0"])
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(PARTS))
 def test_both_entries_refuse_the_same_among_all_pairs(part):

@@ -132,7 +132,6 @@ STREAMS = {
 }
 
 
-@pytest.mark.extended(except_for=["take and skip, then shuffle"])
 @pytest.mark.parametrize("name", STREAMS)
 def test_a_stream_is_reshuffled_but_never_trains_on_held_out_samples(load_custom, name):
     dataset = load_custom(STREAMS[name])

@@ -114,7 +114,6 @@ def test_refusals_are_the_same(configure, kind):
             load_dataset(configure(form, *samples).data, 0)
 
 
-@pytest.mark.extended(except_for=["names"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_trained_weights_are_the_same(configure, tmp_path, kind):
     for form in FORMS:
@@ -123,7 +122,6 @@ def test_trained_weights_are_the_same(configure, tmp_path, kind):
     torch.testing.assert_close(pairs, dicts, rtol=0, atol=0)
 
 
-@pytest.mark.extended(except_for=["prices"])
 @pytest.mark.parametrize("kind", ["names", "gap", "prices"])
 def test_predictions_scores_and_exports_are_the_same(configure, user_module, tmp_path, kind):
     inputs, targets, _ = KINDS[kind]

@@ -61,7 +61,6 @@ def trained(tmp_path: Path, user_module: Any) -> Any:
     return started
 
 
-@pytest.mark.extended(except_for=["x0-y0-cnn-answer0"])
 @pytest.mark.parametrize(
     ("x", "y", "model", "answer"),
     [

@@ -109,7 +109,6 @@ def test_large_messages_share_one_buffer_on_the_device(monkeypatch):
     assert {each._staging.data_ptr() for each in ranks.exchanges[0]._inboxes} == {transport.outbox._staging.data_ptr()}
 
 
-@pytest.mark.extended(except_for=["2-uniform"])
 @pytest.mark.parametrize(("size", "peers"), [(2, "uniform"), (5, "ring"), (16, "uniform")])
 def test_ranks_with_different_weights_come_to_agree(size, peers):
     ranks = Ranks(size, spread=1.0, peers=peers)
@@ -117,8 +116,6 @@ def test_ranks_with_different_weights_come_to_agree(size, peers):
     assert ranks.spread < 0.02
 
 
-@pytest.mark.extended
-@pytest.mark.scheduled(only=["64"])
 @pytest.mark.parametrize("size", [16, pytest.param(64, marks=pytest.mark.slow)])
 def test_noisy_ranks_of_unequal_speeds_stay_within_a_few_steps_of_each_other(size):
     ranks, speeds = Ranks(size), {rank: 0.25 + 0.75 * (rank % 4 > 0) for rank in range(size)}

@@ -108,7 +108,6 @@ def test_the_ranks_follow_the_algorithm_written_by_hand(size, tau, compress, del
     torch.testing.assert_close(torch.stack(found), expected, rtol=0, atol=3e-4 if compress == "bf16" else 1e-6)
 
 
-@pytest.mark.extended(except_for=["bf16-2"])
 @pytest.mark.parametrize("size", [2, 5])
 @pytest.mark.parametrize("compress", ["bf16", "int8", "sign"])
 def test_all_progress_arrives_in_the_end_and_the_anchors_have_the_same_bits(size, compress, monkeypatch):

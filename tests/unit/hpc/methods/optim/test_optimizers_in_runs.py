@@ -182,7 +182,6 @@ REFERENCES = [
 ]
 
 
-@pytest.mark.extended(except_for=["section0-<lambda>"])
 @pytest.mark.device_ci
 @pytest.mark.parametrize(("section", "build"), REFERENCES)
 def test_an_interrupted_run_equals_a_plain_loop_with_clipping_and_a_schedule(tmp_path, section, build):

@@ -106,7 +106,6 @@ METHODS = {
 }
 
 
-@pytest.mark.extended(except_for=["alrao"])
 @pytest.mark.parametrize("name", METHODS)
 def test_methods_keep_what_the_network_has_learnt_and_a_resumed_run_needs_no_file(name, trained, tmp_path):
     """Interrupted after an epoch, with the weights gone, it ends with the bits of a run that went on."""

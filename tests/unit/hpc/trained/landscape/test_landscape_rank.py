@@ -97,7 +97,6 @@ def subject_of(*names, **options):
     return point_evaluator.PointEvaluator(LandscapeRequest(trained(*names), **options), DEVICE, SingleProcess())
 
 
-@pytest.mark.extended(except_for=["plain"])
 @pytest.mark.device_ci
 @pytest.mark.parametrize("name", ["plain", "sparse", "pruned", "prices", "own", "text"])
 def test_the_centre_has_the_run_s_own_score(name, tmp_path):

@@ -285,7 +285,6 @@ def test_the_job_of_a_cancelled_run_takes_the_next_setting(lab) -> None:
     assert lab.finish() == {"new": 1, "done": 15}
 
 
-@pytest.mark.extended(except_for=["None"])
 @pytest.mark.parametrize("halving", [None, {}])
 def test_kills_at_any_write_change_no_setting(lab, monkeypatch, halving) -> None:
     lab.send("--resources.parallel", "1", halving=halving, runs=18)
@@ -314,7 +313,6 @@ def test_kills_at_any_write_change_no_setting(lab, monkeypatch, halving) -> None
     assert (lab.finish(), lab.rates) == (whole, rates)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(2))
 def test_any_order_of_jobs_kills_and_commands_ends_with_all_settings(lab, seed) -> None:
     draw, options = random.Random(seed), {"halving": {} if seed % 2 else None, "seeds": 2, "runs": 14}

@@ -1,13 +1,10 @@
 """C files of ours are compiled where there is a compiler, and done without where there is none."""
 
 import ctypes
-import shutil
 
 import pytest
 
 from structlearn.regularizers.shade import fused_kernels
-
-COMPILES = shutil.which("cc") is not None
 
 SOURCE = """
 #include <stddef.h>
@@ -29,7 +26,7 @@ def source(tmp_path):
     return made
 
 
-@pytest.mark.skipif(not COMPILES, reason="no C compiler")
+@pytest.mark.needs("cc")
 @pytest.mark.parametrize("threads", [1, 2, 7])
 @pytest.mark.parametrize("count", [0, 1, 5, 100])
 def test_threads_share_a_range_without_gap_or_overlap(source, threads, count):
@@ -39,7 +36,7 @@ def test_threads_share_a_range_without_gap_or_overlap(source, threads, count):
     assert list(marks) == [1] * count + [0]
 
 
-@pytest.mark.skipif(not COMPILES, reason="no C compiler")
+@pytest.mark.needs("cc")
 def test_a_compiler_may_have_options_of_its_own(source, monkeypatch):
     monkeypatch.setenv("CC", "cc -Dunused=1")
     assert fused_kernels.compile_library(source) is not None
@@ -61,7 +58,7 @@ def test_without_room_for_files_there_is_no_library(source, monkeypatch, caplog)
     assert "/no/such/folder" in caplog.text
 
 
-@pytest.mark.skipif(not COMPILES, reason="no C compiler")
+@pytest.mark.needs("cc")
 def test_what_does_not_compile_is_told(tmp_path, caplog):
     wrong = tmp_path / "wrong.c"
     wrong.write_text("void f(void) { this is no C; }")
@@ -70,7 +67,7 @@ def test_what_does_not_compile_is_told(tmp_path, caplog):
     assert "error" in caplog.text
 
 
-@pytest.mark.skipif(not COMPILES, reason="no C compiler")
+@pytest.mark.needs("cc")
 def test_nothing_is_left_behind(source, monkeypatch, tmp_path):
     folder = tmp_path / "temporary"
     folder.mkdir()

@@ -1,21 +1,19 @@
 """SHADE's passes under torch.compile, as a GPU runs them."""
 
 import copy
-import shutil
 
 import pytest
 import torch
 
 from structlearn.regularizers.shade import variance
 
-pytestmark = pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler")
+pytestmark = pytest.mark.needs("cc")
 
 
 def drawn(seed, *shape):
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
 
 
-@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own, when its compiler is imported
 @pytest.mark.usefixtures("scalar_kernels")

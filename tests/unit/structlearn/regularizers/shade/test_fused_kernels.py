@@ -2,7 +2,6 @@
 
 import math
 import os
-import shutil
 import signal
 
 import pytest
@@ -15,7 +14,7 @@ from structlearn.regularizers.shade.variance import latent_variance
 
 pytestmark = [
     pytest.mark.cpu("C kernels"),
-    pytest.mark.skipif(shutil.which("cc") is None, reason="no C compiler"),
+    pytest.mark.needs("cc"),
 ]
 
 SHAPES = [  # and where the units are; both ways to sum, with lanes left over, more than a block, and nothing

@@ -2,7 +2,6 @@
 
 import copy
 import pickle
-import shutil
 
 import numpy as np
 import pytest
@@ -187,9 +186,8 @@ def test_two_forward_passes_before_a_backward_do_not_share_the_room():
         torch.testing.assert_close(y.grad, 2 * alone.grad)
 
 
-@pytest.mark.extended
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("g++") is None, reason="torch.compile needs a C++ compiler, and there is no g++")
+@pytest.mark.needs("g++")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own, when its compiler is imported
 @pytest.mark.usefixtures("scalar_kernels")
 def test_a_compiled_network_has_the_same_gradients():
