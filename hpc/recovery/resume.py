@@ -57,7 +57,7 @@ def restore_checkpoint(engine: Engine, loaded: LoadedCheckpoint) -> list[ConfigC
     dropped = _restore_regularizers(components, shared)
     saved_choice = shared["record"].get("exchange_choice", {})
     saved_exchange = _checkpoint_exchange(apply_choice(before, saved_choice, loaded.world_size), components)
-    state.load_shared_state(shared if before.monitor == components.config.monitor else _without_patience(shared))
+    state.load_shared_state(shared if _has_same_monitor(before, components, shared) else _without_patience(shared))
     epoch_steps = shared["epoch_steps"]
     if before.evaluation.every_steps and changed and state.length.levels == 1:
         epoch_steps = epoch_steps // before.evaluation.every_steps * state.steps_per_epoch
@@ -100,6 +100,15 @@ def _restore_regularizers(components: Components, shared: dict[str, Any]) -> lis
     if components.training.shards is not None and shared.get("regularizers", {}).get("SelfDistillation"):
         return [ConfigChange("pruning.distill", "true", "false")]
     return []
+
+
+def _has_same_monitor(before: Config, components: Components, shared: dict[str, Any]) -> bool:
+    """Return whether the run compares its models as the checkpoint did: by one score, and in one direction."""
+    metrics = components.metrics
+    saved_mode = shared["record"].get("metrics", {}).get("modes", {}).get(metrics.monitor)
+    if saved_mode and saved_mode != metrics.mode(metrics.monitor):
+        return False
+    return before.monitor == components.config.monitor
 
 
 def _without_patience(shared: dict[str, Any]) -> dict[str, Any]:

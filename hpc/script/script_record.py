@@ -33,7 +33,7 @@ from urllib.parse import quote
 
 import numpy as np
 
-from structlearn.hpc.config.sections.metrics import mode_by_name
+from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.files.record_file import (
     COLUMNS,
     OPTIONAL_COLUMNS,
@@ -80,7 +80,7 @@ class ScriptRecord:
         self._answer = answer
         epochs, self.steps = log.tables()
         self.epochs = [row for row in epochs if not last_epoch or row["epoch"] <= last_epoch]
-        self._monitor, self._mode = monitor, mode or mode_by_name(monitor.removeprefix("valid_")) or ""
+        self._monitor, self._mode = monitor, mode or mode_by_name(monitor) or ""
 
     def series(self) -> dict[str, list[float]]:
         """Return the values of each name in order: those of the epochs, or else those of the steps."""

@@ -4,15 +4,18 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
+from pathlib import Path
 from typing import Literal
 
 from torch import nn
 
+from structlearn._compat.score_directions import was_minimized
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.checks.metric_checks import unknown_monitor_message
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.metrics import STANDARD_SCORES, Monitor
 from structlearn.hpc.data import BatchLoader, DataSet
+from structlearn.hpc.run_folder import has_results
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.task.evaluation import evaluate_model
 from structlearn.hpc.task.loss_reduction import preserve_loss_state
@@ -67,7 +70,7 @@ def prepare_metrics(
     if (expected := metrics.kept_bytes * max(sizes.values()) / max(1, tried)) > metric_set.MAX_STATE_BYTES:
         raise ConfigError(metric_set.too_large_message(expected))
     if config.monitor is not None:
-        _set_monitor(metrics, config.monitor, score)
+        _set_monitor(metrics, config.monitor, score, Path(config.run_dir))
     return metrics
 
 
@@ -109,11 +112,13 @@ def _available_scores(score: Score) -> Mapping[str, float]:
     }
 
 
-def _set_monitor(metrics: MetricSet, monitor: Monitor, score: Score) -> None:
+def _set_monitor(metrics: MetricSet, monitor: Monitor, score: Score, run_dir: Path) -> None:
     if monitor.score not in (names := _available_scores(score)):
         raise ConfigError(unknown_monitor_message(monitor, names))
     if monitor.mode and monitor.score in metrics.modes:
         metrics.modes[monitor.score] = monitor.mode
+    if metrics.mode(monitor.score) is None and was_minimized(monitor.score) and has_results(run_dir):
+        metrics.modes[monitor.score] = "min"
     if metrics.mode(monitor.score) is None:
         raise ConfigError(
             f"monitor: it is not known whether a lower or a higher {monitor.name} is better; write monitor: "

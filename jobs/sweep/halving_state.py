@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn._compat.run_states import has_outdated_result
+from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config.halving_rung import paused_epoch
-from structlearn.hpc.config.sections.metrics import mode_by_name
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status

@@ -9,8 +9,9 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
-from typing import Any, Final, Literal, Self
+from typing import Any, Final, Literal, Self, cast
 
+from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
@@ -18,7 +19,7 @@ from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.loading import load_raw_values, validate_section
 from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
 from structlearn.hpc.config.sections.loggers import LoggersConfig, logger_problems
-from structlearn.hpc.config.sections.metrics import Mode, mode_by_name
+from structlearn.hpc.config.sections.metrics import Mode
 from structlearn.hpc.config.source_checksums import source_checksum
 from structlearn.hpc.config.user_input import match_spelling, normalize_input
 from structlearn.hpc.locks.atomic_write import write_atomically
@@ -26,7 +27,7 @@ from structlearn.hpc.run_folder import CHECKPOINTS_DIR, CONFIG_FILE, LOGS_DIR, r
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.scripts.command_template import Argument, CommandTemplate
-from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
+from structlearn.jobs.scripts.launch_file import LAUNCH_FILE, ScriptLaunch, is_script_run
 from structlearn.jobs.scripts.program_check import check_program, find_script, starts_own_ranks
 from structlearn.jobs.scripts.rank_needs import needs_rank_variables
 from structlearn.jobs.scripts.script_arguments import ArgumentWriter, Passed
@@ -44,7 +45,9 @@ class ScriptMonitor:
     name: Text
     """A name that the script logs."""
     mode: Mode | None = None
-    """Whether the lowest or the highest value is best; null: as the name implies, such as `val_loss` or `val/acc`."""
+    """Whether the lowest or the highest value is best; null: as the name implies, such as `val_loss` or `val/acc`.
+    If the name leaves a doubt, a sweep that has begun keeps its direction, and a new one is refused.
+    """
     answer: Literal["best", "last"] | None = None
     """Which value is a finished run's result; null: the best for a name with `val`, `valid`, `eval` or `dev`, and the
     last for any other. Give `last` if the script keeps only its last model.
@@ -227,6 +230,10 @@ class ScriptKind:
     def __init__(self) -> None:
         self._scripts: dict[str, tuple[ArgumentWriter, bool]] = {}
         """For each entry point: the writer of its arguments, and whether it needs the variables of a launcher."""
+        self._kept_modes: dict[str, Mode] = {}
+        """For each monitor whose name implies no direction, the one with which the sweep began."""
+        self._unknown_names: set[str] = set()
+        """The monitors for which the sweep's folder has been searched in vain."""
 
     def load_values(self, path: Path, overrides: Sequence[str]) -> tuple[Path | None, dict[str, Any]]:
         """Return the file's values, with its dotted keys nested."""
@@ -277,14 +284,26 @@ class ScriptKind:
         )  # fmt: skip
         if options.monitor:
             name, answer = options.monitor.name, options.monitor.answer or ""
-            launch = replace(
-                launch, monitor=name, mode=_direction(name, options.monitor.mode, "monitor"), answer=answer
-            )
+            mode = options.monitor.mode or self._implied_mode(name, run_dir.parent, "monitor")
+            launch = replace(launch, monitor=name, mode=mode, answer=answer)
         command = options.command if isinstance(options.command, str) else [*template.assignments, *template.words]
         config = {"run_dir": str(run_dir), "command": command, **script_values}
         config |= {"loggers": launch.loggers} if launch.loggers else {}
         warnings = [part.warning for part in passed if part.warning]
         return ScriptRun(identifier, label, config, resources, template, script_values, launch, warnings, words)
+
+    def _implied_mode(self, name: str, folder: Path, section_name: str) -> Mode:
+        """Return the direction that a score's name implies, or else that of the sweep so far. Raises ConfigError."""
+        if mode := mode_by_name(name) or self._kept_modes.get(name):
+            return mode
+        if name not in self._unknown_names:
+            for launch in _stored_launches(folder):
+                if launch.monitor == name:
+                    self._kept_modes[name] = "min" if launch.mode == "min" else "max"
+                    return self._kept_modes[name]
+            self._unknown_names.add(name)
+        example = f"monitor: {{name: {name}, mode: max}}" if section_name == "monitor" else "mode: max"
+        raise ConfigError(f"{section_name}.mode: missing; say whether {name} should be min or max, as in {example}")
 
     def _read_script(self, template: CommandTemplate, words: Sequence[str]) -> tuple[ArgumentWriter, bool]:
         entry = entry_point(words) or " ".join(template.words)
@@ -308,7 +327,8 @@ class ScriptKind:
             raise ConfigError("sweep.halving: it must compare runs by their monitor; leave monitor or its metric out")
         if all(0 < run.epochs <= rule.from_epochs for run in runs):
             raise ConfigError(rule.no_pause_message(max(run.epochs for run in runs)))
-        direction = _direction(metric, rule.mode or mode, "sweep.halving")
+        given = rule.mode or cast("Mode | None", mode or None)
+        direction = given or self._implied_mode(metric, Path(runs[0].config["run_dir"]).parent, "sweep.halving")
         monitored = [replace(run, launch=replace(run.launch, monitor=metric, mode=direction)) for run in runs]
         return replace(rule, metric=metric, mode=direction), monitored
 
@@ -316,8 +336,11 @@ class ScriptKind:
         """Return None: what a script logs is compared as it is."""
 
     def warnings(self, runs: Sequence[ScriptRun]) -> list[str]:
-        """Return the doubts about values, and name the runs that have begun with arguments that are corrected now."""
+        """Return the doubts about values, and name the runs that began with other arguments or another direction."""
         found = list(dict.fromkeys(warning for run in runs for warning in run.warnings))
+        for name, mode in self._kept_modes.items():
+            found.append(f"{name} does not say whether it should be min or max; the sweep keeps its mode: {mode}")
+        found += _direction_warnings(runs)
         stale = []
         for run in runs:
             if run.launch.words != run.plain_words:
@@ -447,11 +470,25 @@ def _choose_launcher(launcher: str, words: Sequence[str]) -> str:
     return "none"
 
 
-def _direction(name: str, given: str | None, where: str) -> Mode:
-    """Return whether a logged score is minimized or maximized. Raises ConfigError if its name does not say."""
-    words = name.lower().replace("/", "_").replace("-", "_").split("_")
-    implied = {mode_by_name("accuracy" if word == "acc" else word) for word in words} - {None}
-    if given or len(implied) == 1:
-        return "min" if (given or implied.pop()) == "min" else "max"
-    example = f"monitor: {{name: {name}, mode: max}}" if where == "monitor" else "mode: max"
-    raise ConfigError(f"{where}.mode: missing; say whether {name} should be min or max, as in {example}")
+def _stored_launches(folder: Path) -> Iterator[ScriptLaunch]:
+    """Yield how the runs that are in a sweep's folder were submitted."""
+    for file in folder.glob(f"*/{LAUNCH_FILE}"):
+        try:
+            yield ScriptLaunch.read(file.parent)
+        except (OSError, ValueError):
+            continue
+
+
+def _direction_warnings(runs: Sequence[ScriptRun]) -> Iterator[str]:
+    """Yield a message if runs have begun with the opposite direction of their monitor, which their records keep."""
+    reversed_runs = []
+    for run in runs:
+        begun = _begun_launch(Path(run.config["run_dir"])) if run.launch.monitor else None
+        if begun and begun.monitor == run.launch.monitor and begun.mode != run.launch.mode:
+            reversed_runs.append(run)
+    if reversed_runs:
+        name, mode = reversed_runs[0].launch.monitor, reversed_runs[0].launch.mode
+        yield (
+            f"monitor: the mode of {name} is {mode}, but {format_count(len(reversed_runs), 'run')} began with the "
+            f"opposite, and the record of a finished run keeps that; give report and paper --metric {name}={mode}"
+        )

@@ -95,3 +95,8 @@ class TaskWithObjects(TaskWithMethod):
         f1 = torchmetrics.F1Score("multiclass", num_classes=10, average="macro")
         forms = {"dict": {"score": f1}, "list": [f1], "collection": torchmetrics.MetricCollection({"score": f1})}
         self.metrics = forms[form]
+
+
+def neg_brier(outputs, targets):
+    """A negated error that does not declare its direction."""
+    return -brier(outputs, targets)

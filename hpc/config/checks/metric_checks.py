@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterator
 from difflib import get_close_matches
 from typing import get_args
 
+from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import SequenceFiles
 from structlearn.hpc.config.sections.metrics import (
@@ -17,7 +18,6 @@ from structlearn.hpc.config.sections.metrics import (
     Monitor,
     RegressionMetric,
     RegressionMetricName,
-    mode_by_name,
     recorded_name,
 )
 

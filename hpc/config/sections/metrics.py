@@ -24,15 +24,6 @@ DEFAULT_REGRESSION_METRICS: Final = ("rmse", "r2")
 """The metrics that a regression records even if ``metrics`` does not list them."""
 RESERVED_NAMES: Final = (*STANDARD_SCORES, "epoch", "samples")
 """Names that no metric can have, because `valid_NAME` or `test_NAME` means something else."""
-_BUILTIN_NAMES: Final = (*get_args(ClassMetricName), *get_args(RegressionMetricName))
-_MINIMIZED: Final = ("perplexity", "mae", "mse", "rmse", "mape")
-
-
-def mode_by_name(name: str) -> Mode | None:
-    """Return the direction that a score's name implies: that of a built-in one, or min for a loss or an error."""
-    if name in _MINIMIZED or name.lower().endswith(("loss", "error")):
-        return "min"
-    return "max" if name in (*_BUILTIN_NAMES, *STANDARD_SCORES) else None
 
 
 def snake_case(name: str) -> str:
@@ -177,8 +168,9 @@ class Monitor:
     """`valid_loss`, `valid_accuracy`, or `valid_` and the name of a metric."""
     mode: Mode | None = None
     """Whether lower (`min`) or higher (`max`) values are better. null: the metric's `mode`, else its attribute
-    `higher_is_better`, else as for the built-in metric of that name, else `min` for a name that ends in `loss` or
-    `error`. Without any of these, the run does not start."""
+    `higher_is_better`, else as the name implies: `min` for a loss or an error, and `max` for an accuracy or for
+    scikit-learn's `neg_mean_squared_error`. If the name leaves a doubt, as `accuracy_drop` does, the run does not
+    start."""
 
     @property
     def score(self) -> str:

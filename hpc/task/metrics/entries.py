@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 
+from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config.sections.metrics import (
     ClassMetric,
     CustomMetric,
     MetricConfig,
     Mode,
-    mode_by_name,
     recorded_name,
     snake_case,
 )

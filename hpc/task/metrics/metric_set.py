@@ -11,9 +11,10 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
-from structlearn.hpc.config.sections.metrics import DEFAULT_REGRESSION_METRICS, RESERVED_NAMES, Mode, mode_by_name
+from structlearn.hpc.config.sections.metrics import DEFAULT_REGRESSION_METRICS, RESERVED_NAMES, Mode
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data.standardization import TargetScaler
 from structlearn.hpc.runtime.errors import RunError

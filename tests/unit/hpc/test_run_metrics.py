@@ -181,3 +181,19 @@ def test_halving_ranks_by_the_monitor(tmp_path, capsys, mode, winner):
     assert (best["metric"], best["score"]) == ("valid_brier", done["valid_brier"].item())
     with pytest.raises(ConfigError, match="got valid_f1; allowed: valid_accuracy, valid_loss, valid_brier"):
         submit_sweep(file, ("--sweep.halving.metric", "valid_f1"), "debug", dry_run=True, as_json=True)
+
+
+def test_a_doubtful_name_needs_a_mode_unless_the_run_has_begun(train):
+    metrics = [{"name": MARGIN, "alias": "neg_loss"}]
+    with pytest.raises(ConfigError, match="mode: min"):
+        train(epochs=1, metrics=metrics, monitor="valid_neg_loss")
+    train("begun", epochs=1, metrics=metrics, monitor={"name": "valid_neg_loss", "mode": "min"})
+    summary, epochs, _ = train("begun", epochs=2, metrics=metrics, monitor="valid_neg_loss")
+    assert summary["valid_neg_loss"] == epochs["valid_neg_loss"].min()
+
+
+def test_a_corrected_direction_restarts_the_patience(train):
+    keys = {"monitor": "valid_neg_mse", "early_stopping": {"patience": 1}}
+    train(epochs=1, metrics=[{"name": "custom_metrics:neg_brier", "alias": "neg_mse", "mode": "min"}], **keys)
+    summary, _, _ = train(epochs=3, metrics=[{"name": "custom_metrics:neg_brier", "alias": "neg_mse"}], **keys)
+    assert (summary["ended_by"], summary["epochs"]) == ("epochs", 3)

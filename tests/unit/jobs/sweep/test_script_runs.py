@@ -96,7 +96,7 @@ def test_the_id_hashes_words_values_and_ranks_only(expand):
         ("command: python train.py\nresource: {ranks: 2}", "did you mean resources"),
         ("command: python train.py {monitor}\nmonitor: loss", "a key of structlearn itself"),
         ('command: python train.py {x}\nx: "a\\0"', "null character"),
-        ("command: python train.py\nsweep: {halving: {metric: reward}}", "sweep.halving.mode: missing"),
+        ("command: python train.py\nsweep: {halving: {metric: regret}}", "sweep.halving.mode: missing"),
         ("command: python train.py\nepochs: 1\nsweep: {halving: {}}", "none would pause"),
         ("command: python train.py\nmonitor: f1\nsweep: {halving: {metric: loss}}", "by their monitor"),
         ("sweep: {halving: {mode: max}}", "it is for scripts"),
@@ -164,3 +164,21 @@ def test_a_name_implies_the_same_direction_at_submit_and_in_the_report(expand, n
     except ConfigError:
         mode = ""
     assert mode == implied_mode(name)
+
+
+def test_a_negated_error_is_maximized_and_a_doubtful_name_needs_a_mode(expand):
+    (run,) = expand("command: python train.py\nmonitor: valid_neg_mean_squared_error").runs
+    assert run.launch.mode == "max"
+    with pytest.raises(ConfigError, match=r"monitor\.mode"):
+        expand("command: python train.py\nmonitor: accuracy_drop")
+
+
+@pytest.mark.parametrize(("name", "mode"), [("neg_loss", "min"), ("neg_mean_squared_error", "max")])
+def test_a_sweep_that_began_with_a_guessed_direction_keeps_its_runs_and_warns(expand, name, mode):
+    (begun,) = expand(f"command: python train.py\nmonitor: {{name: {name}, mode: min}}").runs
+    begun.freeze()
+    Path("runs", begun.id, "status.json").write_text('{"state": "done"}')
+    expanded = expand(f"command: python train.py\nmonitor: {name}")
+    assert [(run.id, run.launch.mode) for run in expanded.runs] == [(begun.id, mode)]
+    (warning,) = expanded.kind.warnings(expanded.runs)
+    assert name in warning
