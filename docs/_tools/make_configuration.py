@@ -17,7 +17,7 @@ from structlearn.hpc.config.derived_defaults import REDUCED_LR, SCALED_LAYER_LRS
 from structlearn.hpc.config.identity import NON_IDENTITY_KEYS
 from structlearn.hpc.config.loading import config_json_schema
 from structlearn.hpc.config.resume_rules import CHANGEABLE_KEYS
-from structlearn.hpc.config.yaml_limits import MAX_BYTES, MAX_DEPTH, MAX_VALUES
+from structlearn.hpc.config.yaml_limits import MAX_BYTES, MAX_DEPTH, MAX_KEY_LENGTH, MAX_VALUES
 from structlearn.jobs.sweep.expansion import MAX_RUNS, Sweep
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.script_runs import ScriptOptions
@@ -78,6 +78,7 @@ def _template_values() -> dict[str, object]:
         "megabytes": MAX_BYTES // 10**6,
         "levels": MAX_DEPTH,
         "values": MAX_VALUES,
+        "key_length": MAX_KEY_LENGTH,
         "runs": MAX_RUNS,
         "spellings": "\n".join(_spellings()),
         "datasets": "\n".join(datasets),

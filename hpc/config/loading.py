@@ -34,6 +34,7 @@ from structlearn.hpc.config.sections.custom_code import CustomSection
 from structlearn.hpc.config.sections.evaluation import EVERY_STEPS_KEY
 from structlearn.hpc.config.sections.optimizer import ParamGroup
 from structlearn.hpc.config.user_input import normalize_input
+from structlearn.hpc.config.yaml_limits import verify_keys
 from structlearn.hpc.runtime.console import print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.methods.options import add_field_descriptions
@@ -142,6 +143,7 @@ def load_raw_values(path: Path | None, overrides: Sequence[str] = ()) -> dict[st
         raise ConfigError(
             f"{path}: got {type(values).__name__}, but a configuration is a mapping of keys to values{advice}"
         )
+    verify_keys(values)
     for key, value in parse_overrides(overrides):
         set_dotted_key(values, key, value)
     return values

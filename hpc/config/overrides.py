@@ -6,6 +6,7 @@ from typing import Any
 
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.user_input import find_value_alias, match_spelling, resolve_key_alias
+from structlearn.hpc.config.yaml_limits import verify_keys
 from structlearn.hpc.runtime.errors import ConfigError
 
 
@@ -23,6 +24,7 @@ def parse_overrides(arguments: Sequence[str]) -> list[tuple[str, Any]]:
                 raise ConfigError(f"--{key}: no value follows; overrides have the form --KEY.SUBKEY VALUE")
             value = rest.pop(0)
         pairs.append((key, yaml_io.parse_yaml(value, f"--{key}")))
+    verify_keys([{key: value} for key, value in pairs])
     return pairs
 
 
@@ -31,6 +33,7 @@ def set_dotted_key(values: dict[str, Any], dotted: str, value: Any) -> None:
 
     A new ``name`` clears its section, whose keys belong to the old choice. ``steps`` and ``epochs`` replace each other.
     """
+    verify_keys({dotted: None})
     if value is not None and (other := {"steps": "epochs", "epochs": "steps"}.get(dotted.lower())):
         values.pop(_existing_key(values, other), None)
     *path, last = dotted.split(".")

@@ -1,15 +1,23 @@
-"""Check YAML text before constructing its values: size limits, duplicate keys, numbers with a decimal comma."""
+"""Check YAML text before constructing its values: size limits, duplicate keys, numbers with a decimal comma.
+
+The limits also hold for what the text stands for, with its aliases expanded and its dotted keys nested.
+"""
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import yaml
 
+from structlearn.hpc.runtime.errors import ConfigError
+
 MAX_BYTES: Final = 5_000_000
 MAX_DEPTH: Final = 100
 MAX_VALUES: Final = 200_000
-"""Limits on a file's size, nesting depth and number of values. Values behind an alias count each time it is used."""
+"""Limits on a file's size, nesting depth and number of values. What is behind an alias counts each time it is used."""
+MAX_KEY_LENGTH: Final = 1024
+"""Characters of a key together with the keys above it. YAML has this limit for a single key in its usual form."""
 
 
 class YamlStructureError(Exception):
@@ -28,6 +36,8 @@ class _OpenCollection:
     size: int = 1
     depth: int = 0
     """Nesting depth below it."""
+    characters: int = 0
+    """The length of all keys and values in it."""
     entries: int = 0
     keys: set[str] = field(default_factory=set)
     in_brackets: list[Any] = field(default_factory=list)
@@ -36,6 +46,7 @@ class _OpenCollection:
     def add(self, inner: "_OpenCollection") -> None:
         """Account for a nested list or mapping."""
         self.size += inner.size
+        self.characters += inner.characters
         self.depth = max(self.depth, inner.depth + 1)
 
 
@@ -62,15 +73,48 @@ def verify_structure(text: str, loader: Any) -> None:
                 raise YamlStructureError(
                     f"*{event.anchor} is a part of &{event.anchor} itself; write its value out", event
                 )
-            levels[-1].add(anchors.get(event.anchor) or _OpenCollection(event, depth=-1))  # else a single value
-        else:
+            levels[-1].add(anchors.get(event.anchor) or _OpenCollection(event, depth=-1))  # else PyYAML refuses it
+        elif isinstance(event, yaml.ScalarEvent):
             levels[-1].size += 1
-        if len(levels) + levels[-1].depth > MAX_DEPTH + 1:
-            raise YamlStructureError(f"more than {MAX_DEPTH} levels of lists and mappings; write it flatter", event)
-        if levels[-1].size > MAX_VALUES:
-            raise YamlStructureError(
-                f"more than {MAX_VALUES:,} values, each alias as many as it stands for; use fewer", event
-            )
+            levels[-1].characters += len(event.value)
+            if event.anchor:
+                anchors[event.anchor] = _OpenCollection(event, depth=-1, characters=len(event.value))
+        _verify_size(levels, event)
+
+
+def _verify_size(levels: list[_OpenCollection], event: Any) -> None:
+    """Raise YamlStructureError if the innermost of the open collections exceeds a limit."""
+    innermost = levels[-1]
+    if len(levels) + innermost.depth > MAX_DEPTH + 1:
+        raise YamlStructureError(f"more than {MAX_DEPTH} levels of lists and mappings; write it flatter", event)
+    if innermost.size > MAX_VALUES:
+        raise YamlStructureError(
+            f"more than {MAX_VALUES:,} values, each alias as many as it stands for; use fewer", event
+        )
+    if innermost.characters > MAX_BYTES:
+        raise YamlStructureError(
+            f"more than {MAX_BYTES:,} characters, each alias as many as it stands for; put long texts into files", event
+        )
+
+
+def verify_keys(values: Any, prefix: str = "") -> None:
+    """Raise ConfigError if a key in nested values is too long or too deep. Each dot in a key is a further level."""
+    if isinstance(values, list | tuple):
+        for value in values:
+            verify_keys(value, prefix)
+    elif isinstance(values, Mapping):
+        for key, value in values.items():
+            dotted = f"{prefix}{key}"
+            if (levels := dotted.count(".") + 1) > MAX_DEPTH:
+                raise ConfigError(
+                    f"{dotted[:60]!r}...: a key of {levels:,} levels, and {MAX_DEPTH} are allowed; write it flatter"
+                )
+            if len(dotted) > MAX_KEY_LENGTH:
+                raise ConfigError(
+                    f"{dotted[:60]!r}...: a key of {len(dotted):,} characters, and {MAX_KEY_LENGTH:,} are allowed; "
+                    f"shorten it"
+                )
+            verify_keys(value, f"{dotted}.")
 
 
 def _add_entry(level: _OpenCollection, event: Any) -> None:

@@ -28,7 +28,7 @@ from structlearn.jobs.sweep.key_spelling import (
     normalize_section_names,
     restore_aliases,
 )
-from structlearn.jobs.sweep.random_search import flatten_space, iter_leaves, sample_settings
+from structlearn.jobs.sweep.random_search import flatten_space, iter_leaves, longest_draw, sample_settings
 from structlearn.jobs.sweep.resources import Resources, apply_site_preset
 from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Run, RunKind, Variant
 from structlearn.jobs.sweep.run_labels import make_labels
@@ -40,8 +40,16 @@ from structlearn.methods.options import Count, Natural, Text, section
 _Values = dict[Text, Annotated[list[Any], Field(min_length=1)]]
 MAX_RUNS: Final = 100_000
 """Maximum number of combinations in a sweep, including the excluded ones."""
+MAX_CHARACTERS: Final = 200_000_000
+"""Maximum length of the keys and values of all combinations together: each run has its own copy of a long text."""
+MAX_SETTINGS: Final = 1000
+"""Maximum of `sweep.runs` for TPE: jobs decide one at a time, and a suggestion takes longer with each setting."""
+MAX_SEARCH_RUNS: Final = 10_000
+"""Maximum number of runs for TPE, with seeds and grid: each new setting rewrites the list of runs."""
 _MAX_NAMED_RUNS: Final = 3
 """Number of runs listed in the message for a problem that many runs share."""
+_MAX_LABEL_LENGTH: Final = 300
+"""Characters of a run's label in that message."""
 
 
 class AllExcludedError(ConfigError):
@@ -52,7 +60,8 @@ class AllExcludedError(ConfigError):
 class Sweep:
     """Settings that vary. Keys are dotted, as on the command line: optimizer.lr, resources.ranks, pruning.name.
 
-    A sweep has at most 100,000 runs. A *setting* is a set of runs that differ only in their seeds.
+    A sweep has at most 100,000 runs, whose keys and values have at most 200 million characters together. A *setting* is
+    a set of runs that differ only in their seeds.
 
     **Variants.** A variant's keys, nested or dotted, act like overrides on the command line: they are merged into the
     file's sections, another `name` starts its section afresh, and null sets a key to null. They may set `resources`.
@@ -206,6 +215,7 @@ def parse_sweep(
     file = _validate_sections(sections)
     if folder is None:
         raise ConfigError("run_dir: missing; give the folder for the sweep's runs, such as runs/rates")
+    _check_size(file.sweep, common)
     sweep, draws = _normalize_and_draw(file.sweep, common, kind, draws)
     _check_sweep(sweep)
     return SweepSource(kind, folder, common, sections, replace(file, sweep=sweep), draws)
@@ -323,15 +333,35 @@ def _check_sweep(sweep: Sweep) -> None:
         problems += [f"sweep.exclude: {key} does not vary in this sweep; name keys of grid or zip" for key in unknown]
         if not rule:
             problems.append("sweep.exclude: an empty rule excludes every run; give it keys, or leave it out")
-    seeds = 1 if sweep.seeds is None else sweep.seeds if isinstance(sweep.seeds, int) else len(sweep.seeds)
-    runs = seeds * (sweep.runs or 1) * prod(map(len, sweep.grid.values())) * max(lengths.values(), default=1)
-    runs *= len(sweep.variants) or 1
-    if runs > MAX_RUNS:
-        problems.append(
-            f"sweep: it has {runs:,} combinations, and {MAX_RUNS:,} are allowed; split it into several sweeps"
-        )
     if problems:
         raise ConfigError(problems)
+
+
+def _check_size(sweep: Sweep, values: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a sweep is too large. This only counts, so it comes before anything is drawn or expanded."""
+    settings = sweep.runs or 1
+    seeds = len(sweep.seeds) if isinstance(sweep.seeds, list) else sweep.seeds or 1
+    rows = max(map(len, sweep.zip.values()), default=1)
+    runs = settings * seeds * rows * prod(map(len, sweep.grid.values())) * (len(sweep.variants) or 1)
+    if runs > MAX_RUNS:
+        count = f"{runs:,}" if runs <= 10**18 else "more than 10^18"  # Python refuses to print thousands of digits
+        raise ConfigError(
+            f"sweep: it has {count} combinations, and {MAX_RUNS:,} are allowed; split it into several sweeps"
+        )
+    if sweep.sampler == "tpe" and settings > MAX_SETTINGS:
+        raise ConfigError(
+            f"sweep.runs: got {settings:,}, and tpe allows {MAX_SETTINGS:,}; ask for fewer, or use random"
+        )
+    if sweep.halving and sweep.sampler != "tpe" and not sweep.exclude:  # only the expansion knows what is excluded
+        check_trial_count(runs)
+    per_run = len(repr(values)) + longest_draw(sweep.random)
+    for column in (*sweep.grid.values(), *sweep.zip.values(), list(sweep.variants.values())):
+        per_run += len(repr(column)) // (len(column) or 1)
+    if runs * per_run > MAX_CHARACTERS:
+        raise ConfigError(
+            f"sweep: it has {runs:,} combinations of about {per_run:,} characters each, and {MAX_CHARACTERS:,} "
+            f"characters are allowed in all; put long texts into files, or split it into several sweeps"
+        )
 
 
 def iter_combinations(sweep: Sweep, draws: Sequence[dict[str, Any]] = ({},)) -> Iterator[dict[str, Any]]:
@@ -444,4 +474,8 @@ def _affected_runs(labels: Sequence[str], sweep: Sweep) -> str:
     if not (sweep.variants or sweep.grid or sweep.zip or sweep.random):
         return ""
     more = f", and {len(labels) - _MAX_NAMED_RUNS} more" if len(labels) > _MAX_NAMED_RUNS else ""
-    return f" (in {'; '.join(labels[:_MAX_NAMED_RUNS])}{more})"
+    named = [
+        label if len(label) <= _MAX_LABEL_LENGTH else f"{label[:_MAX_LABEL_LENGTH]}..."
+        for label in labels[:_MAX_NAMED_RUNS]
+    ]
+    return f" (in {'; '.join(named)}{more})"

@@ -8,6 +8,7 @@ last bit of exp.
 import hashlib
 import math
 from collections.abc import Callable, Iterator, Mapping
+from fractions import Fraction
 from typing import Any, Final
 
 from structlearn.hpc.config.dotted_keys import iter_dotted_items
@@ -25,11 +26,19 @@ MAX_DRAWS_PER_SETTING: Final = 20
 def round_draw(kind: str, low: float, high: float, value: float) -> float:
     """Round a number that was drawn from a distribution to `DIGITS` digits, and keep it within the bounds."""
     if kind == "uniform":
-        value = round(value, DIGITS - math.ceil(math.log10(high - low)))
+        value = round(value, _uniform_decimals(low, high))
     elif kind == "log_uniform":
-        common = max(0, -math.ceil(math.log10((high - low) / high)))
-        value = float(f"{value:.{DIGITS + common}g}")
+        value = float(f"{value:.{_log_uniform_digits(low, high)}g}")
     return min(max(value, low), high)
+
+
+def _uniform_decimals(low: float, high: float) -> int:
+    return DIGITS - math.ceil(math.log10(high - low))
+
+
+def _log_uniform_digits(low: float, high: float) -> int:
+    common = max(0, -math.ceil(math.log10((high - low) / high)))
+    return DIGITS + common
 
 
 def _uniform_quantile(low: float, high: float, fraction: float) -> float:
@@ -94,15 +103,55 @@ def sample_settings(space: Mapping[str, Any], runs: int, seed: int) -> list[dict
         f"sweep.random: {key}: {each}" for key, value in space.items() for each in _distribution_problems(value)
     ]:
         raise ConfigError(problems)
+    if (most := math.prod(map(_count_values, space.values()))) < runs:  # drawing would take long to find this out
+        raise _too_few_settings_error(runs, most)
     found: dict[str, dict[str, Any]] = {}
     for setting in iter_draws(space, runs, seed):
         found.setdefault(repr(setting), setting)
         if len(found) == runs:
             return list(found.values())
-    raise ConfigError(
-        f"sweep.runs: got {runs:,}, but sweep.random gives only {format_count(len(found), 'different setting')}; ask "
+    raise _too_few_settings_error(runs, len(found))
+
+
+def _too_few_settings_error(runs: int, most: int) -> ConfigError:
+    return ConfigError(
+        f"sweep.runs: got {runs:,}, but sweep.random gives only {format_count(most, 'different setting')}; ask "
         f"for fewer, widen the space, or repeat each with sweep.seeds"
     )
+
+
+def _count_values(value: Any) -> int:
+    """Return an upper bound on the number of different draws from a valid value. Rounding makes it finite."""
+    match parse_distribution(value):
+        case ("choice", given):
+            return sum(map(_count_values, {repr(option): option for option in given}.values()))
+        case ("uniform", (low, high)):
+            steps = Fraction(high - low) * Fraction(10) ** _uniform_decimals(low, high)
+            return math.ceil(steps) + 2
+        case ("log_uniform", (low, high)):
+            digits = _log_uniform_digits(low, high)
+            return math.ceil(_position_among_rounded(high, digits) - _position_among_rounded(low, digits)) + 2
+        case (_, (low, high)):
+            return int(high - low) + 1
+    if isinstance(value, Mapping):
+        return math.prod(map(_count_values, value.values()))
+    return math.prod(map(_count_values, value)) if isinstance(value, list) else 1
+
+
+def _position_among_rounded(number: float, digits: int) -> Fraction:
+    """Return where a positive number lies if those with so many significant digits are numbered in their order."""
+    decade = math.floor(math.log10(number))
+    return (9 * decade + Fraction(number) / Fraction(10) ** decade) * Fraction(10) ** (digits - 1)
+
+
+def longest_draw(value: Any) -> int:
+    """Return about how many characters a draw from a value has at most. It need not be valid."""
+    match parse_distribution(value):
+        case ("choice", list(given)):
+            return max(map(longest_draw, given), default=0)
+    if isinstance(value, Mapping):
+        return sum(len(str(key)) + longest_draw(inner) for key, inner in value.items())
+    return sum(map(longest_draw, value)) if isinstance(value, list) else len(repr(value))
 
 
 def iter_draws(space: Mapping[str, Any], runs: int, seed: int) -> Iterator[dict[str, Any]]:

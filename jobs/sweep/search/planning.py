@@ -9,7 +9,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import AllExcludedError, ExpandedSweep, SweepSource
+from structlearn.jobs.sweep.expansion import (
+    MAX_SEARCH_RUNS,
+    AllExcludedError,
+    ExpandedSweep,
+    SweepSource,
+    iter_combinations,
+)
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.random_search import iter_draws, sample_settings
 from structlearn.jobs.sweep.resources import Resources
@@ -20,10 +26,6 @@ from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.search.tpe import STARTUP_SETTINGS, Result, check_optuna_installed, find_parameters
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
-MAX_SETTINGS: Final = 1000
-"""Maximum of `sweep.runs`: jobs decide one at a time, and each suggestion takes time in proportion to the settings."""
-MAX_SEARCH_RUNS: Final = 10_000
-"""Maximum number of runs, with seeds and grid: each new setting rewrites the list of runs."""
 DEFAULT_ROUNDS: Final = 10
 """Without `sweep.concurrent`, `sweep.runs` divided by this many settings train at the same time."""
 _CHECKED_SETTINGS: Final = 30
@@ -42,8 +44,8 @@ def new_search(source: SweepSource, resources: Resources) -> tuple[SearchState, 
     """
     check_optuna_installed()
     sweep, runs = source.file.sweep, source.file.sweep.runs or 0
-    if runs > MAX_SETTINGS:
-        raise ConfigError(f"sweep.runs: got {runs:,}, and tpe allows {MAX_SETTINGS:,}; ask for fewer, or use random")
+    # Before any run is built, which takes far longer than counting them.
+    _check_run_count(runs, sum(1 for _ in iter_combinations(sweep, source.draws[:1])))
     # Jobs must get the same resources even if the site preset changes.
     values = source.values | source.sections | {"resources": asdict(resources) | {"site": None}}
     search = SearchState(
@@ -52,11 +54,7 @@ def new_search(source: SweepSource, resources: Resources) -> tuple[SearchState, 
         halved=sweep.halving is not None,
     )  # fmt: skip
     sample, runs_per_setting, warnings = _check_random_settings(search)
-    if runs * runs_per_setting > MAX_SEARCH_RUNS:
-        raise ConfigError(
-            f"sweep.runs: {runs:,} settings of {runs_per_setting:,} runs each are more than the {MAX_SEARCH_RUNS:,} "
-            f"runs that tpe allows; ask for fewer settings, seeds or points of the grid"
-        )
+    _check_run_count(runs, runs_per_setting)
     concurrent = sweep.concurrent or math.ceil(runs / DEFAULT_ROUNDS)
     if runs < STARTUP_SETTINGS + concurrent:
         warnings.append(
@@ -66,6 +64,14 @@ def new_search(source: SweepSource, resources: Resources) -> tuple[SearchState, 
     search.objective, search.concurrent_runs = _choose_objective(sample), concurrent * runs_per_setting
     search.runs_per_setting = runs_per_setting
     return search, sample, warnings
+
+
+def _check_run_count(settings: int, runs_per_setting: int) -> None:
+    if settings * runs_per_setting > MAX_SEARCH_RUNS:
+        raise ConfigError(
+            f"sweep.runs: {settings:,} settings of {runs_per_setting:,} runs each are more than the "
+            f"{MAX_SEARCH_RUNS:,} runs that tpe allows; ask for fewer settings, seeds or points of the grid"
+        )
 
 
 def _check_random_settings(search: SearchState) -> tuple[ExpandedSweep, int, list[str]]:
