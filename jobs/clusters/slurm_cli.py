@@ -45,6 +45,12 @@ _OPTION_VARIABLES: Final = {
 _SUBMIT_LIMIT: Final = re.compile(r"\w*(?:Max|Grp)SubmitJob\w*")
 """SLURM's names for the limits of associations and QOS on jobs in the queue, such as AssocMaxSubmitJobLimit. sbatch
 prints them before its last line, which is the same for limits of time and size (seen in 22.05)."""
+_NO_ANSWER: Final = re.compile(
+    r"timed out|Unable to contact slurm controller|Zero Bytes were transmitted|Unexpected message received"
+    r"|Message (send|receive) failure|Connection reset|Broken pipe",
+    re.IGNORECASE,
+)
+"""sbatch's errors of communication. A busy controller may queue the jobs after sbatch has given up waiting for it."""
 
 
 class SlurmCommandError(RunError):
@@ -198,7 +204,7 @@ def submit_script(script: Path, env: dict[str, str]) -> tuple[str, str]:
     output = _run_sbatch(script, env)
     if taken := re.search(r"batch job (\d+)(?: on cluster (\S+))?", output) or re.search(r"job (\d+)()", output):
         return taken[1], taken[2] or ""
-    raise RunError(f"sbatch: got {output.strip()!r}, but no job id; check with squeue whether it accepted the jobs")
+    raise _unknown_outcome_error(f"got {output.strip()!r}, but no job id")
 
 
 def largest_accepted_array(script: Path, env: dict[str, str], refused: int) -> int:
@@ -230,12 +236,24 @@ def _run_sbatch(script: Path, env: dict[str, str], *options: str) -> str:
             timeout=_SBATCH_TIMEOUT_S, check=False,
         )  # fmt: skip
     except subprocess.TimeoutExpired:
-        raise RunError(
-            f"sbatch: no response within {_SBATCH_TIMEOUT_S:g} s; check that SLURM responds (sinfo)"
-        ) from None
+        raise _unknown_outcome_error(f"no response within {_SBATCH_TIMEOUT_S:g} s") from None
     if not done.returncode:
         return done.stdout
     if limit := _SUBMIT_LIMIT.search(done.stderr):
         raise QueueFullError(f"SLURM accepts no more of your jobs for now ({limit[0]})")
-    output = "; ".join(done.stderr.strip().splitlines()[-2:]) or f"sbatch ended with code {done.returncode}"
+    lines = done.stderr.strip().splitlines()
+    output = "; ".join(lines[-2:]) or f"it ended with code {done.returncode}"
+    if done.returncode < 0 or not lines or _NO_ANSWER.search(lines[-1]):
+        raise _unknown_outcome_error(output.removeprefix("sbatch: "))
     raise RunError(f"SLURM rejected the jobs: {output}")
+
+
+def _unknown_outcome_error(problem: str) -> RunError:
+    """Return the error for an sbatch that has neither accepted nor rejected the jobs.
+
+    A job finds its runs in a file that is named by its id. Without the id there is no such file, so it trains nothing.
+    """
+    return RunError(
+        f"sbatch: {problem}. The jobs may be queued all the same, but then they end without training anything; squeue "
+        f"shows them. When SLURM responds (sinfo), repeat the command: no run is trained twice"
+    )

@@ -113,6 +113,27 @@ def test_what_sbatch_refuses_is_told_in_its_words(fake, pair) -> None:
         list(submit_jobs(calls(2), Resources(), pair.logs, "n"))
 
 
+@pytest.mark.parametrize(
+    "sbatch",
+    [
+        "echo 'sbatch: error: Batch job submission failed: Socket timed out on send/recv operation' >&2; exit 1",
+        "echo 'sbatch: error: Batch job submission failed: Zero Bytes were transmitted or received' >&2; exit 1",
+        "kill -9 $$",
+        "exit 124",
+        "exec sleep 60",
+    ],
+    ids=["timed out", "no reply", "killed", "silent", "hangs"],
+)
+def test_an_sbatch_without_an_answer_is_no_rejection(fake, pair, monkeypatch, sbatch) -> None:
+    fake(srun="", scontrol=slurm_config(10), sbatch=sbatch)
+    if "sleep" in sbatch:
+        monkeypatch.setattr(slurm_cli, "_SBATCH_TIMEOUT_S", 0.05)
+    with pytest.raises(RunError, match="may be queued") as error:
+        list(submit_jobs(calls(2), Resources(), pair.logs, "n"))
+    assert "rejected" not in str(error.value)
+    assert not list(pair.logs.glob("*.pkl"))  # without which a job trains nothing
+
+
 def test_jobs_wait_or_run_or_are_gone(fake) -> None:
     fake(squeue='printf "7_0|RUNNING\\n7_1|PENDING\\n8|COMPLETING\\n9|REQUEUE_HOLD\\n70|RUNNING\\n"')
     assert query_job_states(["7_0", "7_1", "8", "9", "10"]) == {
