@@ -1,12 +1,22 @@
-"""What a complete record tells about its run. A scratch disk that deletes unread files may have left nothing else."""
+"""Whether a record is complete, and what it tells about its run.
+
+A copy to a full disk may have cut it short, and a scratch disk that deletes unread files may have left nothing else.
+"""
 
 import json
 import math
+import os
+import zlib
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.runtime.io_retry import is_file_system_error, retry_reads
+
+PACKED_MAGIC: Final = b"SLPACK1\n"
+"""The first bytes of the copy that may follow a record's HDF5 part; see `files/record_packed_copy.py`."""
+_SUPERBLOCK_START: Final = b"\x89HDF\r\n\x1a\n\x03"
+"""HDF5's signature, and the version of the superblock with which records are written."""
 
 
 class FinishedRecord(NamedTuple):
@@ -36,6 +46,55 @@ def read_finished_record(path: Path) -> FinishedRecord | None:
         if is_file_system_error(error):
             raise
         return None
+
+
+def is_record_damaged(path: Path, *, verify_checksum: bool) -> bool:
+    """Return whether a record is cut short or overwritten. Raises OSError if the file system fails.
+
+    `status` asks this for every finished run, and h5py takes milliseconds for each. So the file's size is compared with
+    the lengths in its headers, and HDF5 only judges a file that is not as a run writes it.
+
+    Args:
+        path: the record.
+        verify_checksum: also read the whole file, if it has a packed copy and so a checksum.
+    """
+    with path.open("rb", buffering=0) as file:
+        superblock = file.read(36)
+        if not superblock.startswith(_SUPERBLOCK_START):
+            return not _is_readable_as_hdf5(path)
+        size, hdf5_end = file.seek(0, os.SEEK_END), int.from_bytes(superblock[28:], "little")
+        if size <= hdf5_end or len(superblock) < 36:
+            return size != hdf5_end
+        file.seek(hdf5_end)
+        header = file.read(16)
+        if PACKED_MAGIC.startswith(header[:8]):
+            if size < hdf5_end + 16 + int.from_bytes(header[8:], "little") + 4:
+                return True
+            if not verify_checksum:
+                return False
+            file.seek(0)
+            content = file.readall()
+            if zlib.crc32(content[:-4]) == int.from_bytes(content[-4:], "little"):
+                return False
+    return not _is_readable_as_hdf5(path)  # an edited record is valid, although its packed copy is not
+
+
+def _is_readable_as_hdf5(path: Path) -> bool:
+    """Read every attribute and dataset, which makes HDF5 verify their checksums. Raises the file system's OSError."""
+    try:
+        with open_unlocked(path) as file:
+            names = ["/"]
+            file.visit(names.append)
+            for name in names:
+                node = file[name]
+                dict(node.attrs)
+                if hasattr(node, "dtype"):
+                    node[()]
+    except (OSError, LookupError, ValueError, TypeError, RuntimeError) as error:
+        if is_file_system_error(error):
+            raise
+        return False
+    return True
 
 
 def _status(attributes: dict[str, Any], epochs: dict[str, list[Any]]) -> dict[str, Any]:

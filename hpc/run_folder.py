@@ -29,6 +29,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `logs/hosts/` | on several hosts: an empty file for each rank that runs, or was lost with its host |
 | `logs/address-STEP.json` | while the tasks of srun connect without MPI: where rank 0 listens |
 | `logs/record-TIME.h5` | a complete record, kept when a finished run resumes from an earlier checkpoint |
+| `logs/damaged-record-TIME.h5` | a damaged record, which `submit` or `retry` has moved here |
 | `logs/seal` | of a finished run: a checksum of the sizes and times of its files and data; safe to delete |
 | `.lock`, `.lock.owner/` | the lock of the process that trains here; its heartbeat, for other machines |
 """
@@ -44,7 +45,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TextIO, cast
 
 from structlearn._compat.run_states import upgrade_outcome
-from structlearn.hpc.finished_record import read_finished_record
+from structlearn.hpc.finished_record import is_record_damaged, read_finished_record
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.locks.fence import confirm_ownership
 from structlearn.hpc.locks.lease import Lease, has_live_owner, watch_owner
@@ -85,7 +86,7 @@ SWEEP_DIR: Final = "sweep"
 """The folder of a sweep's own files, beside the folders of its runs."""
 CAPTURED_VARIABLE: Final = "STRUCTLEARN_CAPTURED_RUN"
 """Environment variable with the name of the run folder into whose output log a job redirects this process's output."""
-RECORD_LOST: Final = f"it was done, but its {RECORD_FILE} is missing"
+RECORD_LOST: Final = f"it was done, but its {RECORD_FILE} is missing or damaged"
 
 
 def has_results(run_dir: Path) -> bool:
@@ -157,20 +158,35 @@ def read_status(run_dir: Path) -> dict[str, Any]:
     """Return the content of ``status.json``, checked against the record: scratch disks delete files one by one.
 
     Without a readable status, a complete record stands in, or else the result is empty. A run that has ended and then
-    lost its record has the state "lost".
+    lost its record, or a part of it, has the state "lost".
     """
     try:
         status = json.loads((run_dir / STATUS_FILE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         status = None
     if not isinstance(status, dict):
-        return _status_from_record(run_dir)
+        status = _status_from_record(run_dir)
     if status.get("state") == "done" and "ended_by" in status:
-        record = run_dir / RECORD_FILE
         with suppress(OSError):  # a failing file system is no evidence
-            if not record.exists() or not record.stat().st_size:  # a copy to a full disk leaves empty files
+            if _is_record_lost(run_dir):
                 return status | {"state": "lost", "error": RECORD_LOST}
     return upgrade_outcome(status)
+
+
+def _is_record_lost(run_dir: Path) -> bool:
+    """Return whether the record of a run that has ended is missing or damaged. Raises OSError."""
+    try:
+        record = (run_dir / RECORD_FILE).stat()
+    except FileNotFoundError:
+        return True
+    if not record.st_size:
+        return True
+    # A run writes its status last, so a newer record has been copied or changed. Reading all others whole, too, would
+    # make `status` transfer gigabytes for a large sweep.
+    is_changed = True
+    with suppress(FileNotFoundError):
+        is_changed = record.st_mtime_ns > (run_dir / STATUS_FILE).stat().st_mtime_ns
+    return is_record_damaged(run_dir / RECORD_FILE, verify_checksum=is_changed)
 
 
 def _status_from_record(run_dir: Path) -> dict[str, Any]:
@@ -178,7 +194,7 @@ def _status_from_record(run_dir: Path) -> dict[str, Any]:
         finished = read_finished_record(run_dir / RECORD_FILE)
     except UnreadableFileError:  # a start checks again, before it writes anything
         return {}
-    return {} if finished is None else upgrade_outcome(finished.status)
+    return {} if finished is None else finished.status
 
 
 def has_finished(run_dir: Path) -> bool:
@@ -195,6 +211,17 @@ def keep_complete_record(run_dir: Path) -> Path | None:
     copy = run_dir / LOGS_DIR / f"record-{record.stat().st_mtime:.0f}.h5"
     write_atomically(copy, record.read_bytes())
     return copy
+
+
+def set_damaged_record_aside(run_dir: Path) -> None:
+    """Move a finished run's damaged record into `logs/`, so that the next attempt does not overwrite what is left."""
+    record = run_dir / RECORD_FILE
+    if read_status(run_dir).get("error") != RECORD_LOST:
+        return
+    with suppress(FileNotFoundError):
+        written = record.stat().st_mtime
+        (run_dir / LOGS_DIR).mkdir(exist_ok=True)
+        record.rename(run_dir / LOGS_DIR / f"damaged-record-{written:.0f}.h5")
 
 
 def write_final_status(run_dir: Path, state: str, error: str, exit_code: int) -> None:

@@ -39,8 +39,8 @@ import numpy as np
 import yaml
 
 from structlearn.hpc.config.yaml_limits import YamlStructureError, verify_structure
+from structlearn.hpc.finished_record import PACKED_MAGIC
 
-PACKED_MAGIC: Final = b"SLPACK1\n"
 MAX_PACKED_BYTES: Final = 2**20
 """Size of a record's arrays above which it gets no copy, which would save little and double the bytes written."""
 _HEAD: Final = struct.Struct("<8sQ")

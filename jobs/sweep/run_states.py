@@ -39,7 +39,7 @@ class RunStatus:
         kind: "new": never submitted, or its jobs ended before it began. "pending": its job has not launched it yet.
             "running": its ranks are starting or training. "stopped": stopped on request; a pending job or `structlearn
             retry` resumes it. "lost": it was running, and its processes are gone; or it was done, and its record is
-            gone. "failed". "paused": halving has left it at a rung. "done".
+            gone or damaged. "failed". "paused": halving has left it at a rung. "done".
         job: the name of its most recent job in the scheduler; empty if there is none.
         epoch: the number of epochs trained.
         epochs: the number of epochs planned; 0 if not known yet.

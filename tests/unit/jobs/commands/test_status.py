@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from dataclasses import replace
 
+import h5py
 import pytest
 from rich.console import Console
 
@@ -81,7 +82,7 @@ def test_a_run_that_failed_to_learn_is_told_apart_from_others_that_are_done(tmp_
     for name, failed in {"a": {}, "b": {"failed": "chance"}, "c": {"ended_by": "diverged"}}.items():
         (tmp_path / name).mkdir()
         (tmp_path / name / "status.json").write_text(json.dumps({"state": "done"} | failed))
-        (tmp_path / name / "record.h5").write_text("results")
+        h5py.File(tmp_path / name / "record.h5", "w").close()
     assert print_status(tmp_path, everything=False, as_json=False) == 0
     text = " ".join(capsys.readouterr().out.split())
     assert "3 runs: 3 done, 2 of them failed to learn" in text

@@ -6,6 +6,7 @@ import json
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+import h5py
 import pytest
 
 from structlearn.hpc.config.loading import validate_config
@@ -105,7 +106,7 @@ def test_what_is_told_of_a_run(tmp_path) -> None:
         ({"failed": "chance"}, "chance"),
         ({"ended_by": "diverged"}, "diverged"),
     ]:  # once without failed
-        (tmp_path / "record.h5").write_text("a record")
+        h5py.File(tmp_path / "record.h5", "w").close()
         (tmp_path / "status.json").write_text(json.dumps({"state": "done"} | said))
         assert derive_run_state(run, "7", read_status(tmp_path), past, None, known=True, now=NOW).failed == failed
 
