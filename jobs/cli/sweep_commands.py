@@ -66,7 +66,10 @@ def retry(
     ] = False,
     cluster: Annotated[Cluster | None, typer.Option(help="Where the runs train; default: as before.")] = None,
 ) -> None:
-    """Resume the stopped or lost runs of a sweep, or restart the failed ones."""
+    """Resume the stopped or lost runs of a sweep, or restart the failed ones.
+
+    With the cluster debug, it exits with 1 if one of these runs does not finish.
+    """
     from structlearn.jobs.commands.retry import retry_runs
 
     raise typer.Exit(retry_runs(folder, cluster, failed=failed))

@@ -6,10 +6,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import cast
 
-from structlearn.hpc.run_folder import CONFIG_FILE
+from structlearn.hpc.run_folder import CONFIG_FILE, set_damaged_record_aside
 from structlearn.hpc.runtime.console import format_count, print_line
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import ClusterName, query_run_states
+from structlearn.jobs.commands.debug_outcome import read_debug_outcome
+from structlearn.jobs.commands.status_summary import sweep_advice
 from structlearn.jobs.commands.submit import SUBMITTABLE_STATES, continue_search, submit_runs
 from structlearn.jobs.sweep.attempts import RETRIED, append_mark
 from structlearn.jobs.sweep.halving_state import HalvingState
@@ -27,6 +29,9 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
         cluster: where the jobs run; None: the cluster that the sweep was last submitted to.
         failed: retry only the failed runs.
 
+    Returns:
+        0, or 1 if a run does not finish with the cluster `debug`.
+
     Raises:
         ConfigError: the folder contains no sweep.
         RunError: the cluster rejects the jobs.
@@ -37,18 +42,21 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
         chosen = [state for state in states if (state.kind == "failed" if failed else state.kind in SUBMITTABLE_STATES)]
         search = None if failed else SearchState.read(folder)
         if not chosen and not (search and search.remaining):
-            print_line(f"nothing to retry: no run is {'failed' if failed else 'stopped, lost or new'}", sys.stdout)
+            nothing = f"nothing to retry: no run is {'failed' if failed else 'stopped, lost or new'}"
+            print_line(f"{nothing}\n{sweep_advice(path, states)}".rstrip(), sys.stdout)
             return 0
         if lacking := [state.id for state in chosen if not (folder.run_dir(state.id) / CONFIG_FILE).exists()]:
             raise ConfigError(
                 f"{path}: no folder is left of {format_count(len(lacking), 'run')} ({', '.join(lacking[:3])}); submit "
                 f"the sweep's file again to recreate them"
             )
-        last = folder.submissions()[-1:]
+        submissions = folder.submissions()
+        last = submissions[-1:]
         if not last and cluster is None:
             raise ConfigError(f"{path}: was never submitted to a cluster; choose one with --cluster")
         where = cluster or cast("ClusterName", last[0].cluster)
         for state in chosen:
+            set_damaged_record_aside(folder.run_dir(state.id))
             append_mark(folder.run_dir(state.id), RETRIED)
         runs = [state.id for state in chosen]
         if not failed:
@@ -66,7 +74,11 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
     print_line(
         submitted if runs or chosen else "nothing to retry: the search waits for its unfinished runs", sys.stdout
     )
-    return 0
+    if where != "debug" or not jobs:
+        return 0
+    outcome = read_debug_outcome(path, len(submissions))
+    print_line(outcome.text, sys.stdout)
+    return outcome.exit_code
 
 
 def _in_submission_directory(last: Sequence[Submission]) -> contextlib.AbstractContextManager[None]:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
-from structlearn.hpc.run_folder import RECORD_LOST, read_status
+from structlearn.hpc.run_folder import RECORD_LOST, read_status, set_damaged_record_aside
 from structlearn.hpc.runtime.console import format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states, runs_per_job
@@ -24,6 +24,7 @@ from structlearn.jobs.clusters.launchers import describe_step, launcher_named
 from structlearn.jobs.clusters.local import jobs_that_fit
 from structlearn.jobs.clusters.slurm import check_request
 from structlearn.jobs.clusters.slurm_cli import QueueFullError, check_log_folder, pin_clusters
+from structlearn.jobs.commands.debug_outcome import read_debug_outcome
 from structlearn.jobs.sweep.attempts import allow_restart
 from structlearn.jobs.sweep.defaults import save_defaults_version
 from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepSource, expand_sweep, load_sweep_source
@@ -93,13 +94,23 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         with ThreadPoolExecutor(_NUM_THREADS) as pool:
             for _ in pool.map(partial(_prepare_run_folder, folder), expanded.runs, states):
                 pass
+        earlier_submissions = len(folder.submissions())
         # With --cluster debug the runs print, too; --json promises one object.
         with contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext():
             jobs = submit_runs(folder, [(run.id, run.resources) for run in missing], cluster)
-    unfinished = missing and cluster == "debug" and not _all_finished(folder, missing, expanded)
     summary = _submission_summary(folder, expanded, missing, states, cluster, search)
     _print_summary(summary | {"jobs": jobs}, as_json=as_json)
-    return 1 if unfinished else 0
+    return _print_ending(folder, cluster, earlier_submissions, as_json=as_json) if jobs else 0
+
+
+def _print_ending(folder: SweepFolder, cluster: ClusterName, earlier_submissions: int, *, as_json: bool) -> int:
+    """Print how to follow the submitted runs, or with `debug` how they have ended. Return the exit code."""
+    ending, exit_code = f"structlearn status {folder.path}   shows their progress", 0
+    if cluster == "debug":
+        ending, exit_code = read_debug_outcome(folder.path, earlier_submissions)
+    if not as_json:
+        _print_line(ending)
+    return exit_code
 
 
 def prepare_for_cluster(expanded: ExpandedSweep, cluster: ClusterName) -> ExpandedSweep:
@@ -166,15 +177,6 @@ def _save_halving_state(folder: SweepFolder, halving: HalvingState | None, *, pr
         folder.halted_file.unlink(missing_ok=True)
 
 
-def _all_finished(folder: SweepFolder, runs: Sequence[PlannedRun], expanded: ExpandedSweep) -> bool:
-    """Return whether these runs, and all that a search was to draw after the sweep's, are done or paused at a rung."""
-    wanted = {run.id for run in runs}
-    if search := SearchState.read(folder):
-        wanted |= search.results.keys() - {run.id for run in expanded.runs}
-    finished = {state.id for state in query_run_states(folder) if state.kind in {"done", "paused"}}
-    return wanted <= finished and not (search and search.remaining)
-
-
 def _site_presets(expanded: ExpandedSweep) -> list[str]:
     return list(dict.fromkeys(run.resources.site for run in expanded.runs if run.resources.site))
 
@@ -190,6 +192,8 @@ def _prepare_run_folder(folder: SweepFolder, run: Run, state: RunStatus) -> None
     """Create the folder of a run without a job. A failed run gets the file's values too, but waits for its retry."""
     if _is_idle(state):
         run.freeze()
+        if state.error == RECORD_LOST:
+            set_damaged_record_aside(folder.run_dir(run.id))
         allow_restart(folder.run_dir(run.id))
     elif state.kind == "failed":
         with contextlib.suppress(RunError):  # its damaged folder must not hold up the other runs
@@ -268,8 +272,8 @@ def _plan_submission(
     file_states = [states.get(run.id) or _unlisted_state(folder, run) for run in runs]
     if lost := sum(state.error == RECORD_LOST for state in file_states):
         print_notice(
-            f"the record of {format_count(lost, 'finished run')} is missing. Submitting restores it from the last "
-            f"checkpoint, or else trains the run again"
+            f"the record of {format_count(lost, 'finished run')} is missing or damaged. Submitting restores it from "
+            f"the last checkpoint, or else trains the run again"
         )
     idle = [state.id for state in file_states if _is_idle(state)]
     losses = expanded.kind.loss_columns(runs) if expanded.halving else None
@@ -359,7 +363,6 @@ def _print_summary(about: dict[str, Any], *, as_json: bool) -> None:
         names = first if first == last else f"{first} to {last}"
         runs, jobs = format_count(about["submitted"], "run"), format_count(len(about["jobs"]), "job")
         _print_line(f"submitted {runs}, {needs}: {jobs} of {about['cluster']}, {names}")
-        _print_line(f"structlearn status {about['folder']}   shows their progress")
     else:
         _print_line(f"to be submitted: {format_count(about['submitted'], 'run')}, {needs}")
 

@@ -98,6 +98,37 @@ def test_a_sweep_in_this_process(sweep, tmp_path, capsys) -> None:
     assert "nothing to cancel" in said
 
 
+@pytest.fixture
+def end_runs_as(monkeypatch):
+    """Make the runs of the debug backend end at once, each in the next of some states."""
+
+    def plan(*states: str) -> None:
+        left = iter(states)
+
+        def run_once(run_dir, *_):
+            state = next(left)
+            (run_dir / "status.json").write_text(json.dumps({"state": state, "error": "the cause"}))
+            return {"done": 0, "failed": 1, "stopped": 75}[state]
+
+        monkeypatch.setattr("structlearn.jobs.clusters.backends.run_once", run_once)
+
+    return plan
+
+
+def test_submit_and_retry_in_this_process_end_with_the_outcome(sweep, tmp_path, capsys, end_runs_as) -> None:
+    end_runs_as("done", "failed", "failed", "stopped", "done")
+    assert submit_sweep(sweep, [], "debug", dry_run=False, as_json=False) == 1
+    said = capsys.readouterr().out
+    assert "1 failed, 1 done" in said
+    assert "the cause" in said
+    assert "retry --failed" in said.splitlines()[-1]
+    assert retry_runs(tmp_path / "s", None, failed=False) == 0
+    assert "retry --failed" in capsys.readouterr().out
+    for failed, exit_code, counts in [(True, 1, "1 failed"), (True, 1, "1 stopped"), (False, 0, "2 done")]:
+        assert retry_runs(tmp_path / "s", None, failed=failed) == exit_code
+        assert counts in capsys.readouterr().out
+
+
 def test_failed_runs_alone_are_retried(tmp_path, capsys, monkeypatch) -> None:
     folder = SweepFolder(tmp_path / "s")
     config = validate_config({})

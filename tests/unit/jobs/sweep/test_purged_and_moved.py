@@ -1,8 +1,10 @@
 """A sweep whose files a scratch disk has deleted, or that has moved with its inputs."""
 
+import os
 import shutil
 from pathlib import Path
 
+import h5py
 import pytest
 
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -13,6 +15,7 @@ from structlearn.hpc.run import train_run
 from structlearn.hpc.run_folder import INPUTS_FILE, RECORD_FILE, STATUS_FILE, has_finished, read_status
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.jobs.commands.retry import retry_runs
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.ranks.start_training import is_done_without_checkpoint
 from structlearn.jobs.sweep.expansion import load_sweep
@@ -106,6 +109,52 @@ def test_a_run_without_its_record_is_lost_until_its_checkpoint_restores_it(run_d
 def test_a_run_with_an_empty_record_is_not_done(run_dir):
     (run_dir / RECORD_FILE).write_bytes(b"")
     assert read_status(run_dir)["state"] == "lost"
+
+
+DAMAGE = {
+    "cut in the superblock": lambda content: content[:20],
+    "cut in the HDF5 part": lambda content: content[:3000],
+    "cut in the copy's header": lambda content: content[: content.index(b"SLPACK1") + 3],
+    "cut in the checksum": lambda content: content[:-1],
+    "only zeros": lambda content: bytes(len(content)),
+    "zeros at the end": lambda content: content[:3000].ljust(len(content), b"\0"),
+    "zeros in the middle": lambda content: content[:3000] + bytes(4096) + content[7096:],
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+def test_a_run_with_a_damaged_record_is_not_done(run_dir, damage):
+    record = run_dir / RECORD_FILE
+    record.write_bytes(DAMAGE[damage](record.read_bytes()))
+    if damage != "zeros in the middle":  # all others are found without reading the whole file
+        os.utime(record, (0, 0))
+    assert (read_status(run_dir)["state"], has_finished(run_dir)) == ("lost", True)
+    (run_dir / STATUS_FILE).unlink()
+    assert read_status(run_dir).get("state") != "done"
+
+
+def test_a_whole_record_needs_no_hdf5_and_an_edited_one_stays_done(run_dir, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(h5py, "File", lambda *_, **__: pytest.fail("the record was opened with h5py"))
+        (run_dir / RECORD_FILE).touch()
+        assert read_status(run_dir)["state"] == "done"
+    with h5py.File(run_dir / RECORD_FILE, "r+") as file:
+        file["epochs/train_loss"][0] = 1
+    assert read_status(run_dir)["state"] == "done"
+
+
+@pytest.mark.parametrize("command", ["submit", "retry"])
+def test_a_damaged_record_is_restored_and_kept_aside(run_dir, tmp_path, command):
+    record = run_dir / RECORD_FILE
+    before, cut = read_finished_record(record).status, record.read_bytes()[:-1]
+    record.write_bytes(cut)
+    if command == "submit":
+        assert submit_sweep(sweep_file(tmp_path), [], "debug", dry_run=False, as_json=False) == 0
+    else:
+        load_sweep(sweep_file(tmp_path)).runs[0].freeze()  # the project has moved
+        assert retry_runs(run_dir.parent, "debug", failed=False) == 0
+    assert (read_status(run_dir)["state"], read_finished_record(record).status) == ("done", before)
+    assert [path.read_bytes() for path in run_dir.glob("logs/damaged-*")] == [cut]
 
 
 def test_a_complete_record_is_kept_if_only_an_earlier_checkpoint_is_left(tmp_path):
