@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.custom_code import CustomSection
+from structlearn.hpc.config.sections.optimizer import Adam
 from structlearn.methods.rules import problems_with_auto
 
 
@@ -39,4 +40,6 @@ def describe_optimizer(config: Config) -> str:
     """Return the optimizer's name and, for SGD, the keys that make it the default."""
     if config.optimizer.is_sgd and (keys := list(keys_against_auto(config))):
         return f"sgd (the default with {' and '.join(keys)})"
+    if isinstance(config.optimizer, Adam) and config.optimizer.decoupled:
+        return "adamw"
     return config.optimizer.name

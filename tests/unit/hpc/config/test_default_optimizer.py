@@ -100,3 +100,8 @@ def test_advice_after_a_divergence_names_auto_or_a_key_that_auto_has():
 def test_a_key_without_its_section_suggests_the_whole_key(flag, key):
     with pytest.raises(ConfigError, match=f"unknown key; did you mean {key}"):
         load_config(None, [flag, "1"])
+
+
+@pytest.mark.parametrize("name", ["adam", "adamw"])
+def test_adam_with_decoupled_decay_is_described_as_adamw(name):
+    assert describe_optimizer(resolve_config({"optimizer": {"name": name}})) == name
