@@ -60,11 +60,10 @@ def print_final_tables(summary: dict[str, Any], config: Config, out: TextIO | No
             markup=False,
             emoji=False,
         )
-        console.print(
-            build_final_table(summary, by_steps=bool(config.steps), custom_loss=bool(config.loss or config.task))
-        )
+        by_steps, custom_loss = bool(config.steps), bool(config.loss or config.task)
+        console.print(build_final_table(summary, by_steps=by_steps, custom_loss=custom_loss))
         if summary.get("sizes"):
-            console.print(build_sizes_table(summary, by_steps=bool(config.steps)))
+            console.print(build_sizes_table(summary, by_steps=by_steps, custom_loss=custom_loss))
         against_auto = list(keys_against_auto(config))
         if text := learning_failure_advice(
             summary.get("failed", ""), summary["epochs"], config.optimizer, against_auto
@@ -119,7 +118,7 @@ def build_final_table(summary: dict[str, Any], *, by_steps: bool = False, custom
     return table
 
 
-def build_sizes_table(summary: dict[str, Any], *, by_steps: bool = False) -> "Table":
+def build_sizes_table(summary: dict[str, Any], *, by_steps: bool = False, custom_loss: bool = False) -> "Table":
     """Return the table of the models of a run with several sizes, without empty columns."""
     from rich import box
     from rich.table import Table
@@ -135,6 +134,8 @@ def build_sizes_table(summary: dict[str, Any], *, by_steps: bool = False) -> "Ta
         "test_rmse": ("test rmse", format_metric),
         "test_r2": ("test r2", format_metric),
     }
+    if not custom_loss and any(row.get("test_rmse") is not None for row in summary["sizes"]):
+        forms["test_loss"] = ("test mse", format_loss)
     if monitor := summary.get("monitor"):
         forms.setdefault(monitor, (monitor.replace("_", " ", 1), format_metric))
     shown = {key: form for key, form in forms.items() if any(row.get(key) is not None for row in summary["sizes"])}

@@ -5,6 +5,7 @@ import re
 
 from typer.testing import CliRunner
 
+from structlearn.hpc.reporting.final_table import build_sizes_table
 from structlearn.jobs.cli import app
 
 
@@ -19,3 +20,9 @@ def test_a_run_of_steps_is_shown_in_steps(train, tmp_path):
     status = CliRunner().invoke(app, ["status", str(tmp_path / "run")]).output
     assert "30/30" in status
     assert "epoch" not in status
+
+
+def test_the_table_of_sizes_calls_only_a_squared_error_mse():
+    summary = {"sizes": [{"size": 0.5, "test_loss": 9.0, "test_rmse": 3.0}]}
+    tables = [build_sizes_table(summary, custom_loss=custom) for custom in (False, True)]
+    assert [table.columns[1].header for table in tables] == ["test mse", "test loss"]
