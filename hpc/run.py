@@ -75,7 +75,7 @@ from structlearn.hpc.run_folder import (
     keep_complete_record,
     last_saved_epoch,
 )
-from structlearn.hpc.run_warnings import clear_warnings, save_warnings
+from structlearn.hpc.run_warnings import clear_warnings, save_warnings, show_and_save
 from structlearn.hpc.runtime.console import format_count, message_stream, print_line
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, ConfigError
 from structlearn.hpc.runtime.stop_signals import StopRequest
@@ -142,6 +142,7 @@ def _start_engine(
         freeze_config(config)
         if not is_resumable(Path(config.run_dir)):
             clear_warnings(Path(config.run_dir), "run")
+            clear_warnings(Path(config.run_dir), "notes")
     comm.barrier("make the run folder")
 
     def notify(text: str) -> None:
@@ -244,7 +245,7 @@ def build_components(given: Config, comm: Communicator, stop: StopFlag, notify: 
     split_counts = {str(name): len(part) for name, part in dataset.parts().items() if not part.is_stream}
     dataset = data.limit_evaluation_samples(dataset, config.data, config.evaluation.samples, config.seed)
     for note in dataset.notes:
-        notify(note)
+        show_and_save(Path(config.run_dir), comm.rank, notify, "notes", note)
     _check_data_equal(f"{fingerprint} {len(dataset.train)}", comm)  # that of a stream does not cover its length
     workers = count_workers(config.exchange, comm.size)
     worker_rank = comm.rank - (comm.size - workers)  # below 0: a dedicated parameter server, which is rank 0
@@ -296,7 +297,8 @@ def _load_data_and_weights(
     """Return the run's data, and the trained weights that it starts from unless it resumes. Collective."""
     run_dir, staged = Path(config.run_dir), _stage_data(config.data, comm, notify)
     resumes = comm.all_gather(is_resumable(run_dir), "look for a checkpoint")[0]
-    pretrained = None if resumes else load_weights.read_configured_weights(config, notify)
+    warn = partial(show_and_save, run_dir, comm.rank, notify, "run")
+    pretrained = None if resumes else load_weights.read_configured_weights(config, warn)
     inherited = (
         data_inheritance.load_inheritance(run_dir)
         if resumes
@@ -323,8 +325,7 @@ def _load_data_and_weights(
             history = SampleHistory.from_dataset(dataset, inherited.history if inherited else None)
         data_inheritance.save_inheritance(run_dir, history, inherited)
         for warning in overlap_warnings(dataset, history):
-            notify(warning)
-            save_warnings(run_dir, [warning], "run")
+            warn(warning)
     return dataset, pretrained
 
 

@@ -22,7 +22,7 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `landscapes/` | a folder for each [landscape](#landscapes) |
 | `tensorboard/`, `wandb/` | the files of `loggers`, with the [names of the exports](#exports) |
 | `variant.json` | in a sweep with `variants`: the `name` of the run's variant, and its `position` among them |
-| `warnings.json` | if it has warned: the texts that hold for the whole `run`, and for its last `attempt` |
+| `warnings.json` | the warnings about the whole `run` and its last `attempt`, and the `notes` on its data and model |
 | `attempts.jsonl` | in a sweep: [each launch of the run](#attempts) |
 | `logs/output.log` | what the run has printed; each logger also has a file in `logs/` |
 | `logs/rank-0000.json`, `logs/rank-0000.err` | a rank's last heartbeat; its traceback if it crashed |

@@ -1,19 +1,22 @@
-"""Keep the warnings that bear on a run's result in its folder, for ``status`` and the report.
+"""Keep the warnings and notes that bear on a run's result in its folder, for ``status`` and the report.
 
 They are not in the checkpoints: a resumed run may warn of other things, and must still end bit-identical.
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final, Literal, get_args
 
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.run_folder import WARNINGS_FILE
 
-Scope = Literal["attempt", "run"]
-"""How long a warning holds: until the run trains on, perhaps with other settings, or for good."""
+Scope = Literal["attempt", "run", "notes"]
+"""How long a warning holds: until the run trains on, perhaps with other settings, or for good.
+
+`notes` hold for good, and need not be faults: what the run has found, left out or assumed in its data and its model.
+"""
 MAX_WARNINGS: Final = 20
 """The limit for each scope. The run's log has all warnings."""
 
@@ -22,6 +25,18 @@ def read_warnings(run_dir: Path) -> tuple[str, ...]:
     """Return a run's warnings."""
     stored = _load(run_dir)
     return (*stored["attempt"], *stored["run"])
+
+
+def read_notes(run_dir: Path) -> tuple[str, ...]:
+    """Return a run's notes."""
+    return tuple(_load(run_dir)["notes"])
+
+
+def show_and_save(run_dir: Path, rank: int, notify: Callable[[str], None], scope: Scope, text: str) -> None:
+    """Pass a message to `notify`, and keep it on rank 0."""
+    notify(text)
+    if rank == 0:
+        save_warnings(run_dir, [text], scope)
 
 
 def save_warnings(run_dir: Path, texts: Iterable[str], scope: Scope) -> None:
@@ -42,9 +57,9 @@ def clear_warnings(run_dir: Path, scope: Scope) -> None:
 def _load(run_dir: Path) -> dict[Scope, list[str]]:
     try:
         stored = json.loads((run_dir / WARNINGS_FILE).read_bytes())
-        return {"attempt": list(map(str, stored["attempt"])), "run": list(map(str, stored["run"]))}
-    except (OSError, ValueError, LookupError, TypeError):
-        return {"attempt": [], "run": []}
+        return {scope: list(map(str, stored.get(scope, ()))) for scope in get_args(Scope)}
+    except (OSError, ValueError, AttributeError, TypeError):
+        return {scope: [] for scope in get_args(Scope)}
 
 
 def _store(run_dir: Path, warnings: dict[Scope, list[str]]) -> None:

@@ -224,9 +224,6 @@ def read_dataset(  # noqa: PLR0911 - one for each kind of data
     Each reader is imported on demand, together with the libraries that it needs.
     """
     files = locate_data_files(config)
-    if isinstance(config, TextFiles | Tabular) and "all" not in files:  # a folder
-        for note in unread_files_note(Path(config.root).expanduser(), files.values(), is_table):
-            report(note)
     match config:
         case Digits():
             from structlearn.hpc.data.published import digits
@@ -242,9 +239,10 @@ def read_dataset(  # noqa: PLR0911 - one for each kind of data
             from structlearn._compat.data.text import text_opener
             from structlearn.hpc.data.published import character_text
 
-            return character_text.read_character_text(
+            source = character_text.read_character_text(
                 files, config.length, all_characters=bool(prior.evaluated), opener=text_opener(config)
             )
+            return _with_unread_files(source, config, files)
         case TokenFiles():
             from structlearn.hpc.data.published import token_ids
 
@@ -252,13 +250,21 @@ def read_dataset(  # noqa: PLR0911 - one for each kind of data
         case Tabular():
             from structlearn.hpc.data.tables import tabular_dataset
 
-            return tabular_dataset.read_tabular(config, files, prior)
+            return _with_unread_files(tabular_dataset.read_tabular(config, files, prior), config, files)
         case CustomData():
             from structlearn.hpc.data import custom_data
 
             return custom_data.read_custom_data(config, seed, prior, limits)
         case ImageFiles():
             return _read_published_images(config.name, files)
+
+
+def _with_unread_files(source: RawDataset, config: TextFiles | Tabular, files: Mapping[str, Path]) -> RawDataset:
+    """Add a note on the files that were left out, if the data are a folder."""
+    if "all" in files:
+        return source
+    unread = unread_files_note(Path(config.root).expanduser(), files.values(), is_table)
+    return replace(source, notes=(*source.notes, *unread))
 
 
 def _read_published_images(name: str, files: Mapping[str, Path]) -> RawDataset:

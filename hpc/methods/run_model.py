@@ -1,5 +1,6 @@
 """Assemble what a run trains: the model with its methods, the optimizer and the task."""
 
+import logging
 import operator
 from collections.abc import Callable
 from dataclasses import asdict
@@ -29,7 +30,7 @@ from structlearn.hpc.methods.pretrained import load_weights
 from structlearn.hpc.methods.pretrained.pruned_widths import inherit_widths
 from structlearn.hpc.methods.pretrained.teacher import distillation_methods
 from structlearn.hpc.methods.sharded_analysis import ShardedAnalysis
-from structlearn.hpc.run_warnings import save_warnings
+from structlearn.hpc.run_warnings import show_and_save
 from structlearn.hpc.task.metrics.metric_set import MetricSet
 from structlearn.hpc.task.metrics_setup import prepare_metrics
 from structlearn.hpc.task.supervised import SupervisedTask
@@ -93,7 +94,8 @@ def build_run_model(
 ) -> RunModel:
     """Build, check and initialize a run's model, the same on all ranks, with all that trains it. Collective."""
     example = dataset.example
-    methods = configured_methods(config) | distillation_methods(config, dataset, comm, notify)
+    warn, note = _warn_and_note(Path(config.run_dir), comm.rank, notify)
+    methods = configured_methods(config) | distillation_methods(config, dataset, comm, warn)
     tried = needs_trial_batch(config, dataset.task, is_tree=dataset.example_batch is not None)
     plain: list[_PlainModel] = []
     named: list[UserParameters] = []
@@ -103,7 +105,7 @@ def build_run_model(
     def init_model(network: nn.Module) -> None:
         failed, call, probe = _try_model(config, dataset, network, analysis, takes_probe=comm.rank == 0)
         for line in (*describe_modes(network), *(() if config.task else call.keyword_notes(network, example))):
-            notify(line)
+            note(line)
         output = None if config.loss is None or tried else example_output(network, example)
         inputs = call.inputs(analysis.shortened(example))
         widths.update(inherit_widths(config, network, inputs, pretrained, comm, analysis))
@@ -117,7 +119,7 @@ def build_run_model(
         return inputs if groups is None else map_tensors(Tensor.cpu, inputs)
 
     with as_config_errors(methods):
-        load = load_weights.make_weight_loader(config, comm, pretrained, dataset, notify)
+        load = load_weights.make_weight_loader(config, comm, pretrained, dataset, note)
         deviation = None if dataset.scaler is None else dataset.scaler.std
         num_targets = max(1, round(dataset.target_count * dataset.train.labelled_fraction()))
         length = RunLength.of(config, loader.steps_per_epoch)
@@ -131,35 +133,34 @@ def build_run_model(
         optimizer = build_checked_optimizer(config, training, named.pop(), comm.rank, notify)
         declare_trained_outputs(training.regularizers, plain[0].has_trained_outputs)
         # The exchange comes later, since it may be chosen by timing a step.
-        training.connect(RankProcesses(comm), lambda _level, text: notify(text))
-        begin_training(
-            config,
-            training,
-            optimizer,
-            typical_inputs if len(dataset.valid) else None,
-            length,
-            partial(_warn, Path(config.run_dir), comm.rank, notify),
-        )
+        training.connect(RankProcesses(comm), lambda level, text: (warn if level >= logging.WARNING else notify)(text))
+        begin_training(config, training, optimizer, typical_inputs if len(dataset.valid) else None, length, warn)
     (probe, call, output, failed, _), about = plain[0], dataset.metadata() | widths
     data = TaskData(dataset.task, dataset.outputs, deviation, loader.first_batch if tried else None)
     as_forward = operator.call if training.shards is None else training.shards.call
-    task = build_task(config, data, model, call, training.regularizers, notify, as_forward)
+    task = build_task(config, data, model, call, training.regularizers, note, as_forward)
     # A count may be drawn at random, as that of masked tokens.
     task.typical_count = comm.all_gather(task.typical_count, "try the task")[0] if tried else None
     if isinstance(task, SupervisedTask):
         if failed:
             check_model_takes(config.model.name, task, model, loader.first_batch())
-        needs_outputs = tried and config.loss is not None
-        trial = trial_prediction(task, model, loader.first_batch()) if needs_outputs else (output, None)
+        trial = trial_prediction(task, model, loader.first_batch()) if tried and config.loss else (output, None)
         task = adapt_to_data(task, config, dataset, loader, trial, comm)
-        for note in (*batch_notes(task, dataset, loader), *loss_notes(task, config, dataset, comm.size)):
-            notify(note)
+        for text in (*batch_notes(task, dataset, loader), *loss_notes(task, config, dataset, comm.size)):
+            note(text)
         about["constant"] = constant_scores(task, config, dataset, about["constant"])
     elif config.task is not None:
         about["constant"] = {}  # the loss is not that of the data's targets
     indices = [] if config.sparsity is None else saliency_batch_indices(dataset, config.data.batch_size, config.seed)
     metrics = prepare_metrics(config, task, model, dataset, loader, comm, groups.within if groups else None)
     return RunModel(training, model, optimizer, task, metrics, FixedBatches(loader, indices, call.inputs), about, probe)
+
+
+def _warn_and_note(
+    run_dir: Path, rank: int, notify: Callable[[str], None]
+) -> tuple[Callable[[str], None], Callable[[str], None]]:
+    """Return two functions like `notify` that also keep their text: as a warning, and as a note."""
+    return partial(show_and_save, run_dir, rank, notify, "run"), partial(show_and_save, run_dir, rank, notify, "notes")
 
 
 def _try_model(
@@ -187,9 +188,3 @@ def _place_model(config: Config, training: TrainingCore, device: torch.device, g
 
     training.shards = ModelShards(training.model, groups.mesh, getattr(torch, config.compute.precision))
     return training.model
-
-
-def _warn(run_dir: Path, rank: int, notify: Callable[[str], None], text: str) -> None:
-    notify(text)
-    if rank == 0:
-        save_warnings(run_dir, [text], "run")

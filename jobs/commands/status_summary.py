@@ -73,16 +73,19 @@ def error_messages(states: Sequence[RunStatus]) -> Text:
 
 
 def run_notes(states: Sequence[RunStatus]) -> Text:
-    """Return each distinct exchange and warning once, with the runs that have it."""
+    """Return each distinct exchange, note and warning once, with the runs that have it."""
     exchanges: dict[str, list[RunStatus]] = {}
+    findings: dict[str, list[RunStatus]] = {}
     warnings: dict[str, list[RunStatus]] = {}
     for state in states:
         if state.communication:
             exchanges.setdefault(f"{state.ranks} ranks, {state.communication}", []).append(state)
+        for note in state.notes:
+            findings.setdefault(f"note: {note}", []).append(state)
         for warning in state.warnings:
             warnings.setdefault(f"warning: {warning}", []).append(state)
     text = Text()
-    for notes, style in ((exchanges, ""), (warnings, "yellow")):
+    for notes, style in ((exchanges, ""), (findings, ""), (warnings, "yellow")):
         for note, runs in sorted(notes.items(), key=lambda item: -len(item[1]))[:MAX_MESSAGES]:
             text.append(f"{printable(_name_runs(runs, states))}: ", "dim").append(f"{printable(note)}\n", style)
         if len(notes) > MAX_MESSAGES:

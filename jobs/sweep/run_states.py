@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.run_folder import process_state, read_status, watch_locks
-from structlearn.hpc.run_warnings import read_warnings
+from structlearn.hpc.run_warnings import read_notes, read_warnings
 from structlearn.jobs.sweep.attempts import CANCELLED, RETRIED, Attempt, has_given_up, is_cancelled, read_attempts
 from structlearn.jobs.sweep.job_names import job_log_path
 from structlearn.jobs.sweep.log_tail import read_last_line
@@ -63,6 +63,7 @@ class RunStatus:
         ranks: its number of ranks.
         communication: its exchange in words, with frequency and compression; empty until it runs on several ranks.
         warnings: what it has warned of, such as a pruner that removed nothing.
+        notes: what it has found, left out or assumed at its start, such as rows without a target.
     """
 
     id: str
@@ -91,6 +92,7 @@ class RunStatus:
     ranks: int = 1
     communication: str = ""
     warnings: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
 
 def count_states(states: Sequence[RunStatus]) -> dict[str, int]:
@@ -142,7 +144,7 @@ def read_run_states(
             line = read_last_line(log, 0)
             if line.startswith("structlearn: resources."):  # its job could not set up the environment to resume it
                 return replace(state, error=line)
-        return replace(state, warnings=read_warnings(run_dir)) if status else state
+        return replace(state, warnings=read_warnings(run_dir), notes=read_notes(run_dir)) if status else state
 
     def if_done(run: PlannedRun) -> RunStatus | None:
         """Return the state of a finished run, which locks cannot change; for any other, start watching its locks."""
