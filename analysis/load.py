@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import os
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,16 +18,18 @@ import pandas as pd
 
 from structlearn.analysis.logged_values import add_logged_values
 from structlearn.analysis.records.config_columns import config_columns
-from structlearn.analysis.records.discovery import expand_path, find_runs, is_collection, iter_prefetched
+from structlearn.analysis.records.discovery import expand_path, is_collection, iter_prefetched, scan_runs
 from structlearn.analysis.records.record_schema import (
     COMMUNICATION,
     LOGGED,
     METRICS,
     MONITOR,
     MONITOR_ANSWER,
+    NOTES,
     OPTIONAL_COLUMNS,
     OPTIONAL_GROUPS,
     PHASES,
+    RECORD_FILE,
     REQUIRED_GROUPS,
     STRENGTH_COLUMNS,
     VARIANT,
@@ -83,9 +85,10 @@ class Records:
             If any run has metrics or a monitor, there are also `valid_NAME` and `test_NAME` for each metric, `metrics`
             (their directions, as JSON) and `monitor`. If `exchange.name: auto` has chosen in any run, `chosen_exchange`
             says what, and `exchange_reason` why; they are empty for other runs.
-            Three more columns exist if they apply to any run. `variant` is the name from `sweep.variants`, or empty:
+            Four more columns exist if they apply to any run. `variant` is the name from `sweep.variants`, or empty:
             an ordered categorical, by which the runs are sorted. `exchange_used` has the exchange with its frequency
-            and compression, and `run_warnings` a line for each warning.
+            and compression, `run_warnings` a line for each warning, and `run_notes` one for each note on what the run
+            has found, left out or assumed at its start.
             The run of a script has the last value of each name that it has logged, and in `logged` their directions.
             If its `monitor_answer` is `best`, the report shows its best epoch instead, which
             `structlearn.analysis.script_scores.select_best_scores(records)` puts into these columns.
@@ -114,6 +117,8 @@ class Records:
             of the squared norm of the true gradient and of the variance of one sample's gradient.
         smoothness: One row for each step in which the loss was followed along the gradient.
         sizes: One row for each size of a run with `pruning.sizes`: the size, and the epoch of its selected model.
+        missing: One row for each run that is in no other frame: it is among the `problems`, or its sweep lists it and
+            it has not begun. `label` is its label in the sweep, or else its name.
     """
 
     name: str
@@ -140,6 +145,7 @@ class Records:
         default_factory=lambda: _build_frame({}, "smoothness", _FRAME_DTYPES["smoothness"])
     )
     sizes: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "sizes", _FRAME_DTYPES["sizes"]))
+    missing: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "missing", {"label": "object"}))
 
 
 def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> Records:
@@ -161,7 +167,8 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
     root = _common_root(sources)
     found: dict[str, RunRecord] = {}
     problems: list[RecordError] = []
-    locations = _find_locations(sources)
+    scans = [scan_runs(path) for path in sources]
+    locations = _distinct_locations([location for scan in scans for location in scan.locations], len(sources))
     seen: dict[str, RunRecord] = {}
     for location in iter_prefetched(locations):
         name = _relative_folder(location.file, root)
@@ -180,13 +187,27 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
             "at least one readable record",
             "see the reason",
         )
-    return _build_records(root, found, problems)
+    planned = {folder: label for scan in scans for folder, label in scan.planned.items()}
+    return replace(_build_records(root, found, problems), missing=_missing_runs(root, found, problems, planned))
 
 
-def _find_locations(sources: Sequence[Path]) -> list[RunLocation]:
-    """Return the locations of the runs of all sources. A symbolic link to a run counts as the same run."""
-    locations = [location for path in sources for location in find_runs(path)]
-    if len(sources) == 1 and not any(os.path.islink(location.file) for location in locations):  # noqa: PTH114 - never raises
+def _missing_runs(
+    root: Path, found: dict[str, RunRecord], problems: Sequence[RecordError], planned: dict[Path, str]
+) -> pd.DataFrame:
+    """Return the frame `Records.missing`."""
+    labels = {_relative_folder(folder / RECORD_FILE, root): label for folder, label in planned.items()}
+    for problem in problems:
+        name = _relative_folder(problem.path, root)
+        labels.setdefault(name, name)
+    # A sweep names a run's folder by its id. So a run that was read from another source, or by a link, is there.
+    ids = {run.attributes["run_id"] for run in found.values()}
+    rows = [(name, label) for name, label in labels.items() if name not in found and Path(name).name not in ids]
+    return pd.DataFrame(rows, columns=["run", "label"], dtype="object")
+
+
+def _distinct_locations(locations: list[RunLocation], sources: int) -> list[RunLocation]:
+    """Return each location of this many sources once. A symbolic link to a run counts as the same run."""
+    if sources == 1 and not any(os.path.islink(location.file) for location in locations):  # noqa: PTH114 - never raises
         return locations  # `find` visits each folder once
     first: dict[Path, RunLocation] = {}
     for location in locations:
@@ -246,7 +267,7 @@ def _build_records(root: Path, found: dict[str, RunRecord], problems: list[Recor
 
 
 def _optional_columns(runs: Sequence[RunRecord]) -> dict[str, Any]:
-    """Return the columns of variants, exchanges and warnings, each only if a run has one."""
+    """Return the columns of variants, exchanges, warnings and notes, each only if a run has one."""
     columns: dict[str, Any] = {}
     variants = [run.variant[1] if run.variant else "" for run in runs]
     if any(variants):
@@ -256,6 +277,8 @@ def _optional_columns(runs: Sequence[RunRecord]) -> dict[str, Any]:
         columns[COMMUNICATION] = exchanges
     if any(run.warnings for run in runs):
         columns[WARNINGS] = ["\n".join(run.warnings) for run in runs]
+    if any(run.notes for run in runs):
+        columns[NOTES] = ["\n".join(run.notes) for run in runs]
     return columns
 
 

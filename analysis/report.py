@@ -25,6 +25,7 @@ from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.records.record_schema import LOGGED, RecordError
 from structlearn.analysis.style import save
 from structlearn.analysis.table_writers import csv_text, write_table
+from structlearn.analysis.what_ran import describe_irregular_runs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -113,7 +114,7 @@ def write_report(
 ) -> dict[str, list[Path]]:
     """Write the report like `report`; return the paths under the keys `report`, `figure` and `export`.
 
-    `notify` gets lines for a terminal: the page's summary and warnings, and a note if another report was replaced.
+    `notify` gets lines for a terminal: the summary, warnings and notes, and whether another report was replaced.
     """
     for kind in options.export:
         exports.check_export_kind(kind)
@@ -135,12 +136,17 @@ def write_report(
     except OSError as error:
         raise OutputError(out, error) from error
     figures = [out / f"{name}.png" for name, section in found.items() if section.draw]
-    warnings = [f"warning for {text}" for text in context["warnings"][:_SHOWN_WARNINGS]]
-    if len(warnings) < len(context["warnings"]):
-        warnings.append(f"the page has all {len(context['warnings'])} warnings")
-    for line in filter(None, (context["summary"], *warnings, describe_replacement(before, ReportFolder.read(out)))):
+    messages = [*_first_messages(context["warnings"], "warning"), *_first_messages(context["notes"], "note")]
+    for line in filter(None, (context["summary"], *messages, describe_replacement(before, ReportFolder.read(out)))):
         notify("".join(each if each.isprintable() else " " for each in line))
     return {"report": [page], "figure": figures, "export": exported}
+
+
+def _first_messages(texts: Sequence[str], kind: str) -> list[str]:
+    lines = [f"{kind} for {text}" for text in texts[:_SHOWN_WARNINGS]]
+    if len(lines) < len(texts):
+        lines.append(f"the page has all {len(texts)} {kind}s")
+    return lines
 
 
 def _relative_to_source(problem: RecordError, source: Path | str | Sequence[Path | str]) -> RecordError:
@@ -155,6 +161,9 @@ def _write_tables(study: ReportData, out: Path, *, only_scripts: bool) -> None:
     """Write each table in its three formats, and the epochs of all runs as csv for the user's own figures."""
     records, runs = study.records, study.records.runs
     bold, note = best_rows_and_note(runs, study.tasks)
+    note = " ".join([note, *describe_irregular_runs(records, runs)])
+    if study.options.only:
+        note += f" Only runs with {' and '.join(study.options.only)}."
     write_table(tables.settings_table(runs), out, "settings", names=study.names, bold=bold, note=note)
     frames = {
         "runs": tables.run_table(runs),

@@ -58,8 +58,11 @@ def describe_compared_scores(runs: pd.DataFrame) -> str:
     """Return a sentence that says which of a run's scores is shown; nothing if all are those of a selected model."""
     is_script = runs[LOGGED] != "" if LOGGED in runs else np.zeros(len(runs), dtype=bool)
     answers = set(runs.loc[is_script, MONITOR_ANSWER]) if is_script.any() else set()
-    if "config.answer" in runs and (runs.loc[~is_script, "config.answer"] == "last").any():
-        answers |= set(runs.loc[~is_script, "config.answer"].dropna())
+    if "config.answer" in runs:
+        lacks_validation = runs["valid_loss"].isna() & runs["test_loss"].notna() & (runs["failed"] == "")
+        selected = runs["config.answer"].mask(lacks_validation, "last")[~is_script]
+        if (selected == "last").any():
+            answers |= set(selected.dropna())
     if answers >= {"best", "last"}:
         return " Some runs count with their best epoch, and others with their last values."
     if "best" in answers:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 _SPELLINGS: Final = (
-    "SGD", "Adam", "AdaGrad", "RMSProp", "Alrao", "Alrao-Adam", "EASGD", "Downpour",
+    "SGD", "Adam", "AdamW", "AdaGrad", "RMSProp", "Alrao", "Alrao-Adam", "EASGD", "Downpour",
     "ScaLa", "ScaLP", "ShrinkNets", "SHADE", "REVE", "DropConnect", "L1", "L2", "BN lasso", "group lasso",
     "reversed group lasso", "sparse group lasso", "label smoothing", "input noise", "weight noise", "label noise",
     "MLP", "CNN", "CVNN", "LSTM", "LeNet", "AlexNet", "VGG-11", "VGG-16", "VGG-19", "GoogLeNet", "MobileNetV1",

@@ -1,19 +1,87 @@
-"""What runs did beyond what their labels say: their ranks, their exchange, a variant's optimizer, and warnings."""
+"""What runs did beyond what their labels say: their ranks, exchange, optimizer and loss, and what is missing."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+import pandas as pd
 
 from structlearn.analysis.grouping import differs
-from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT, WARNINGS
+from structlearn.analysis.records.record_schema import COMMUNICATION, LOGGED, NOTES, VARIANT, WARNINGS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    import pandas as pd
+    from structlearn.analysis.load import Records
 
 OPTIMIZER_COLUMN: Final = "config.optimizer.name"
 _MAX_NAMES: Final = 4
+_SQUARED_ERROR: Final = "the mean squared error (MSE)"
+
+
+def name_adamw(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the runs with `adamw` as the name of Adam with decoupled decay, which records store as `adam`."""
+    is_decoupled = _column(runs, "config.optimizer.decoupled").isin([True])
+    is_adamw = _column(runs, OPTIMIZER_COLUMN).isin(["adam"]) & is_decoupled & ~_is_script(runs)
+    if not is_adamw.any():
+        return runs
+    return runs.assign(**{OPTIMIZER_COLUMN: runs[OPTIMIZER_COLUMN].mask(is_adamw, "adamw")})
+
+
+def loss_headings(runs: pd.DataFrame) -> dict[str, str]:
+    """Return headings for the columns of losses that are mean squared errors in all runs that have a loss."""
+    scored = _with_loss(runs)
+    if scored.empty or _is_script(runs).any():
+        return {}
+    if (_loss_names(scored) == _SQUARED_ERROR).all():
+        losses = ["loss", "task_loss"]
+    elif _is_regression(scored).all():
+        losses = ["task_loss"]
+    else:
+        losses = []
+    return {f"{part}_{loss}": f"{part} MSE" for part in ("valid", "test") for loss in losses}
+
+
+def describe_loss(runs: pd.DataFrame) -> str:
+    """Return a sentence that names the squared error or a custom loss, for runs from `group_runs`; else nothing."""
+    scored = _with_loss(runs)
+    losses = _loss_names(scored)
+    named = [loss for loss in losses.unique() if loss]
+    if differs(losses):
+        named = [f"{loss} for {list_names(scored.loc[losses == loss, 'group'].tolist())}" for loss in named]
+    return f"The loss is {'; and '.join(named)}." if named else ""
+
+
+def _loss_names(runs: pd.DataFrame) -> pd.Series[str]:
+    """Return each run's loss in words; empty for that of a classification, a script, a task or a model."""
+    custom = _column(runs, "config.loss.name")
+    has_own_task = _column(runs, "config.task.name").notna()
+    names = pd.Series("", index=runs.index, dtype=object)
+    names = names.mask(_is_regression(runs) & ~has_own_task, _SQUARED_ERROR).mask(custom.notna(), custom)
+    return names.mask(_is_script(runs), "").astype(str)
+
+
+def _is_regression(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return a mask of the regressions, except those whose model may compute a loss of its own."""
+    has_rmse = _column(runs, "valid_rmse").notna() | _column(runs, "test_rmse").notna()
+    is_custom_model = _column(runs, "config.model.name").astype(str).str.contains(":", na=False)
+    return has_rmse | (_column(runs, "config.data.task").isin(["regression"]) & ~is_custom_model)
+
+
+def _with_loss(runs: pd.DataFrame) -> pd.DataFrame:
+    return runs[runs["valid_loss"].notna() | runs["test_loss"].notna()]
+
+
+def _is_script(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return a mask of the runs of scripts, whose keys may mean anything."""
+    logged = _column(runs, LOGGED)
+    return (logged.notna() & (logged != "")) | _column(runs, "config.command").notna()
+
+
+def _column(runs: pd.DataFrame, name: str) -> pd.Series[Any]:
+    """Return a column, or missing values if no run has it."""
+    return runs[name] if name in runs else pd.Series(None, index=runs.index, dtype=object)
 
 
 def fact_columns(runs: pd.DataFrame) -> list[str]:
@@ -33,17 +101,48 @@ def describe_shared_exchange(runs: pd.DataFrame) -> str:
 
 def describe_warnings(runs: pd.DataFrame) -> list[str]:
     """Return each distinct warning of runs from `group_runs`, with its settings; the most frequent first."""
-    if WARNINGS not in runs:
+    return _group_messages(runs, WARNINGS)
+
+
+def describe_notes(runs: pd.DataFrame) -> list[str]:
+    """Return what the runs have found, left out or assumed at their start, like `describe_warnings`."""
+    return _group_messages(runs, NOTES)
+
+
+def _group_messages(runs: pd.DataFrame, column: str) -> list[str]:
+    if column not in runs:
         return []
     settings: dict[str, list[str]] = {}
-    for group, warnings in zip(runs["group"], runs[WARNINGS], strict=True):
-        for warning in warnings.splitlines():
-            settings.setdefault(warning, []).append(group)
+    for group, messages in zip(runs["group"], runs[column], strict=True):
+        for message in messages.splitlines():
+            settings.setdefault(message, []).append(group)
     lines = []
-    for warning, groups in sorted(settings.items(), key=lambda item: -len(item[1])):
+    for message, groups in sorted(settings.items(), key=lambda item: -len(item[1])):
         count = "1 run" if len(groups) == 1 else f"{len(groups)} runs"
-        lines.append(f"{list_names(groups)} ({count}): {warning}")
+        lines.append(f"{list_names(groups)} ({count}): {message}")
     return lines
+
+
+def describe_irregular_runs(records: Records, runs: pd.DataFrame) -> list[str]:
+    """Return sentences on the missing runs, and on those of `runs` whose label or mean does not tell what happened."""
+    sentences = []
+    if len(records.missing):
+        settings = [re.sub(r"(^| )seed=\d+$", "", label) or label for label in records.missing["label"]]
+        sentences.append(f"Runs left out because they have no readable record: {_count_with_names(settings)}.")
+    changes = records.changes[~records.changes["key"].isin(["epochs", "steps"])]
+    masks = {
+        "Runs that failed to learn, and are in the means": (runs["failed"] != "") & runs["averaged"],
+        "Runs that resumed with other settings, and are shown with the last ones": runs["run"].isin(changes["run"]),
+        "Runs that lost a rank": runs["run"].isin(records.lost["run"]),
+    }
+    for text, mask in masks.items():
+        if mask.any():
+            sentences.append(f"{text}: {_count_with_names(runs.loc[mask, 'group'].tolist())}.")
+    return sentences
+
+
+def _count_with_names(settings: Sequence[str]) -> str:
+    return f"{len(settings)} ({list_names(settings)})"
 
 
 def list_names(names: Sequence[str]) -> str:

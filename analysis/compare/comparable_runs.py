@@ -43,6 +43,12 @@ class ComparableRuns:
         return self.settings.iloc[tables.rank_settings(self.settings)].dropna(subset=self.chosen_by)
 
     @cached_property
+    def unranked(self) -> list[str]:
+        """The settings that have finished, but lack the score by which the others are `ranked`."""
+        finished = self.runs.loc[grouping.is_averaged(self.runs), "group"].unique()
+        return [setting for setting in finished if setting not in self.ranked.index]
+
+    @cached_property
     def chosen_by(self) -> str:
         """The selection metric: the monitor, or validation accuracy or loss, or else the test score."""
         ranking = monitored(self.runs)

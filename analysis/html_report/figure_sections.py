@@ -14,6 +14,7 @@ from structlearn.analysis.compare.pareto_fronts import front_figure, front_table
 from structlearn.analysis.compare.run_sizes import split_by_size
 from structlearn.analysis.compare.rung_scores import format_rung_table, rung_table
 from structlearn.analysis.compare.search_results import SearchResults, collect_search_results, effect_figure
+from structlearn.analysis.html_report.page_content import describe_unranked
 from structlearn.analysis.html_report.report_options import FIGURE_NAMES, OptionError, unknown_value_error
 from structlearn.analysis.html_report.run_selection import match_conditions
 from structlearn.analysis.metric_columns import logged_modes, metric_columns
@@ -26,6 +27,7 @@ from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, 
 from structlearn.analysis.plots.time_profile import folds, time_profile
 from structlearn.analysis.style import PAGE_WIDTH
 from structlearn.analysis.tables import rmse_replaces_loss
+from structlearn.analysis.what_ran import describe_loss
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -103,11 +105,14 @@ def build_sections(study: ReportData) -> dict[str, Section]:
     found = {}
     for kind in dict.fromkeys([*options.figure, "rungs", *FIGURE_NAMES, "noise"]):
         make, needs = _SECTION_BUILDERS[kind]
-        made = [section for task in study.tasks for section in make(study, task)]
+        made = [_with_score_notes(section, kind, task) for task in study.tasks for section in make(study, task)]
         if kind in options.figure and not any(section.draw for section in made):
             raise OptionError(f"--figure {kind}: nothing to draw; it needs {needs}")
         if kind == "differences" and options.baseline and all(section.numbers is None for section in made):
-            raise OptionError("--baseline: no other setting has finished with the same seed and data; choose another")
+            raise OptionError(
+                "--baseline: no other setting has finished with the same seed and data, or it matches several "
+                "settings without a score to choose by; choose another"
+            )
         if any(section.draw for section in made[_MAX_FIGURES_PER_KIND:]):
             note = f"Only {_MAX_FIGURES_PER_KIND} of {len(made)} such figures are drawn; --only chooses others."
             made[0] = replace(made[0], caption=f"{made[0].caption} {note}")
@@ -116,6 +121,18 @@ def build_sections(study: ReportData) -> dict[str, Section]:
             if wanted or section.numbers is not None:
                 found[kind if index == 1 else f"{kind}_{index}"] = section if wanted else replace(section, draw=None)
     return found
+
+
+def _with_score_notes(section: Section, kind: str, task: ComparableRuns) -> Section:
+    """Add to a caption which settings the section leaves out for lack of a score, and what its loss is."""
+    sentences = [section.caption]
+    ranks_settings = kind.startswith(("rungs", "effects", "pareto"))
+    if ranks_settings:
+        sentences.append(describe_unranked(task))
+    shows_score = ranks_settings or kind in {"differences", "sparsity"}
+    if kind == "learning_curves" or (shows_score and task.score_name == "loss"):
+        sentences.append(describe_loss(task.runs))
+    return replace(section, caption=" ".join(filter(None, sentences)))
 
 
 def _rung_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
@@ -133,10 +150,15 @@ def _rung_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]
 
 def _difference_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
     runs, asked = study.records.runs, study.options.baseline
-    candidates = task.ranked.index[task.ranked.index.isin(runs["group"][match_conditions(runs, asked, "--baseline")])]
-    if not len(candidates):
+    matching = set(runs["group"][match_conditions(runs, asked, "--baseline")])
+    candidates = [setting for setting in task.ranked.index if setting in matching]
+    unranked = [setting for setting in task.unranked if setting in matching]
+    if asked and not candidates and len(unranked) == 1:  # a single setting needs no score to be chosen
+        candidates = unranked
+    if not candidates:
         if asked:
-            yield Section(f"{task.name}: differences", f"No finished setting has {' and '.join(asked)}.")
+            score = f" and a {metric_name(task.chosen_by)}" if unranked else ""
+            yield Section(f"{task.name}: differences", f"No finished setting has {' and '.join(asked)}{score}.")
         return
     baseline = candidates[0]
     score = "test_rmse" if rmse_replaces_loss(task.runs) else task.tested
@@ -151,7 +173,8 @@ def _difference_sections(study: ReportData, task: ComparableRuns) -> Iterator[Se
         " settings. An interval that includes zero does not mean equal: with few seeds, even a large gap has one."
     )
     title = f"{task.name}: difference from {baseline}"
-    best = task.ranked.index[task.ranked.index.isin(table["group"])][: paired_differences.MAX_ROWS]
+    compared = set(table["group"])
+    best = [group for group in (*task.ranked.index, *task.unranked) if group in compared][: paired_differences.MAX_ROWS]
     heading = title + (f"; the {len(best)} best of {len(table)} settings" if len(best) < len(table) else "")
     draw = partial(
         paired_differences.difference_figure, table[table["group"].isin(best)], heading, study.width, high=task.high

@@ -25,7 +25,15 @@ from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import COMMUNICATION, LOGGED
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.setting_labels import SettingLabels
-from structlearn.analysis.what_ran import describe_shared_exchange, describe_warnings
+from structlearn.analysis.what_ran import (
+    describe_irregular_runs,
+    describe_loss,
+    describe_notes,
+    describe_shared_exchange,
+    describe_warnings,
+    list_names,
+    loss_headings,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -153,8 +161,17 @@ def best_rows_and_note(runs: pd.DataFrame, found: Sequence[ComparableRuns]) -> t
     if contested:
         measures = " or ".join(dict.fromkeys(metric_name(task.chosen_by) for task in contested))
         note += f" Bold: the best setting by {measures}{' on each data set' * (len(found) > 1)}."
-    note = f"{note} {describe_shared_exchange(runs)}".rstrip()
-    return [groups.index(task.ranked.index[0]) for task in contested], note
+    sentences = [note, *map(describe_unranked, found), describe_shared_exchange(runs)]
+    if "test_loss" not in loss_headings(runs):
+        sentences.append(describe_loss(runs))
+    return [groups.index(task.ranked.index[0]) for task in contested], " ".join(filter(None, sentences))
+
+
+def describe_unranked(task: ComparableRuns) -> str:
+    """Return a sentence with the finished settings that lack the score which ranks the others; else nothing."""
+    if not task.unranked or task.ranked.empty:
+        return ""
+    return f"Not ranked, for lack of a {metric_name(task.chosen_by)}: {list_names(task.unranked)}."
 
 
 def _settings_tables(
@@ -201,6 +218,7 @@ def template_context(records: Records, names: SettingLabels | None = None) -> di
         "name": records.name,
         "summary": summary_line(records, names),
         "warnings": describe_warnings(runs),
+        "notes": describe_notes(runs),
         "runs": make_page_table(
             _merge_state_columns(tables.run_table(runs).drop(columns=_surplus_metrics(runs))), "runs", names=names
         ),
@@ -259,12 +277,7 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
     if many > 1 or len(runs) > 1:
         text += f" of {many} setting{'s' * (many != 1)}"
     text += f"{_describe_model_and_data(runs, names)}: {ended if len(runs) > 1 else states.index[0]}."
-    if records.problems:
-        text += f" {len(records.problems)} more could not be read."
-    others = records.changes[~records.changes["key"].isin(["epochs", "steps"])]
-    changed = others["run"].nunique()
-    if changed:
-        text += f" {changed} run{'s' * (changed != 1)} resumed with other settings; the last ones are shown."
+    text = " ".join([text, *describe_irregular_runs(records, runs)])
     found = split_by_task(runs, names)
     scored = [task for task in found if len(task.ranked)]
     if len(set(loss_identities(runs))) > 1 and any(task.score_name == "loss" for task in scored):
@@ -272,6 +285,10 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
     text += "".join(
         f" On {task.name}:" * (len(found) > 1) + _describe_best_setting(task) for task in scored[:_PREVIEW_ROWS]
     )
+    sentences = [text, *map(describe_unranked, scored)]
+    if any(task.score_name == "loss" and not tables.rmse_replaces_loss(task.runs) for task in scored):
+        sentences.append(describe_loss(runs))
+    text = " ".join(filter(None, sentences))
     return text + describe_compared_scores(runs) if scored else text
 
 

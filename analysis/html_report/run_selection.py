@@ -23,7 +23,8 @@ from structlearn.analysis.metric_columns import logged_modes, metric_columns, me
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, VARIANT
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.setting_labels import SettingLabels
-from structlearn.arguments.spellings import ALIASES, KeyAlias, value_aliases
+from structlearn.analysis.what_ran import loss_headings, name_adamw
+from structlearn.arguments.spellings import ALIASES, KeyAlias, released_value, value_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,7 +46,7 @@ def select_records(records: Records, conditions: Sequence[str]) -> Records:
     frames: dict[str, Any] = {
         name: frame[frame["run"].isin(runs["run"])].reset_index(drop=True)
         for name, frame in (vars(records) | {"runs": runs.drop(columns=absent)}).items()
-        if isinstance(frame, pd.DataFrame)
+        if isinstance(frame, pd.DataFrame) and name != "missing"  # no record tells if those meet the conditions
     }
     return replace(records, **frames)
 
@@ -86,7 +87,7 @@ def parse_labels(runs: pd.DataFrame, labels: Sequence[str]) -> SettingLabels:
             )
         name = resolve_column(runs[grouping.setting_columns(runs)], key, "--label")
         if colon:
-            found = runs[name][np.isfinite(_match_positions(runs[name], value, f"--label {key}"))]
+            found = runs[name][np.isfinite(_match_positions(runs[name], value, f"--label {key}", runs=runs))]
             texts |= {(name, value_text(each)): text for each in found}
         else:
             headings[name] = text
@@ -112,16 +113,16 @@ def arrange_records(records: Records, options: ReportOptions) -> tuple[Records, 
     """
     if options.with_failed:
         records = replace(records, runs=records.runs.assign(averaged=records.runs["state"] == "done"))
-    names, positions = parse_labels(records.runs, options.label), _parse_order(records.runs, options.order)
+    all_runs = name_adamw(records.runs)
+    names, positions = parse_labels(all_runs, options.label), _parse_order(all_runs, options.order)
     records = select_records(records, options.only)
     if options.metric:
         records = replace(records, runs=_rank_by(records.runs, options.metric))
     records = select_best_scores(records)
-    runs = records.runs
+    runs = name_adamw(records.runs)
     apart = grouping.differing_columns(runs)
-    names = replace(
-        names, keys=list(dict.fromkeys([*(key for key in positions if key in apart), *grouping.varied_columns(runs)]))
-    )
+    keys = list(dict.fromkeys([*(key for key in positions if key in apart), *grouping.varied_columns(runs)]))
+    names = replace(names, keys=keys, headings={**loss_headings(runs), **names.headings})
     positions |= {name: _sort_positions(runs, name) for name in names.keys if name not in positions}
     runs = grouping.group_runs(runs, _group_names(runs, names)).assign(**{grouping.ARRANGED_COLUMN: True})
     rows = pd.DataFrame({name: runs["run"].map(position) for name, position in positions.items()}, index=runs.index)
@@ -261,12 +262,14 @@ def _match_positions(
 
     An item that matches no value is an error, unless it is in `also`. Commas within brackets do not separate items.
     If the column is one of `runs`, a spelling that implies other keys (`adamw`) matches only the runs that have them.
+    In a column from `name_adamw`, `adam` matches AdamW only if no run has plain Adam.
     """
+    key = str(column.name).removeprefix("config.")
     values = [_normalize_text(value_text(value)) for value in column.tolist()]
     whole = [each for each in (text, f"[{text}]") if _normalize_text(each) in values]
     positions = np.full(len(values), np.inf)
     for position, word in enumerate(whole[:1] or re.split(r",(?![^\[]*\])", text)):
-        alias = value_aliases(str(column.name).removeprefix("config.")).get(_normalize_text(word))
+        alias = None if _normalize_text(word) in values else value_aliases(key).get(_normalize_text(word))
         pattern, number = _normalize_text(alias.released if alias else word).replace("[", "[[]"), _to_number(word)
         near = (number, _to_number(f"{number:g}")) if not word.strip().isdecimal() else (number,)  # as tables round
         found = np.array(
@@ -275,9 +278,11 @@ def _match_positions(
         if column.name == VARIANT and word.strip() in column.tolist():  # a name may hold a star
             found = (column == word.strip()).to_numpy()
         if alias and runs is not None:
-            for key, value in alias.implies.items():
-                name = f"{str(column.name).rpartition('.')[0]}.{key}"
+            for implied, value in alias.implies.items():
+                name = f"{str(column.name).rpartition('.')[0]}.{implied}"
                 found &= name in runs and runs[name].isin([value]).to_numpy()
+        if not found.any():
+            found = np.array([released_value(key, value) == _normalize_text(word) for value in values])
         if not found.any() and word.strip() not in also:
             raise unknown_value_error(what, word.strip(), also or map(value_text, sorted_unique(column)))
         positions[found] = np.minimum(positions[found], position)

@@ -1,6 +1,6 @@
 """A table and a figure for a paper, from the settings, labels and statistics of the report.
 
-`structlearn paper` writes both. Whatever they leave out is said in their captions, and the runs' warnings are logged.
+`structlearn paper` writes both. Their captions say what they leave out. The runs' warnings and notes are logged.
 
 Example:
     >>> import structlearn
@@ -46,7 +46,7 @@ def table(
             they differ, the parameters.
         **selection: `rows`, the keys whose values are the rows, by default all that vary; `columns`, a key whose
             values are the columns; and `only`, `label`, `order`, `metric` and `with_failed` as for `report`. If
-            several settings fall into one cell, it shows the best by validation.
+            several settings fall into one cell, it shows the best by validation; it is an error if none has a score.
 
     Raises:
         RecordError: If there is nothing to read.

@@ -14,7 +14,13 @@ from structlearn.analysis.html_report.run_selection import arrange_records, labe
 from structlearn.analysis.load import Records, load
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import VARIANT
-from structlearn.analysis.what_ran import describe_warnings
+from structlearn.analysis.what_ran import (
+    describe_irregular_runs,
+    describe_notes,
+    describe_warnings,
+    list_names,
+    loss_headings,
+)
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -97,7 +103,8 @@ def load_comparison(
 ) -> Comparison:
     """Load and arrange runs; `paper.table` describes the arguments. Raises RecordError and OptionError."""
     options = read_options(only=only, label=label, order=order, metric=metric, with_failed=with_failed)
-    records, names = arrange_records(source if isinstance(source, Records) else load(source), options)
+    loaded = source if isinstance(source, Records) else load(source)
+    records, names = arrange_records(loaded, options)
     if not grouping.is_averaged(records.runs).any():
         raise OptionError(
             f"no run has finished and learned ({_count_outcomes(records.runs)}); wait for the runs, or give "
@@ -109,9 +116,10 @@ def load_comparison(
     shown, notes = _keep_best_settings(runs, tasks)
     for (row, column), cell in shown[~grouping.is_averaged(shown)].groupby([ROW, COLUMN], sort=False):
         notes.append(f"Runs left out of {cell_name(str(row), str(column))}: {_count_outcomes(cell)}.")
-    if records.problems:
-        notes.append(f"Runs left out because they have no readable record: {len(records.problems)}.")
-    warnings = [*notes, *map(str, records.problems), *describe_warnings(shown)]
+    if count := _count_deselected(loaded.runs, shown):
+        notes.append(f"Runs of these settings left out by the selection {' and '.join(options.only)}: {count}.")
+    notes += describe_irregular_runs(records, shown)
+    warnings = [*notes, *map(str, records.problems), *describe_warnings(shown), *describe_notes(shown)]
     return Comparison(records, names, shown, tasks, row_keys, notes, warnings)
 
 
@@ -158,23 +166,57 @@ def _row_keys(runs: pd.DataFrame, names: SettingLabels, given: Sequence[str]) ->
 
 
 def _keep_best_settings(runs: pd.DataFrame, tasks: dict[str, ComparableRuns]) -> tuple[pd.DataFrame, list[str]]:
-    """Return the runs of the best setting in each cell, and a note if there was a choice."""
-    kept, choices, measures = [], [], set()
-    for (_, column), cell in runs.groupby([ROW, COLUMN], sort=False):
+    """Return the runs of the best setting in each cell, and notes on the choices. Raises OptionError."""
+    kept: list[str] = []
+    choices: dict[str, list[str]] = {}
+    omissions = []
+    for (row, column), cell in runs.groupby([ROW, COLUMN], sort=False):
         task, settings = tasks[str(column)], list(cell["group"].unique())
-        if not grouping.is_averaged(cell).any():  # none is best, and all count as left out
+        finished = list(cell.loc[grouping.is_averaged(cell), "group"].unique())
+        if len(settings) == 1 or not finished:  # there is no choice, and unfinished runs count as left out
             kept += settings
             continue
-        best = next((setting for setting in task.ranked.index if setting in settings), settings[0])
+        name, measure = cell_name(str(row), str(column)), _name_selection_score(task)
+        ranked = [setting for setting in task.ranked.index if setting in settings]
+        if not ranked and len(finished) > 1:
+            raise OptionError(
+                f"--rows: {name} has {len(finished)} finished settings ({list_names(finished)}), and none has a "
+                f"{measure} to choose by; add the keys in which they differ to --rows, select with --only, or train "
+                f"them with a validation score"
+            )
+        best = (ranked or finished)[0]
         kept.append(best)
-        if len(settings) > 1:
-            choices.append(f"{best} (best of {len(settings)})")
-            measures.add(metric_name(task.chosen_by))
-    notes = [f"Settings chosen by {' or '.join(sorted(measures))}: {'; '.join(choices)}."] if choices else []
+        if len(ranked) > 1:
+            choices.setdefault(measure, []).append(f"{best} (best of {len(ranked)})")
+        others = cell[~cell["group"].isin([best, *ranked])]
+        if len(others):
+            reasons = grouping.run_outcomes(others).mask(grouping.is_averaged(others), f"without {measure}")
+            omissions.append(f"Runs of other settings that were not compared with {best}: {_count_values(reasons)}.")
+    notes = [f"Settings chosen by {measure}: {'; '.join(chosen)}." for measure, chosen in choices.items()]
+    if any(measure.startswith("test") for measure in choices):
+        notes.append("A choice by the test, for lack of a validation score, makes the test scores too good.")
     positions = {row: position for position, row in enumerate(runs[ROW].unique())}
     shown = runs[runs["group"].isin(kept)].sort_values(ROW, key=lambda rows: rows.map(positions), kind="stable")
-    return shown, notes
+    return shown, [*notes, *omissions]
+
+
+def _name_selection_score(task: ComparableRuns) -> str:
+    if task.chosen_by in loss_headings(task.runs):
+        return metric_name(f"{task.chosen_by.partition('_')[0]}_MSE")
+    return metric_name(task.chosen_by)
+
+
+def _count_deselected(loaded: pd.DataFrame, shown: pd.DataFrame) -> int:
+    """Return the number of runs that have a setting which is shown, but are not shown themselves."""
+    identities = grouping.row_identities(loaded, grouping.setting_columns(loaded))
+    setting_of = dict(zip(loaded["run"], identities, strict=True))
+    settings = {setting_of[run] for run in shown["run"]}
+    return sum(setting in settings for setting in identities) - len(shown)
 
 
 def _count_outcomes(runs: pd.DataFrame) -> str:
-    return ", ".join(f"{count} {outcome}" for outcome, count in grouping.run_outcomes(runs).value_counts().items())
+    return _count_values(grouping.run_outcomes(runs))
+
+
+def _count_values(values: pd.Series[str]) -> str:
+    return ", ".join(f"{count} {value}" for value, count in values.value_counts().items())

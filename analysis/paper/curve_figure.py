@@ -17,6 +17,7 @@ from structlearn.analysis.plots.learning_curves import measured
 from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, LegendStyles, curve_notes, curves_by_setting
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.style import figure_style, line_style, render_figure
+from structlearn.analysis.what_ran import describe_loss
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -94,7 +95,9 @@ def build_figure(comparison: Comparison, score: str, width_cm: float | None) -> 
     ]
     if comparison.seeds.max() > 1 and any(panel.is_logarithmic for panel in panels):
         sentences.append("On a logarithmic axis, bands span the seeds instead.")
-    caption = " ".join([*sentences, *comparison.notes, *notes])
+    if any(panel.score in drawing.LOSS_TITLES for panel in panels):
+        sentences.append(describe_loss(comparison.finished))
+    caption = " ".join(filter(None, [*sentences, *comparison.notes, *notes]))
     if len(styles) > MAX_DISTINCT_STYLES:
         notes.append(f"the figure's {len(styles)} lines share colors; choose fewer with --rows, --columns or --only")
     return CurveFigure(figure, caption, notes)

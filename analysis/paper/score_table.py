@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
@@ -20,7 +22,7 @@ from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.seed_statistics import summarize_by_setting
 from structlearn.analysis.table_writers import csv_text, escape_tex, tex_row
-from structlearn.analysis.what_ran import OPTIMIZER_COLUMN
+from structlearn.analysis.what_ran import OPTIMIZER_COLUMN, describe_loss, loss_headings
 from structlearn.arguments.exchange_labels import NO_EXCHANGE
 
 if TYPE_CHECKING:
@@ -31,6 +33,8 @@ if TYPE_CHECKING:
 
 _SIZES: Final = ("parameters", "flops")
 _COSTS: Final = (*_SIZES, "seconds", "inference_ms", "inference_batch_ms")
+_LOSSES: Final = ("train_loss", "valid_loss", "test_loss")
+_GROUP_OPTIMIZER: Final = re.compile(r"config\.optimizer\.groups\.\d+\.name")
 _HEADINGS: Final = {
     "seconds": "time (s)",
     "test_rmse": "test RMSE",
@@ -124,8 +128,10 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
     sentences = [f"{title}{comparison.subject}: {formatting.describe_spread(comparison.seeds)}."]
     if any(column.bold for column in columns):
         sentences.append("The best mean of a column is bold.")
-    sentences += [describe_compared_scores(comparison.runs), *_describe_what_ran(comparison), *comparison.notes, *gaps]
     long = pd.concat(numbers, ignore_index=True).rename(columns={"count": "seeds"})
+    if long["score"].isin(_LOSSES).any():
+        sentences.append(describe_loss(comparison.finished))
+    sentences += [describe_compared_scores(comparison.runs), *_describe_what_ran(comparison), *comparison.notes, *gaps]
     long = long[["setting", "column", "score", "mean", "std", "seeds"]]
     return ScoreTable([*_label_columns(comparison), *columns], long, " ".join(sentences))
 
@@ -158,7 +164,7 @@ def _direction(runs: pd.DataFrame, score: str) -> str:
         return "min"
     if score in logged_modes(runs):
         return logged_modes(runs)[score]
-    if score in {"train_loss", "valid_loss", "test_loss"}:
+    if score in _LOSSES:
         return "" if len(set(grouping.loss_identities(runs))) > 1 else "min"
     modes = {"accuracy": "max", "top5_accuracy": "max", "task_loss": "min"} | metric_modes(runs)
     return "max" if score == "samples_per_second" else modes.get(score.partition("_")[2], "")
@@ -166,7 +172,7 @@ def _direction(runs: pd.DataFrame, score: str) -> str:
 
 def _score_column(comparison: Comparison, block: str, score: str, summary: pd.DataFrame, direction: str) -> TableColumn:
     """Format the `mean` and `std` of each row. Means that look equal are all bold, unless no row is worse."""
-    heading, factor = _heading_and_factor(comparison, score)
+    heading, factor = _heading_and_factor(comparison, block, score)
     means, spreads = factor * summary["mean"].to_numpy(), factor * summary["std"].to_numpy()
     style = _number_style(means, spreads, is_count=score in _SIZES)
     cells = []
@@ -182,11 +188,12 @@ def _score_column(comparison: Comparison, block: str, score: str, summary: pd.Da
     return TableColumn(block, capitalize_first(heading), cells, bold, is_score=True)
 
 
-def _heading_and_factor(comparison: Comparison, score: str) -> tuple[str, float]:
+def _heading_and_factor(comparison: Comparison, block: str, score: str) -> tuple[str, float]:
     """Return a score's heading with its unit, and the factor that converts to that unit."""
     column = formatting.column_format(score, comparison.names)
-    if score in _HEADINGS:
-        return _HEADINGS[score], 1
+    headings = _HEADINGS | loss_headings(comparison.tasks[block].runs)
+    if score in headings:
+        return headings[score], 1
     if score in _SIZES:
         for unit, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
             if comparison.finished[score].median() >= unit:
@@ -245,6 +252,10 @@ def _describe_what_ran(comparison: Comparison) -> list[str]:
             optimizers = optimizers.mask(optimizers == runs[ROW])
         if optimizers.notna().any():
             sentences.append(f"Optimizer: {_describe_values(runs, optimizers)}.")
+    for key in filter(_GROUP_OPTIMIZER.fullmatch, map(str, runs.columns)):
+        if runs[key].notna().any():
+            optimizers = runs[key].map(partial(comparison.names.value, key)).mask(runs[key].isna())
+            sentences.append(f"Optimizer of some parameters: {_describe_values(runs, optimizers)}.")
     if runs["world_size"].max() > 1 and not _has_rank_column(comparison):
         sentences.append(f"Ranks: {_describe_values(runs, runs['world_size'].astype(str))}.")
     if COMMUNICATION in runs:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import io
 import json
+import logging
 import os
 import re
 from collections import deque
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import h5py
 
@@ -18,9 +19,11 @@ from structlearn.analysis.records.record_schema import (
     COLLECTED_ATTRIBUTE,
     COLLECTED_VERSIONS,
     INFERENCE_FILE,
+    PLAN_FILE,
     RECORD_FILE,
     REHEARSAL_PREFIX,
     STATUS_FILE,
+    SWEEP_DIR,
     VARIANT_FILE,
     WARNINGS_FILE,
     RecordError,
@@ -132,13 +135,25 @@ class PackedLocation:
             return _add_sibling_files(run, lambda name: bytes(self.files.get(name, b"")))
 
 
+class FoundRuns(NamedTuple):
+    """The runs at a path that have begun, and the label of each run that a sweep there lists, by its folder."""
+
+    locations: list[RunLocation]
+    planned: dict[Path, str]
+
+
 def expand_path(path: Path | str) -> Path:
     """Expand ``~`` and environment variables in a path, unless a file has exactly that name."""
     return Path(path if os.path.lexists(path) else os.path.expanduser(os.path.expandvars(path)))  # noqa: PTH111 - never raises
 
 
 def find_runs(path: Path) -> Iterator[RunLocation]:
-    """Yield the runs at a path in natural order, run2 before run10.
+    """Yield the runs that `scan_runs` finds to have begun."""
+    yield from scan_runs(path).locations
+
+
+def scan_runs(path: Path) -> FoundRuns:
+    """Return the runs at a path in natural order, run2 before run10, and the runs that were planned there.
 
     Args:
         path: A record, a collected file, a run folder, or a folder that holds run folders at any depth, also behind
@@ -148,14 +163,17 @@ def find_runs(path: Path) -> Iterator[RunLocation]:
         RecordError: If there is none.
     """
     if path.is_file():
-        yield from _collected_locations(path) if is_collection(path) else [FolderLocation(path)]
-        return
-    # A run that ended before its first record has left its config and status: it must be reported.
-    folders = [
-        folder
-        for folder, files in _walk_folders(path)
-        if RECORD_FILE in files or {STATUS_FILE, "config.yaml"}.issubset(files)
-    ]
+        if is_collection(path):
+            return FoundRuns(_collected_locations(path), _read_plan(path))
+        return FoundRuns([FolderLocation(path)], {})
+    folders: list[Path] = []
+    planned: dict[Path, str] = {}
+    for folder, files in _walk_folders(path):
+        # A run that ended before its first record has left its config and status: it must be reported.
+        if RECORD_FILE in files or {STATUS_FILE, "config.yaml"}.issubset(files):
+            folders.append(folder)
+        elif folder.name == SWEEP_DIR and PLAN_FILE in files and folder != path:
+            planned |= _read_plan(folder.parent)
     if not folders:
         raise RecordError(
             path,
@@ -163,7 +181,24 @@ def find_runs(path: Path) -> Iterator[RunLocation]:
             f"a run folder, a {RECORD_FILE}, a folder that holds run folders, or a collected file",
             "give the run_dir of a run, the folder of a sweep, or what structlearn collect has written",
         )
-    yield from (FolderLocation(folder / RECORD_FILE) for folder in sorted(folders, key=natural_sort_key))
+    return FoundRuns(
+        [FolderLocation(folder / RECORD_FILE) for folder in sorted(folders, key=natural_sort_key)], planned
+    )
+
+
+def _read_plan(sweep: Path) -> dict[Path, str]:
+    """Return the label of each run that a sweep's folder or collected file lists, by the run's folder."""
+    file = sweep / SWEEP_DIR / PLAN_FILE
+    try:
+        if sweep.is_file():
+            with open_collection(sweep) as handle:
+                content = _read_collected_text(handle[SWEEP_DIR], PLAN_FILE)
+        else:
+            content = file.read_bytes()
+        return {sweep / run: _one_line(entry["label"]) for run, entry in json.loads(content)["runs"].items()}
+    except (OSError, RuntimeError, LookupError, ValueError, TypeError, AttributeError):  # the records may be whole
+        logging.getLogger(__name__).warning("%s cannot be read, so runs that have not begun are not named", file)
+        return {}
 
 
 def iter_prefetched(places: Sequence[RunLocation], ahead: int = 128) -> Iterator[RunLocation]:
@@ -226,12 +261,14 @@ def parse_status(status: bytes) -> tuple[str, str]:
 def _add_sibling_files(run: RunRecord, text: Callable[[str], bytes]) -> RunRecord:
     """Add what the files beside the record say. A finished record overrides the status."""
     status = ("done", "") if run.attributes["state"] == "done" else parse_status(text(STATUS_FILE))
+    messages = _parse_json_object(text(WARNINGS_FILE))
     return replace(
         run,
         status=status,
         inference=_parse_json_object(text(INFERENCE_FILE)),
         variant=parse_variant(text(VARIANT_FILE)),
-        warnings=_parse_warnings(text(WARNINGS_FILE)),
+        warnings=(*_lines(messages.get("attempt")), *_lines(messages.get("run"))),
+        notes=_lines(messages.get("notes")),
     )
 
 
@@ -242,9 +279,8 @@ def parse_variant(content: bytes) -> tuple[int, str] | None:
     return (position, name) if isinstance(position, int) and name else None
 
 
-def _parse_warnings(content: bytes) -> tuple[str, ...]:
-    scopes = [texts for texts in _parse_json_object(content).values() if isinstance(texts, list)]
-    return tuple(_one_line(text) for texts in scopes for text in texts)
+def _lines(texts: object) -> tuple[str, ...]:
+    return tuple(map(_one_line, texts)) if isinstance(texts, list) else ()
 
 
 def _one_line(text: object) -> str:

@@ -63,6 +63,7 @@ class RunRecord:
         logged_last: The last value of each of these names.
         variant: The position and the name of its variant; None if it has none.
         warnings: What the run has warned of.
+        notes: What it has found, left out or assumed at its start.
     """
 
     file: Path
@@ -80,6 +81,7 @@ class RunRecord:
     logged_last: dict[str, float] = field(default_factory=dict)
     variant: tuple[int, str] | None = None
     warnings: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
 
 def read_record(file: Path) -> RunRecord:

@@ -218,14 +218,15 @@ Files: `table.tex` and `figure.tex` are floats with captions, to input into a do
 folder, or beside the folder of an absolute `--out`. A table or figure that is too wide for a column spans both.
 
 Cells: the mean ± the sample standard deviation over the finished seeds of one setting. If `--rows` and `--columns`
-leave several settings for a cell, it has the best by validation, and the caption names it. Each data set has its own
-columns. The figure has a line for each row, and a panel for each data set and each value of `--columns`.
+leave several settings for a cell, it has the best by validation, and the caption names it. It is an error if none has a
+score to choose by. Each data set has its own columns. The figure has a line for each row, and a panel for each data set
+and each value of `--columns`.
 
 Bold: the best mean of a column as it is printed, with ties. That is no test of significance; `report` has intervals.
 Nothing is bold if a score's direction is unknown, or if the runs minimize different losses and the score is that loss.
 
 Captions say which runs are left out, and the table's has the exchanges with their frequency and compression. The runs'
-warnings go to standard error. Keys, conditions and the ranking are those of `report`.
+warnings and notes go to standard error. Keys, conditions and the ranking are those of `report`.
 """)
 
 SIGNAL: Final = unwrap("""

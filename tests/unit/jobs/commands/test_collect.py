@@ -431,6 +431,7 @@ def test_analysis_reads_the_file_as_it_reads_the_folder(folder, tmp_path, load) 
     assert [problem.path.relative_to(tmp_path / "rates.v2.h5") for problem in ours.problems] == [
         problem.path.relative_to(folder.path) for problem in theirs.problems
     ]
+    assert {"run7", "run8"} <= set(ours.missing["run"]) == folder.runs().keys() - set(ours.runs["run"])
     lost, damaged = ours.problems
     assert lost.got == theirs.problems[0].got == "no record; status.json says: failed (no data)"
     assert damaged.got.startswith("left out when it was collected: record.h5 cannot be read (")
@@ -532,7 +533,10 @@ def test_a_damaged_file_is_refused_and_never_read_wrong(folder, tmp_path, load, 
             continue
         bad = {problem.path.parent.name for problem in found.problems}
         refused += len(bad) > 1
+        assert bad <= set(found.missing["run"])
         for name, frame in frames(found).items():  # a byte that nothing hangs on
+            if name == "missing":
+                continue
             expected = without(name, frozenset(bad))
             assert frame.equals(expected) or frame.astype(object).equals(expected.astype(object)), (place, name)
     assert refused > len(content) / 997 / 4
