@@ -84,8 +84,9 @@ class auto(ScheduleFreeMethod):
     **Direction.** A weight matrix takes Adam's step, without momentum, in the eigenbasis of its gradients (SOAP, Vyas
     et al. 2024), in blocks of up to 160. Its inputs are rotated if the first step multiplies the average weight by at
     least 16 rows (samples, tokens or pixels, of all accumulated batches and ranks), and its outputs from
-    512. A compiled model counts as 1,024 rows a rank. Embeddings, vectors and trained layers keep Adam's direction.
-    The gradient is clipped at twice its highest recent norm.
+    512. A compiled model, or parameters without their model, count as 1,024 rows a rank, and the first step says so.
+    Embeddings, vectors and trained layers keep Adam's direction. The gradient is clipped at twice its highest recent
+    norm.
 
     **Layers.** Each layer counts as trained or as new. It is trained if a weight matrix has a stronger direction than
     random draws have, and new if its values look like an initialization. Other layers follow a neighbor. The first step

@@ -210,8 +210,10 @@ class AutoRate(LastGoodState, RateControl):
                 self.report(NOTICE, f"auto: the learning rate is {self.rate:.2g} from now on. {change}")
 
     def describe_rate(self) -> str:
-        """Return a few lines that state the learning rates in use."""
-        return self.rule.summary()
+        """Return a few lines that state the learning rates in use, and what was assumed."""
+        summary = self.rule.summary()
+        assumption = "" if self._step_control is None else self._step_control.describe_assumed_rows()
+        return f"{summary}\n  {assumption}" if assumption else summary
 
     def explain(self) -> str:
         """Return the full account of what has been decided so far."""

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from structlearn.interfaces.process_group import Collectives
 
 UNKNOWN_ROWS: Final = 1024.0
-"""Assumed for a compiled or scripted model, whose layers cannot be watched. Such models rarely have tiny batches."""
+"""Assumed where no layer can be watched: for bare parameters, and for a compiled or scripted model."""
 
 
 def own_matrices(layer: nn.Module) -> list[nn.Parameter]:
@@ -65,6 +65,8 @@ class RowCounter(ModelHooks):
         """The sum of the squared inputs of a linear probe."""
         self.input_norm = 0.0
         """After :meth:`finish`, the root mean square norm of a linear probe's input rows; 0 for other models."""
+        self.is_assumed = False
+        """After :meth:`finish`, whether any rank has counted nothing, and taken :data:`UNKNOWN_ROWS`."""
 
     def _register(self) -> list[Handle]:
         hook = EagerHook(self._after_call, self._is_needed)
@@ -110,10 +112,11 @@ class RowCounter(ModelHooks):
             self._is_attached = False
         weights = {layer: sum(map(torch.numel, _applied_matrices(layer))) for layer in self._rows}
         products = sum(self._rows[layer] * count for layer, count in weights.items())
-        rows = products / sum(weights.values()) if products else UNKNOWN_ROWS
+        rows = products / sum(weights.values()) if products else 0.0
         mean_square = sum(float(squares) / max(1, self._rows[layer]) for layer, squares in self._squares.items())
         self._rows.clear()
         self._squares.clear()
         of_ranks = ranks.all_gather([rows, mean_square if math.isfinite(mean_square) else 0.0])
         self.input_norm = math.sqrt(fmean(square for _, square in of_ranks))
-        return float(sum(count for count, _ in of_ranks))
+        self.is_assumed = not all(count for count, _ in of_ranks)
+        return float(sum(count or UNKNOWN_ROWS for count, _ in of_ranks))

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from structlearn.inspection.weight_decay import no_decay_parameters
 from structlearn.schedule_free.auto_optimizer import FULL_SHARE, AutoOptimizer
-from structlearn.schedule_free.row_count import RowCounter, own_matrices
+from structlearn.schedule_free.row_count import UNKNOWN_ROWS, RowCounter, own_matrices
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.shards import full_tensor, is_sharded
 
@@ -85,6 +85,15 @@ class StepControl:
         if not self.optimizer.rows:
             self.optimizer.rows = averaged_ranks * self.row_counter.finish(ranks)
 
+    def describe_assumed_rows(self) -> str:
+        """Say so if the rows could not be counted, and the steps depend on them; empty otherwise."""
+        if not (self.row_counter.is_assumed and self.optimizer.matrices):
+            return ""
+        return (
+            f"It assumes {UNKNOWN_ROWS:,.0f} rows (samples, tokens or pixels) a step and rank. To have them counted, "
+            f"give the model in place of its parameters, and take the first step uncompiled."
+        )
+
     # --- beta ------------------------------------------------------------------------------------------
 
     @property
@@ -139,6 +148,8 @@ class StepControl:
     def state_dict(self) -> dict[str, Any]:
         """Return this state, and that of the optimizer which belongs to no single parameter."""
         own = {"rows": self.optimizer.rows, "cosine": self.cosine, "drift": self._drift, "earlier": dict(self._earlier)}
+        if self.row_counter.is_assumed:
+            own["rows_assumed"] = True
         return own | self.optimizer.shared_state()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -147,5 +158,6 @@ class StepControl:
         self.optimizer.rows, self.cosine, self._drift = state["rows"], state["cosine"], state["drift"]
         self._earlier = {name: tensor.to(device, copy=True) for name, tensor in state["earlier"].items()}
         self.optimizer.load_shared_state(state)
+        self.row_counter.is_assumed = state.get("rows_assumed", False)
         if self.optimizer.rows:
             self.row_counter.remove()

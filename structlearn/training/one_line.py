@@ -76,13 +76,15 @@ def optimizer(
     - ``explain()`` returns what `auto` has decided for each parameter, and why.
     - ``eval()`` gives the parameters their final weights, and ``train()`` their training weights.
     - ``close()`` ends the training, and leaves a model without hooks that has the final weights. With FSDP2 or an
-      exchange, all ranks call it.
+      exchange, all ranks call it. It warns if the model has not reached its budget. To resume exactly, save before it:
+      a later `state_dict` lacks the training weights, and loading it warns.
 
     With parameters in place of the model, as skorch and stable-baselines3 give them:
 
     - Call ``optimizer.eval()`` before you evaluate or save, and ``optimizer.train()`` before you train again or after
       you resume. Otherwise the model has its training weights. BatchNorm statistics are always those of these weights.
     - Parameters are named by their positions, so `pretrained` takes names such as ``"0"``.
+    - `auto` cannot count the rows (samples, tokens or pixels) of a step. It assumes 1,024 a rank, and says so.
     - Dense embeddings count as weight matrices, which makes their steps slow. A linear probe is not recognized.
     - Groups keep their `weight_decay`. Their `lr` is ignored, except that 0 freezes a group.
     - Of the methods, only optimizers and `clip` work.

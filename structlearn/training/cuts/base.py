@@ -83,6 +83,10 @@ class Cuts:
         """Return what there is to say once that cut is applied, with levels of `logging`."""
         return []
 
+    def describe_shortfall(self) -> str:
+        """Say how far the model is from its last size, without calling it; empty if no cut to a size is left."""
+        return ""
+
     # --- epochs and levels -----------------------------------------------------------------------------
 
     def at_epoch_end(self, epoch: int, replicas: Replicas, inputs: TrainingInputs) -> Decision | None:

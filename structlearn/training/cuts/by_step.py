@@ -9,6 +9,7 @@ from fractions import Fraction
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from structlearn.budget.cost_model import widths_of
 from structlearn.budget.cut_schedule import PRUNING_SHARE
 from structlearn.budget.size_report import width_lines
 from structlearn.structure import Plan
@@ -54,6 +55,10 @@ class AwaitedCuts(Cuts):
         """True: the example is one of them."""
         return True
 
+    def describe_shortfall(self) -> str:
+        """Say that nothing has been cut."""
+        return "pruning has not begun"
+
 
 class StepCuts(Cuts):
     """Follows the schedule of a :class:`~structlearn.budget.StepPruner`. Each of several sizes is a level.
@@ -69,6 +74,7 @@ class StepCuts(Cuts):
     def __init__(self, pruner: StepPruner, target: SizeTarget) -> None:
         self.pruner, self.target = pruner, target
         self._uncut_widths = pruner.structure.widths
+        self._uncut_cost = pruner.limit.measure.counted(widths_of(pruner.structure))
         self._steps_per_epoch: int | None = None
         self.final_fraction = pruner.limit.limits[-1] / pruner.limit.measure.full
         self.levels = 0
@@ -144,6 +150,21 @@ class StepCuts(Cuts):
         if self.target.measure == "latency":  # the last cut has just measured it
             return f"at most {sizes.describe(sizes.limits[self.levels - 1])}"
         return sizes.describe(sizes.measure.size_after(Plan()))
+
+    def describe_shortfall(self) -> str:
+        """Name the budget and its step, and estimate the present size unless that would take a timing."""
+        pruner, limit, schedule = self.pruner, self.pruner.limit, self.pruner.schedule
+        if pruner.next_cut is None:
+            return ""
+        last_cut = (schedule.stages - 1) * schedule.stage_steps + schedule.until_step
+        text = (
+            f"the model has taken {pruner.steps} steps, and would reach its budget "
+            f"({limit.describe(limit.limits[-1])}) at step {last_cut}"
+        )
+        if self.target.measure != "latency" and self._uncut_cost:
+            fraction = limit.measure.counted(widths_of(pruner.structure)) / self._uncut_cost
+            text += f"; it still has about {fraction:.2g} of its uncut size"
+        return text
 
     def after_evaluation(self, epoch: int, score: float, *, is_better: bool) -> bool:
         """Keep the best model that has the level's size. The epoch that reaches it counts as fine-tuning."""

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from structlearn.structure.uncut_sizes import was_cut
 from structlearn.torch_utils.global_hooks import GlobalHook, release_global_hooks
 from structlearn.training.bypass_guard import forget_steps
 from structlearn.training.user_loop.late_parameters import held_parameters
@@ -60,6 +61,7 @@ class Handover:
         elif self._has_stepped and not (self._removed or self.loop.takes_turns or optimizer in self._unrelated):
             if self._holds_any(held_parameters(optimizer)):
                 self._hand_over()
+                self._warn_if_above_budget("another optimizer has taken over", "Only steps of the first one prune it")
             else:
                 self._unrelated.add(optimizer)
 
@@ -90,6 +92,10 @@ class Handover:
     def close(self) -> None:
         """Hand over for good, and also remove the regularizers and the global hooks that no other training needs."""
         self._hand_over()
+        self.loop.is_closed = True
+        self._warn_if_above_budget(
+            "the optimizer was closed", "Train longer before close(), or give structlearn.optimizer fewer steps"
+        )
         self._removed = []
         for hooks in self.loop.all_hooks():
             hooks.remove()
@@ -98,6 +104,14 @@ class Handover:
         _CLOSED.add(self.optimizer)
         stop_watching(self.optimizer)
         release_global_hooks(self.optimizer, self.loop.core.wrappers)
+
+    def _warn_if_above_budget(self, event: str, advice: str) -> None:
+        core = self.loop.core
+        if core.awaits_example and was_cut(core.model):  # it has only loaded pruned weights, which may be small enough
+            return
+        shortfall = core.cuts.describe_shortfall()
+        if shortfall:
+            core.warn(f"{event} before the budget was reached: {shortfall}. {advice}")
 
     def _holds_any(self, parameters: Iterable[Tensor]) -> bool:
         return not set(held_parameters(self.optimizer)).isdisjoint(parameters)

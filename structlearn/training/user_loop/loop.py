@@ -89,6 +89,8 @@ class UserLoop:
         self.sizes: SizeModels | None = None
         self.takes_turns = False
         """Whether the optimizer has been used again after another one had taken over its parameters."""
+        self.is_closed = False
+        """Whether `optimizer.close()` has ended the training, and replaced the training weights by any average."""
         self.first_batch = FirstBatch(core, self.pruned, self.copyable, self._after_pruner)
         self._compiled_calls = CompiledCalls(core, self._recorders)
         self._plain_copies = PlainCopies(self.model)

@@ -67,6 +67,7 @@ class SavedState:
             "step_cuts": loop.recorder and loop.recorder.state_dict(),
             "first_batch": loop.first_batch.state,
             "takes_turns": loop.takes_turns,
+            "lacks_training_weights": loop.is_closed and loop.evaluation is not None and loop.loads.has_stepped,
             "parameters": loop.late and loop.late.names(),
         }
         return state | {key: value for key, value in optional.items() if value}
@@ -197,6 +198,12 @@ class SavedState:
         state, self._loading = self._loading, None
         if state is None:
             return
+        if state.get("lacks_training_weights"):
+            self._core.warn(
+                "this state_dict was saved after optimizer.close(), which replaced the training weights by their "
+                "average. The training continues from that average, so it differs from an uninterrupted one; to resume "
+                "exactly, save before close()"
+            )
         with self._loop.loading_optimizer(state.get("exchange", {}).get("step", 0)):
             if state["methods"] == self._method_names:
                 self._load_methods(state)

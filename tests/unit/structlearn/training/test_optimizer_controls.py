@@ -114,6 +114,64 @@ def test_close_leaves_a_plain_model_with_the_final_weights(methods, steps):
             use()
 
 
+@pytest.mark.parametrize(("steps", "warns"), [(0, True), (3, True), (6, False)])
+def test_close_warns_once_if_the_budget_is_not_reached(steps, warns, caplog):
+    _, optimizer = trained(BUDGET, stop=steps)
+    caplog.clear()
+    optimizer.close()
+    optimizer.close()
+    assert ["budget" in message for message in caplog.messages] == [True] * warns
+
+
+def test_close_is_silent_after_only_loading_pruned_weights(caplog):
+    model, optimizer = trained(BUDGET, stop=0)
+    model.load_state_dict(trained(BUDGET, stop=6)[0].state_dict())
+    caplog.clear()
+    optimizer.close()
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(("steps", "warns"), [(3, True), (6, False)])
+def test_a_takeover_warns_if_the_budget_is_not_reached(steps, warns, caplog):
+    model, _optimizer = trained(BUDGET, stop=steps)
+    caplog.clear()
+    train(model, torch.optim.SGD(model.parameters()), stop=2)
+    assert ["budget" in message for message in caplog.messages] == [True] * warns
+
+
+@pytest.mark.parametrize("has_average", [True, False])
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_a_resume_is_exact_or_warns_that_close_has_dropped_the_training_weights(has_average, is_closed, caplog):
+    def start():
+        model = Net()
+        given = m.auto() if has_average else torch.optim.Adam(model.parameters())
+        return model, structlearn.optimizer(model, given)
+
+    (whole, of_whole), (model, optimizer), (other, resumed) = start(), start(), start()
+    train(whole, of_whole, stop=5)
+    train(model, optimizer, stop=3)
+    if is_closed:
+        optimizer.close()
+    caplog.clear()
+    other.load_state_dict(through_file(model.state_dict()))
+    resumed.load_state_dict(through_file(optimizer.state_dict()))
+    train(other, resumed, start=3, stop=5)
+    is_exact = all(map(torch.equal, other.parameters(), whole.parameters()))
+    assert is_exact == (not (has_average and is_closed))
+    assert ["close()" in message for message in caplog.messages] == [True] * (not is_exact)
+
+
+@pytest.mark.parametrize("has_model", [True, False])
+def test_assumed_rows_are_stated_also_after_a_resume(has_model, caplog):
+    caplog.set_level(logging.INFO, "structlearn")
+    model, other = Net(), Net()
+    optimizer, resumed = (structlearn.optimizer(net if has_model else net.parameters()) for net in (model, other))
+    train(model, optimizer, stop=2)
+    resumed.load_state_dict(through_file(optimizer.state_dict()))
+    assert optimizer.rows == resumed.rows == (16 if has_model else 1024)
+    assert caplog.text.count("1,024") == resumed.explain().count("1,024") == (not has_model)
+
+
 def test_an_owner_that_dies_within_a_step_does_not_break_it():
     owners = [nn.Identity()]
     hook = GlobalHook(register_optimizer_step_pre_hook, lambda *_: owners.clear())
