@@ -18,8 +18,8 @@ from structlearn.budget.size_report import unpruned_lines
 from structlearn.interfaces.replicas import Replicas
 from structlearn.structure import Plan
 from structlearn.structure.unreached.protection import Evidence, by_priority, listed
-from structlearn.torch_utils.example_inputs import place_arguments
-from structlearn.torch_utils.flop_count import FlopCounter, flops_by_module
+from structlearn.torch_utils.example_inputs import place_arguments, place_example
+from structlearn.torch_utils.flop_count import FlopCounter, batch_size_of, flops_by_module, is_count_per_sample
 from structlearn.torch_utils.model_copy import copy_model
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from torch import Tensor, nn
 
-    from structlearn.budget.cost_model import Widths
+    from structlearn.budget.cost_model import Term, Widths
     from structlearn.budget.measures import PrunedCopy
     from structlearn.interfaces.process_group import Collectives
     from structlearn.structure import Structure
@@ -101,6 +101,7 @@ class SizeLimit:
         self._terms = parameter_terms(structure.model), 0.0
         if last.measure != "parameters":
             self._terms = flop_terms(structure.model, _counted_example(structure, example), flop_counter)
+        self._count_note = _count_note(structure, example, flop_counter, self._terms) if last.measure == "flops" else ""
         self.shapes = Shapes(structure, uniform=uniform)
         self.measure.full = self._agreed(self.measure.full, ranks)
         whole = self.measure.full
@@ -175,7 +176,8 @@ class SizeLimit:
             by_widths = _removed(cost(narrowest) / cost(widths))
             if by_widths != _removed(self._smallest / full):
                 text += f" ({by_widths} without removing blocks)"
-        return f"{text}, and the budget needs {_removed(self.limits[-1] / full)}{self.unpruned_parts}"
+        text += f", and the budget needs {_removed(self.limits[-1] / full)}"
+        return f"{text}{self._count_note}{self.unpruned_parts}"
 
     def no_cut_warning(self) -> str:
         """Say so if the uncut model meets every limit."""
@@ -268,6 +270,18 @@ def _counted_example(structure: Structure, example: Example) -> Example:
     if structure.larger_example is None:
         return example
     return place_arguments(structure.model, structure.larger_example, next(structure.model.parameters()).device)
+
+
+def _count_note(structure: Structure, example: Example, counter: FlopCounter, terms: tuple[list[Term], float]) -> str:
+    """Say what is counted if the FLOPs of one sample cannot be told from those of the batch; empty otherwise."""
+    arguments = place_example(structure.model, _counted_example(structure, example))
+    of_weights, constant = terms
+    if is_count_per_sample(structure.model, arguments, counter, constant + sum(term.cost for term in of_weights)):
+        return ""
+    return (
+        f". The count may depend on the batch: it is that of the whole example divided by {batch_size_of(arguments)}, "
+        f"the length of its first tensor. To be independent of that, limit the parameters"
+    )
 
 
 def _batch_size_note(measure: Measure) -> str:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import FlopCounterMode
 
 from structlearn.torch_utils.attention import plain_attention_kernels
@@ -19,6 +21,7 @@ from structlearn.torch_utils.example_inputs import (
     call_with_arguments,
     example_arguments,
 )
+from structlearn.torch_utils.repeated_sample import CheckIndices, has_only_samples, repeat_first_sample
 from structlearn.torch_utils.restore_state import override_attribute, trial_pass
 from structlearn.torch_utils.train_eval_modes import evaluating
 
@@ -46,16 +49,43 @@ class SkipWideProducts(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
+class _InnerSizes(TorchDispatchMode):
+    """Collects the lengths over which matrix products sum."""
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]  # torch's base class
+        self.sizes: set[int] = set()
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        aten = torch.ops.aten
+        if func in {aten.mm.default, aten.addmm.default, aten.bmm.default, aten.baddbmm.default}:
+            self.sizes.add(args[-1].shape[-2])
+        return func(*args, **(kwargs or {}))
+
+
+class _Pass(NamedTuple):
+    """What a forward pass has shown."""
+
+    flops: Counter[str]
+    """Those of each module, for all samples together."""
+    output_lengths: list[int]
+    """The length of each tensor that the model has returned, except scalars."""
+
+
 def count_flops(model: nn.Module, example: Example) -> int:
     """Return the FLOPs of a model's forward pass for one sample, in evaluation mode.
 
     As in ``torch.utils.flop_counter``, only matrix products, convolutions and attention count, and a multiplication
     with its addition is two FLOPs. The model's state and all random generators are left as they were.
 
+    The result does not depend on the size of the batch. Work on all pairs of samples, such as a similarity matrix,
+    and work that a batch needs only once, such as encoding class prototypes, count as in a batch of one.
+
     Args:
         model: The model.
-        example: A batch on the model's device, or a tuple or dict of its arguments. The count is divided by the length
-            of its first tensor.
+        example: A batch on the model's device, or a tuple or dict of its arguments. The length of its first tensor is
+            the number of samples. If the model does not treat them as separate samples, as when that axis is time or
+            the nodes of a graph, the count of the whole example is divided by that length.
     """
     return round(sum(flops_by_module(model, example).values()))
 
@@ -63,6 +93,67 @@ def count_flops(model: nn.Module, example: Example) -> int:
 def flops_by_module(model: nn.Module, example: Example) -> dict[str, float]:
     """Return the FLOPs for one sample of each module that is called, without those of the modules that it calls."""
     arguments = example_arguments(model, example)
+    samples = batch_size_of(arguments)
+    means = {name: flops / samples for name, flops in _count_pass(model, arguments).flops.items()}
+    if samples > 1:
+        with suppress(Exception):  # the model may take no other batch size, and raise anything
+            return means | _batch_dependent_flops(model, arguments, means)
+    return means
+
+
+def _batch_dependent_flops(model: nn.Module, arguments: tuple[Any, ...], means: dict[str, float]) -> dict[str, float]:
+    """Return the FLOPs in a batch of one, for the modules whose work is not proportional to the number of samples.
+
+    The trials repeat one sample. So a module whose work depends on the data, such as an expert, keeps its mean.
+    """
+    samples = batch_size_of(arguments)
+
+    def count(copies: int) -> _Pass:
+        with warnings.catch_warnings(action="ignore"), CheckIndices():  # type: ignore[no-untyped-call]  # torch's class
+            return _count_pass(model, repeat_first_sample(arguments, samples, copies))
+
+    one = None
+    with suppress(Exception):  # as with batch statistics, or a `squeeze()`
+        one = count(1).flops
+    if one is not None and dict(one) == means:
+        return {}
+    with _InnerSizes() as sums_of_two:
+        two = count(2)
+    with _InnerSizes() as sums_of_four:
+        four = count(4)
+    if sums_of_two.sizes != sums_of_four.sizes:  # a product sums over the first axis, as attention does over time
+        return {}
+    if one is None:
+        three = count(3).flops
+        one = Counter({name: 3 * two.flops[name] - 3 * three[name] + four.flops[name] for name in means})  # a parabola
+    # Otherwise a constant cost may be that of a head on pooled rows, or that of inputs which were left whole.
+    are_separate = two.output_lengths != four.output_lengths and has_only_samples(arguments, samples)
+    dependent: dict[str, float] = {}
+    for name in means:
+        excess = four.flops[name] - 2 * two.flops[name]
+        if excess > 0 or (excess < 0 and are_separate):
+            dependent[name] = max(one[name], 0)
+    return dependent
+
+
+def is_count_per_sample(model: nn.Module, example: Example, counter: FlopCounter, counted: float) -> bool:
+    """Return whether `counted`, the counter's total for an example, is known to hold for any number of samples."""
+    arguments = example_arguments(model, example)
+    samples = batch_size_of(arguments)
+
+    def count(copies: int) -> int:
+        with warnings.catch_warnings(action="ignore"), CheckIndices():  # type: ignore[no-untyped-call]  # torch's class
+            return round(sum(counter(model, repeat_first_sample(arguments, samples, copies)).values()))
+
+    with suppress(Exception):
+        if samples == 1 or count(1) == round(counted):
+            return True
+    with suppress(Exception):
+        return count(2) == count(4)
+    return False
+
+
+def _count_pass(model: nn.Module, arguments: tuple[Any, ...]) -> _Pass:
     counter = FlopCounterMode(display=False)
     own: Counter[str] = Counter()
     running, counted = [""], 0
@@ -97,9 +188,9 @@ def flops_by_module(model: nn.Module, example: Example) -> dict[str, float]:
                 stack.callback(module.register_forward_pre_hook(partial(enter, name), prepend=True).remove)
                 stack.callback(module.register_forward_hook(leave).remove)
         with counter:
-            call_with_arguments(model, arguments)
+            outputs = call_with_arguments(model, arguments)
             add_to_running_module()
-    return {name: flops / batch_size_of(arguments) for name, flops in own.items()}
+    return _Pass(own, [len(leaf) for leaf in tree_leaves(outputs) if isinstance(leaf, torch.Tensor) and leaf.dim()])
 
 
 def batch_size_of(arguments: tuple[Any, ...]) -> int:
