@@ -3,7 +3,8 @@
 The means of one step, which all ranks start in this order:
 
 1. P of each bucket but the last, as soon as backward has computed the bucket's gradients.
-2. After backward, P of the last bucket, together with the gradients that are sent exactly.
+2. After backward, P of the last bucket, together with the gradients that are sent exactly, and a flag for each
+   parameter that this rank has used. As in DDP, only a rank with an unused parameter reads these.
 3. Q of each bucket, once its P has arrived.
 
 So a step waits for two round trips, whatever the number of layers. ``messages/low_rank.py`` has the arithmetic.
@@ -174,6 +175,9 @@ class PowerSgdStrategy(Exchange):
             q.copy_(torch.from_numpy(drawn / q[0].numel() ** 0.5))
         self._bind_gradients(batches)
         self._ready: set[str] = set()
+        self._used: set[str] = set()
+        """The parameters for which this rank has had a gradient in this step."""
+        self._all_used = torch.ones_like(self._flags) if self._buckets else torch.ones(0, device="cpu")
         self._num_sent = 0
         self._hooks = [
             each.register_post_accumulate_grad_hook(partial(self._on_gradient_ready, name))
@@ -186,16 +190,23 @@ class PowerSgdStrategy(Exchange):
             alike.setdefault((matrix_shape(each), each.dtype), {})[name] = each
         batches = [MatrixBatch(each, self._config.rank) for each in alike.values()]
         exact = [real_view(self._trained[name]).shape for name in self._exact if number == count]
+        flags = [torch.Size([len(self._trained)])] if number == count else []
         views = [real_view(each) for each in self._trained.values()]
         double = self._config.sent_format == "float32" and any(each.dtype == torch.float64 for each in views)
         like = views[0].new_empty(0, dtype=torch.float64 if double else getattr(torch, self._config.sent_format))
         label = f"average low-rank gradients (bucket {number} of {count}"
+        p_shapes = [*(each.p_shape for each in batches), *exact, *flags]
         return _Bucket(
             batches,
             {name: each for batch in batches for name, each in batch.residuals.items()},
-            MeanBuffer(self.comm, [*(each.p_shape for each in batches), *exact], like, f"{label}, first factor)"),
+            MeanBuffer(self.comm, p_shapes, like, f"{label}, first factor)"),
             MeanBuffer(self.comm, [each.q_shape for each in batches], like, f"{label}, second factor)"),
         )
+
+    @property
+    def _flags(self) -> Tensor:
+        """For each trained parameter, the share of the ranks that have used it, once the last P has arrived."""
+        return self._buckets[-1].p.views[-1]
 
     def _bind_gradients(self, batches: Sequence[MatrixBatch]) -> None:
         """Make the tensor that each parameter gets as its gradient in every step.
@@ -204,8 +215,8 @@ class PowerSgdStrategy(Exchange):
         """
         means = {name: each for batch in batches for name, each in batch.means.items()}
         for last in self._buckets[-1:]:
-            means |= dict(zip(self._exact, last.p.views[len(last.batches) :], strict=True))
-        self._gradients: list[tuple[Tensor, Tensor]] = []
+            means |= dict(zip(self._exact, last.p.views[len(last.batches) : -1], strict=True))
+        self._gradients: dict[str, Tensor] = {}
         self._copies: tuple[list[Tensor], list[Tensor]] = ([], [])
         for name, mean in means.items():
             parameter, gradient = self._trained[name], mean
@@ -213,7 +224,7 @@ class PowerSgdStrategy(Exchange):
             if name not in self._residuals or (mean.dtype, mean.stride()) != (like.dtype, like.stride()):
                 self._copies[0].append(gradient := torch.empty_like(like))
                 self._copies[1].append(mean)
-            self._gradients.append((parameter, _as_gradient(gradient, parameter)))
+            self._gradients[name] = _as_gradient(gradient, parameter)
 
     # --- one step --------------------------------------------------------------------------------------
 
@@ -240,20 +251,40 @@ class PowerSgdStrategy(Exchange):
         self._add_gradients(bucket)
         values = [batch.project() for batch in bucket.batches]
         if bucket is self._buckets[-1]:
-            for parameter in (self._trained[name] for name in self._exact):
-                gradient = _take_gradient(parameter)
-                values.append(torch.zeros_like(real_view(parameter)) if gradient is None else gradient)
+            for name in self._exact:
+                gradient = self._take(name)
+                values.append(torch.zeros_like(real_view(self._trained[name])) if gradient is None else gradient)
+            values.append(self._flag_used())
         self._means.send(bucket.p, values)
+
+    def _take(self, name: str) -> Tensor | None:
+        """Detach a parameter's gradient, and note that there was one."""
+        gradient = _take_gradient(self._trained[name])
+        if gradient is not None:
+            self._used.add(name)
+        return gradient
+
+    def _flag_used(self) -> Tensor:
+        """Return this rank's flags."""
+        if len(self._used) == len(self._trained):
+            return self._all_used
+        return self._all_used.new_tensor([float(name in self._used) for name in self._trained])
+
+    def _find_unused(self) -> set[str]:
+        """Return the parameters that no rank has used. It waits for the device only if this rank has left one out."""
+        if len(self._used) == len(self._trained):
+            return set()
+        return {name for name, share in zip(self._trained, self._flags.tolist(), strict=True) if not share}
 
     def _add_gradients(self, bucket: _Bucket) -> None:
         """Move the gradients that a bucket's parameters have into their residuals."""
         for name, residual in bucket.residuals.items():
-            if (gradient := _take_gradient(self._trained[name])) is not None:
+            if (gradient := self._take(name)) is not None:
                 residual.add_(gradient)
 
     @torch.no_grad()
     def after_backward(self) -> None:
-        """Give every parameter the approximate mean gradient. One that was unused on this rank contributes zero."""
+        """Give the approximate mean gradient to every parameter that some rank has used. The other ranks add zero."""
         self._add_leftovers()
         if not self._buckets:
             return
@@ -269,12 +300,20 @@ class PowerSgdStrategy(Exchange):
             for batch, q in zip(bucket.batches, self._receive(bucket.q) if bucket.batches else (), strict=True):
                 batch.decompress(q)
         copy_all(*self._copies)
-        for parameter, gradient in self._gradients:
-            parameter.grad = gradient
+        self._assign_gradients()
         for values in self._extra_sums():
             with nullcontext(values) if self._uses_nccl else self._through_host([values]) as flat:
                 self.comm.all_reduce_(flat, "sum the likelihoods of Alrao's heads")
-        self.counters.count_all_reduce(sum(each.p.sent.nbytes + each.q.sent.nbytes for each in self._buckets))
+        nbytes = sum(each.p.sent.nbytes + each.q.sent.nbytes for each in self._buckets)
+        self.counters.count_all_reduce(nbytes - self._flags.nbytes)  # only gradients count, as without compression
+
+    def _assign_gradients(self) -> None:
+        unused, self._used = self._find_unused(), set()
+        for name, gradient in self._gradients.items():
+            if name not in unused:
+                self._trained[name].grad = gradient
+            elif name in self._residuals:  # what was taken from the residuals waits for the parameter's next step
+                self._residuals[name].add_(real_view(gradient)).nan_to_num_(0.0, 0.0, 0.0)
 
     def _send_q(self, bucket: _Bucket) -> list[Tensor]:
         """Wait for a bucket's P, and send its Q. Return this rank's, rounded as it is sent."""
@@ -290,12 +329,12 @@ class PowerSgdStrategy(Exchange):
             return self._means.receive(buffer)
 
     def _add_leftovers(self) -> None:
-        while self._leftovers:
-            name, residual = self._leftovers.popitem()
+        for name in list(self._leftovers):
             parameter = self._trained[name]
-            if (gradient := _take_gradient(parameter)) is not None:
-                residual.add_(gradient)
-            parameter.grad = _as_gradient(torch.empty_like(real_view(parameter)).copy_(residual), parameter)
+            gradient = _take_gradient(parameter)
+            if gradient is not None:
+                total = self._leftovers.pop(name).add_(gradient)
+                parameter.grad = _as_gradient(torch.empty_like(real_view(parameter)).copy_(total), parameter)
 
     def after_step(self, step: int) -> None:
         """Do nothing: the models are already identical."""

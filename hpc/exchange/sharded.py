@@ -7,7 +7,7 @@ these were a model of their own.
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import chain, islice
+from itertools import chain, compress, islice
 from typing import Any
 
 import torch
@@ -18,9 +18,10 @@ from structlearn.hpc.comm.flat_buffer import copy_all
 from structlearn.hpc.comm.shard_groups import ShardGroups
 from structlearn.hpc.exchange.messages.exchanged_tensors import float_buffers
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.exchange.messages.gradient_buckets import any_over_ranks
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.strategy import Exchange
-from structlearn.torch_utils.shards import from_rows, local_shard
+from structlearn.torch_utils.shards import from_rows, local_shard, take_usage
 
 
 class ShardedExchange(Exchange):
@@ -98,17 +99,23 @@ class ShardedSync(ShardedExchange):
         return self._build(self._shards)
 
     def after_backward(self) -> None:
-        """Average the shards of the gradients over the groups. An unused parameter gets zeros, as without shards."""
-        for parameter in self._parameters:
-            if parameter.grad is None:
+        """Average the shards of the gradients over the groups. A parameter that no rank has used gets none."""
+        used = [take_usage(parameter) for parameter in self._parameters]
+        if self.comm.start_max(int(not all(used)), "ask for unused parameters").wait():
+            used = any_over_ranks(self.comm, used, "agree on unused parameters")
+        for parameter, is_used in zip(self._parameters, used, strict=True):
+            if not is_used:
+                parameter.grad = None
+            elif parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
         if self._inner.comm.size == 1:
             return
-        gradients = [local_shard(parameter.grad) for parameter in self._parameters]
-        for shard, gradient in zip(self._shards, gradients, strict=True):
+        shards = list(compress(self._shards, used))
+        gradients = [local_shard(parameter.grad) for parameter in compress(self._parameters, used)]
+        for shard, gradient in zip(shards, gradients, strict=True):
             shard.grad = gradient
         self._inner.after_backward()
-        copy_all(gradients, [shard.grad for shard in self._shards])
+        copy_all(gradients, [shard.grad for shard in shards])
         self._shards.zero_grad()
 
     def restructure(self, carry: CutTransform) -> None:

@@ -81,7 +81,7 @@ class SyncStrategy(Exchange):
             self._buckets.complete = last
 
     def after_backward(self) -> None:
-        """Wait for the averaged gradients. A parameter that was unused on this rank contributes zero."""
+        """Wait for the averaged gradients. A parameter gets none if no rank has used it."""
         if self._buckets is None:
             return
         start = time.perf_counter()

@@ -25,7 +25,7 @@ from structlearn.sharding.blocks import CannotShardError
 from structlearn.torch_utils.example_inputs import argument_tensors
 from structlearn.torch_utils.model_hooks import EagerHook
 from structlearn.torch_utils.restore_state import override_attribute
-from structlearn.torch_utils.shards import full_tensor, is_sharded, shard_like
+from structlearn.torch_utils.shards import full_tensor, is_sharded, note_usage, shard_like
 from structlearn.torch_utils.spectral_norm import spectral_norms
 
 Owners = dict[nn.Parameter, list[tuple[nn.Module, str]]]
@@ -39,6 +39,7 @@ class _Proxy(nn.Module):
         super().__init__()
         self.originals = {f"parameter{number}": parameter for number, parameter in enumerate(owners)}
         self._owners, self._hooks = owners, hooks
+        self._watched: dict[str, nn.Parameter] = {}
         self._add_pre_hook, self._add_hook = module.register_forward_pre_hook, module.register_forward_hook
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -46,6 +47,15 @@ class _Proxy(nn.Module):
         if isinstance(value, nn.Parameter):
             for module, key in self._owners[self.originals[name]]:
                 setattr(module, key, value)
+            if value.requires_grad and not is_sharded(value):
+                self._watch_usage(name, value)
+
+    def _watch_usage(self, name: str, gathered: nn.Parameter) -> None:
+        original = self.originals[name]
+        note_usage(original, is_used=False)
+        if self._watched.get(name) is not gathered:
+            self._watched[name] = gathered
+            gathered.register_post_accumulate_grad_hook(lambda _: note_usage(original, is_used=True))
 
     def register_forward_pre_hook(self, hook: Callable[..., Any], **options: Any) -> Any:
         return self._hooks.enter_context(self._add_pre_hook(EagerHook(hook), **options))

@@ -4,13 +4,16 @@ Elementwise work uses the local shard. Anything else gathers one tensor at a tim
 number of shards. ``torch.distributed.tensor`` is slow to import, and is not imported unless a tensor is sharded.
 """
 
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 from torch.nn.utils import get_total_norm
 
 from structlearn.torch_utils.fsdp_modules import is_under_fsdp
+
+_USAGE: Final = "_structlearn_is_used"
+"""An attribute of a sharded parameter. A table would need weak references, which torch's `swap_tensors` refuses."""
 
 
 def is_sharded(tensor: object) -> bool:
@@ -21,6 +24,19 @@ def is_sharded(tensor: object) -> bool:
 def has_shards(model: nn.Module) -> bool:
     """Return whether any parameter of a model is sharded."""
     return any(map(is_sharded, model.parameters()))
+
+
+def note_usage(parameter: Tensor, *, is_used: bool) -> None:
+    """Note that a sharded parameter was gathered, or that it has got a gradient on this rank."""
+    vars(parameter)[_USAGE] = is_used or vars(parameter).get(_USAGE, False)
+
+
+def take_usage(parameter: Tensor) -> bool:
+    """Return whether this rank has computed a parameter's gradient since the last call.
+
+    `grad` alone does not tell: FSDP2 fills it with zeros for a parameter that it has gathered along with others.
+    """
+    return bool(vars(parameter).pop(_USAGE, True)) and parameter.grad is not None
 
 
 def local_shard(tensor: Any) -> Tensor:

@@ -209,7 +209,8 @@ class Cases:
         }
         run = self.run("run", 2, model=model, **sections)
         assert set(lengths) == {19, 40}
-        assert lengths.count(40) == 3  # FLOPs of the whole, the half and the smallest model
+        # The FLOPs of the whole, the half and the smallest model, for the example and for one sample, and a check.
+        assert lengths.count(40) == 3 * 2 + 1
         run.train(stop_after=1)
         lengths.clear()
         run = self.run("run", 2, model=model, **sections)
@@ -220,6 +221,15 @@ class Cases:
 
     def habits(self):
         self.equals_unsharded(2, model={"name": "test_sharded_runs:Habits"}, swa={})
+
+    def unused_layers(self):
+        """Weight decay spares the unused layer. The run resumes although the optimizer has no state for it."""
+        optimizer = {"name": "sgd", "lr": 0.05, "momentum": 0.9, "weight_decay": 0.1}
+        sections = {"model": {"name": "test_sharded_runs:Habits"}, "optimizer": optimizer}
+        run, whole = self.resumes_exactly(**sections), self.run("whole", 1, **sections)
+        initial = whole.parts.model.unused.weight.detach().clone()
+        self.assert_close(run, whole.train())
+        assert torch.equal(whole.parts.model.unused.weight, initial)
 
     def views_and_experts(self):
         self.equals_unsharded(2, model={"name": "test_sharded_runs:Views"})
@@ -366,7 +376,7 @@ class Cases:
 @pytest.mark.parametrize(
     "cases",
     [
-        pytest.param("auto_and_budget other_shards auto_with_other_shards", id="core"),
+        pytest.param("auto_and_budget other_shards auto_with_other_shards unused_layers", id="core"),
         pytest.param("habits frozen_weights optimizers batch_norm_scales removed_blocks bfloat16", id="models"),
         pytest.param("views_and_experts channels_last custom_task callback lost_teacher different_blocks", id="custom"),
         pytest.param("pretrained_transformer never_whole", id="transformer"),

@@ -91,6 +91,13 @@ def _shares_storage(gradient: torch.Tensor) -> bool:
     return int(torch._C._storage_Use_Count(memory._cdata)) > _EXCLUSIVE_USE_COUNT  # noqa: SLF001
 
 
+def any_over_ranks(comm: Communicator, flags: Sequence[bool], label: str) -> list[bool]:
+    """Return for each flag whether any rank has set it. Collective, on the hosts: it does not wait for a device."""
+    values = torch.tensor(flags, dtype=torch.float32, device="cpu")
+    comm.start_mean(values, label).wait()
+    return [value > 0 for value in values.tolist()]
+
+
 class GradientReducer:
     """Averages the gradients of one model over all ranks.
 
@@ -105,8 +112,10 @@ class GradientReducer:
 
     A parameter's ``grad`` is set to None when its bucket is sent, so that autograd never accumulates into memory that
     MPI is reading. If more gradient arrives later (a second ``backward``, reentrant activation checkpointing), autograd
-    creates a new tensor. The last bucket is sent only after backward, with one extra element that flags late gradients
-    on any rank. If it is set, they are averaged in a second round and added.
+    creates a new tensor. The last bucket is sent only after backward, with one extra element that flags late or missing
+    gradients on any rank. Only if it is set do the hosts exchange which. Late gradients are averaged in a second round
+    and added. A parameter that no rank has used is left without a gradient, as with DDP's ``find_unused_parameters``,
+    so that the optimizer skips it as on one rank.
 
     On the CPU, a large gradient is averaged in the memory that autograd computed it in, without a copy. Small gradients
     are copied into a bucket, and become views of it. Permanent views (DDP's ``gradient_as_bucket_view``) move more
@@ -117,7 +126,7 @@ class GradientReducer:
     copies are the same as on the CPU.
 
     With NCCL (and gloo, on the CPU) a full bucket is started at once and whole, behind the kernels that fill it. The
-    host never waits for the device, so it cannot read the flag: the hosts vote on late gradients instead.
+    host never waits for the device, so it cannot read the flag: the hosts vote on it instead.
 
     Args:
         comm: the communicator of all ranks.
@@ -161,7 +170,7 @@ class GradientReducer:
         like = [self._like[index] for index in bucket.indices]
         if bucket.alone and self._direct and self._parameters[bucket.indices[0]].dtype == self._payload:
             return
-        count = sum(each.numel() for each in like) + (bucket is self._buckets[-1])  # and the flag for late gradients
+        count = sum(each.numel() for each in like) + (bucket is self._buckets[-1])  # and the flag
         bucket.work = torch.zeros(count, dtype=self._payload, device=self._device)
         bucket.sent = bucket.work
         if not self._direct:
@@ -261,20 +270,25 @@ class GradientReducer:
     # --- after backward --------------------------------------------------------------------------------
 
     def finish(self) -> int:
-        """Wait for all buckets: every parameter's ``grad`` is then the mean over ranks. Collective.
+        """Wait for all buckets: every parameter's ``grad`` is then the mean over ranks, or None. Collective.
 
         Returns:
             The number of rounds: one, or two if gradients came late on any rank.
         """
         late = any(self._parameters[index].grad is not None for index in self._taken_indices())
-        means, rounds = self._finish_round(late=late), 1
-        if self._any_rank_late(late=late):
+        used = [ready or each.grad is not None for ready, each in zip(self._is_ready, self._parameters, strict=True)]
+        flag = late or not all(used)
+        means, rounds = self._finish_round(flag=flag), 1
+        if self._has_any_rank_flagged(flag=flag):
+            late, *used = any_over_ranks(self._comm, [late, *used], "agree on late and unused gradients")
+        if late:
             means, rounds = [mean.clone(memory_format=torch.preserve_format) for mean in means], 2
             self._reset()
-            for mean, more in zip(means, self._finish_round(late=False), strict=True):
+            for mean, more in zip(means, self._finish_round(flag=False), strict=True):
                 mean.add_(more)
-        for parameter, mean in zip(self._parameters, means, strict=True):
-            parameter.grad = torch.view_as_complex(mean) if parameter.is_complex() else mean
+        for parameter, mean, is_used in zip(self._parameters, means, used, strict=True):
+            if is_used:
+                parameter.grad = torch.view_as_complex(mean) if parameter.is_complex() else mean
         self._reset()
         return rounds
 
@@ -282,19 +296,19 @@ class GradientReducer:
         """Return the indices of the parameters whose gradients have been taken."""
         return [index for bucket in self._buckets[: self._next_bucket] for index in bucket.indices]
 
-    def _any_rank_late(self, *, late: bool) -> bool:
-        """Return whether gradients arrived late on any rank, from the flag in the last bucket or from a vote."""
+    def _has_any_rank_flagged(self, *, flag: bool) -> bool:
+        """Return whether gradients are late or missing on any rank, from the flag in the last bucket or from a vote."""
         if self._stream_ordered:
-            return bool(self._comm.start_max(int(late), "agree on late gradients").wait())
+            return bool(self._comm.start_max(int(flag), "agree on late gradients").wait())
         (*_, last) = self._buckets
         assert last.sent is not None
         return bool(last.sent[-1] > 0)
 
-    def _finish_round(self, *, late: bool) -> list[torch.Tensor]:
+    def _finish_round(self, *, flag: bool) -> list[torch.Tensor]:
         """Send the remaining buckets, wait for all of them, and return the means by parameter."""
         (*_, last) = self._buckets
         assert last.work is not None
-        last.work[-1:].fill_(float(late))
+        last.work[-1:].fill_(float(flag))
         while self._next_bucket < len(self._buckets):
             self._enqueue_next_bucket()
         self._progress()

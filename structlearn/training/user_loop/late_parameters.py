@@ -112,8 +112,7 @@ class LateParameters:
             return
         for parameter in self._late:
             if parameter.requires_grad:
-                gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
-                parameter.grad = Collectives(parameter.device).all_reduce(gradient) / torch.distributed.get_world_size()
+                _average_gradient(parameter)
 
     def names(self) -> GroupNames:
         """Return the present arrangement, by which a saved state of the optimizer finds its parameters."""
@@ -135,3 +134,13 @@ class LateParameters:
         for _ in range(len(saved) - len(present)):
             self._optimizer.param_groups.append({**self._optimizer.defaults, "params": []})
         self._set_groups(groups)
+
+
+def _average_gradient(parameter: Tensor) -> None:
+    """Give a parameter the mean gradient of the ranks, unless none has used it. A rank that has does not wait."""
+    is_used = parameter.grad is not None
+    gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
+    message = torch.cat([gradient.flatten(), gradient.new_full((1,), float(is_used))])
+    total = Collectives(parameter.device).all_reduce(message)
+    if is_used or total[-1] != 0:
+        parameter.grad = total[:-1].view(gradient.shape) / torch.distributed.get_world_size()

@@ -55,8 +55,9 @@ def step(strategy, *passes):
         strategy.before_backward(last=number == len(passes))
         backward(strategy.model, gradients)
     strategy.after_backward()
-    found = {name: each.grad.clone() for name, each in strategy.model.named_parameters()}
-    assert all(each.grad.stride() == each.stride() for each in strategy.model.parameters())
+    used = {name: each for name, each in strategy.model.named_parameters() if each.grad is not None}
+    found = {name: each.grad.clone() for name, each in used.items()}
+    assert all(each.grad.stride() == each.stride() for each in used.values())
     strategy.model.zero_grad()
     return found
 
@@ -174,6 +175,23 @@ def test_a_layer_that_was_unused_gets_its_gradient_later():
 
     (found, low_rank), _ = together(2, body)
     torch.testing.assert_close(found, [0 * low_rank, 0 * low_rank, low_rank])
+
+
+@pytest.mark.parametrize("direct", [True, False])
+def test_a_layer_that_no_rank_has_used_gets_no_gradient_and_keeps_its_residual(direct):
+    def body(comm):
+        strategy = build(comm, model := weights())
+        step(strategy, drawn(model, 0, comm.rank))
+        before, gradients = own(strategy)["residuals"], drawn(model, 1, comm.rank)
+        used = ["twin", "wide", "thin"] if comm.rank else ["twin"]
+        return before, step(strategy, {name: gradients[name] for name in used}), own(strategy)["residuals"]
+
+    before, found, after = zip(*together(2, body, direct=direct), strict=True)
+    assert found[0].keys() == {"twin", "wide", "thin"}
+    torch.testing.assert_close(*found, rtol=0, atol=0)
+    for name in ("tall", "table"):
+        assert mean(before)[name].any()
+        torch.testing.assert_close(mean(after)[name], mean(before)[name])
 
 
 def test_residuals_follow_the_loss_scale_and_forget_an_overflow():

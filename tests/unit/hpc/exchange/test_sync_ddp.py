@@ -14,6 +14,7 @@ from structlearn.hpc.exchange.messages import gradient_buckets as module
 from structlearn.hpc.exchange.messages.gradient_buckets import GradientReducer, assign_buckets
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
+from tests.support import channel
 from tests.support.averaging_ranks import Rank, together
 from tests.support.versions import skip_before
 
@@ -90,7 +91,7 @@ def test_gradients_become_their_mean_over_ranks(size, shapes, limit, alone, call
                 if value.requires_grad:
                     value.backward()
             sync.after_backward()
-            found = [weight.grad.clone() for weight in model.weights]
+            found = [None if weight.grad is None else weight.grad.clone() for weight in model.weights]
             model.zero_grad(set_to_none=True)
         return found
 
@@ -100,7 +101,10 @@ def test_gradients_become_their_mean_over_ranks(size, shapes, limit, alone, call
     finally:
         module.MIN_UNPACKED_BYTES = before
     for found in everybody:
-        for mine, first, mean in zip(found, everybody[0], expected, strict=True):
+        for place, (mine, first, mean) in enumerate(zip(found, everybody[0], expected, strict=True)):
+            if not any(used[rank][place] and calls[rank] for rank in range(size)):
+                assert mine is None
+                continue
             assert torch.equal(mine, first)
             torch.testing.assert_close(mine.double(), mean / size, rtol=1e-5, atol=1e-5)
 
@@ -284,6 +288,36 @@ def test_channels_last_gradients_keep_their_layout():
     for stride, found in together(2, body):
         assert stride == (27, 1, 9, 3)
         assert torch.equal(found, torch.arange(108.0).view(4, 3, 3, 3) * 1.5)
+
+
+@pytest.mark.parametrize("path", ["direct", "staged", "stream-ordered"])
+def test_a_layer_that_no_rank_has_used_takes_no_step(path):
+    """The first weight is always used, the second by one rank in one step, and the third never."""
+    votes = channel.World(2)
+
+    def train(model: Net, ranks: list[int], after_backward: Any) -> list[torch.Tensor]:
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=0.5)
+        for step in range(4):
+            for rank in ranks:
+                used = [True, (step, rank) == (1, 1), False]
+                (loss(model, used, 10 * step + rank, [0, 1, 2]) / len(ranks)).backward()
+            after_backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        return list(model.weights)
+
+    def body(comm: Rank) -> list[torch.Tensor]:
+        if path == "stream-ordered":
+            voter = channel.Rank(votes, comm.rank)
+            comm.is_stream_ordered = lambda _: True
+            comm.start_max = lambda value, what: SingleProcess().start_max(max(voter.all_gather(value, what)), what)
+        model = Net([(3, 4), (5,), (2, 2)])
+        return train(model, [comm.rank], strategy(comm, model, limit=48).after_backward)
+
+    alone = train(Net([(3, 4), (5,), (2, 2)]), [0, 1], lambda: None)
+    for found in together(2, body, direct=path != "staged"):
+        torch.testing.assert_close(found, alone)
+        assert torch.equal(found[2], alone[2])
 
 
 def test_alone_there_are_no_hooks_and_nothing_is_touched():

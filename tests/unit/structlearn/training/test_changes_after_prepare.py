@@ -10,6 +10,7 @@ from torch.optim import SGD, AdamW, lr_scheduler
 
 import structlearn
 from structlearn import methods as m
+from structlearn.training.user_loop import late_parameters
 
 INPUTS = torch.randn(40, 32, 6, generator=torch.Generator().manual_seed(0))
 CLASSES = INPUTS[..., :3].argmax(-1)
@@ -339,3 +340,25 @@ def test_dense_weights_that_are_loaded_in_mid_training_are_masked():
     run = train(started(m.magnitude(share=0.5, remove_units=False)))
     load(run.model, trained())
     assert (run.export_model()[2].weight != 0).equal(run.sparsifier.masks.whole["2"])
+
+
+@pytest.mark.parametrize(("here", "there", "expected"), [(None, None, None), (None, 4.0, 2.0), (2.0, None, 1.0)])
+def test_a_late_parameter_gets_a_gradient_only_if_some_rank_has_used_it(here, there, expected, monkeypatch):
+    sent = []
+
+    def all_reduce(_self, values):
+        sent.append(values)
+        return sum(sent)
+
+    monkeypatch.setattr(late_parameters, "is_distributed", lambda: True)
+    monkeypatch.setattr(late_parameters.Collectives, "all_reduce", all_reduce)
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
+    for gradient in (there, here):  # the second rank gets the sum of both
+        layer = nn.Linear(2, 3)
+        optimizer = torch.optim.SGD([layer.bias])
+        late = late_parameters.LateParameters(layer, optimizer)
+        optimizer.add_param_group({"params": [layer.weight]})
+        late.update([])
+        layer.weight.grad = None if gradient is None else torch.full((3, 2), gradient)
+        late.average_gradients()
+    torch.testing.assert_close(layer.weight.grad, expected and torch.full((3, 2), expected))
