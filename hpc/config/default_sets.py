@@ -126,6 +126,7 @@ DEFAULT_SETS: Final[Mapping[int, tuple[Changed | Derived, ...]]] = {
         Changed("optimizer.rule", before=2, names=("auto",)),
         Derived("auto_where_allowed"),
     ),
+    12: (Derived("move_channels_for_image_models"),),
 }
 """What each set changed from the one before."""
 

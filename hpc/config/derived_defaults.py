@@ -27,6 +27,8 @@ from structlearn.hpc.config.sections.model import (
     Convolutional,
     CustomModel,
     Lstm,
+    Mlp,
+    TokenModel,
     Vgg,
     effective_norm,
 )
@@ -212,6 +214,16 @@ def encode_targets_for_built_in_models(config: Config, _given: Collection[str]) 
     if not isinstance(config.data, CustomData) or isinstance(config.model, CustomModel) or config.task is not None:
         return {}
     return {"data.encode_targets": True} if config.loss is None or config.loss.name in SCALE_FREE_LOSSES else {}
+
+
+@_rule
+def move_channels_for_image_models(config: Config, _given: Collection[str]) -> Mapping[str, Any]:
+    """Find the channels of arrays by their shape (`data.move_channels`), for models known to take them first."""
+    if isinstance(config.model, CustomModel):
+        takes_images = config.model.name.partition(":")[0].partition(".")[0] in {"torchvision", "timm"}
+    else:
+        takes_images = not isinstance(config.model, Mlp | TokenModel)
+    return {"data.move_channels": "auto"} if takes_images and isinstance(config.data, Tabular | CustomData) else {}
 
 
 @_rule

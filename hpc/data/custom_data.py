@@ -14,6 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.user_code import call_user_function
+from structlearn.hpc.data.channels_first import choose_channels, to_channels_first
 from structlearn.hpc.data.custom.arrays import (
     Array,
     check_parts_match,
@@ -29,7 +30,7 @@ from structlearn.hpc.data.custom.target_encoding import TargetEncoding, TargetSc
 from structlearn.hpc.data.dataset import PartName, RawDataset, TensorSamples
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PriorTraining
-from structlearn.hpc.data.reading.lazy_rows import Rows, row_blocks
+from structlearn.hpc.data.reading.lazy_rows import Rows, map_rows, row_blocks
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.trees.columns import Columns, is_columns
 from structlearn.hpc.data.trees.pair_samples import NotAPairError
@@ -153,6 +154,9 @@ def read_arrays(config: CustomData, parts: Mapping[PartName, Any], name: str, pr
     pairs = {part: pair_or_dataset(given, f"{name} returned", part) for part, given in parts.items()}
     order, order_notes = _inherited_order(column_names(pairs["train"][0]), prior.pretrained_metadata)
     found, targets, details = _convert_arrays(pairs, name, prior.evaluated or {"input_names": order})
+    channels = choose_channels(found["train"].shape[1:], config.move_channels, prior.evaluated)
+    if channels.moves:
+        found = {part: map_rows(to_channels_first, inputs) for part, inputs in found.items()}
     task = config.task
     if task == "auto":
         task = infer_task([targets["train"]], found["train"], f"the targets of {config.name}")
@@ -175,8 +179,8 @@ def read_arrays(config: CustomData, parts: Mapping[PartName, Any], name: str, pr
         encoded = {part: convert_rows(targets[part], partial(_encode_targets, encoding), what[part]) for part in parts}
     samples = {part: TensorSamples(found[part], encoded[part]) for part in found}
     notes, details = encoding.notes + order_notes, {**details, **encoding.details}
-    return RawDataset(
-        samples["train"], samples.get("valid"), samples.get("test"), encoding.labels, task, notes, details
+    return channels.recorded_in(
+        RawDataset(samples["train"], samples.get("valid"), samples.get("test"), encoding.labels, task, notes, details)
     )
 
 

@@ -40,6 +40,7 @@ from structlearn.hpc.config.sections.data import (
 )
 from structlearn.hpc.config.sections.data_common import IMAGENET_MEAN_STD, MeanStd
 from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.data.channels_first import move_table_channels
 from structlearn.hpc.data.dataset import DataSet, InputType, RawDataset, Samples, TensorSamples
 from structlearn.hpc.data.prior_training import NO_PRIOR_TRAINING, PretrainedData, PriorTraining
 from structlearn.hpc.data.reading.lazy_rows import Rows
@@ -119,10 +120,10 @@ def _pair_dataset(
     (train, valid, test), split, split_notes = partition
     details, notes = source.details, source.notes
     if source.finish is not None:
-        (train, valid, test), details, encoding_notes = source.finish(
+        (train, valid, test), encoding_details, encoding_notes = source.finish(
             [p for p in (train, valid, test) if isinstance(p, TensorSamples)]
         )
-        notes = encoding_notes + notes
+        details, notes = {**details, **encoding_details}, encoding_notes + notes
     if isinstance(config, ImageFolders):
         from structlearn.hpc.data import image_dataset
 
@@ -252,7 +253,8 @@ def read_dataset(  # noqa: PLR0911 - one for each kind of data
         case Tabular():
             from structlearn.hpc.data.tables import tabular_dataset
 
-            return tabular_dataset.read_tabular(config, files, prior)
+            table = tabular_dataset.read_tabular(config, files, prior)
+            return move_table_channels(table, config.move_channels, prior.evaluated)
         case CustomData():
             from structlearn.hpc.data import custom_data
 

@@ -10,10 +10,12 @@ import pandas as pd
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from structlearn.hpc.config.data_files.channel_axis import channels_first_shape
 from structlearn.hpc.config.data_files.image_roots import is_pattern
 from structlearn.hpc.config.data_files.locate import is_table
 from structlearn.hpc.config.sections.data import DataConfig, SequenceFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
+from structlearn.hpc.data.channels_first import choose_channels, to_channels_first
 from structlearn.hpc.data.custom import arrays
 from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.input_conversion import input_converter
@@ -108,7 +110,8 @@ def _without_targets(given: Any, shape: tuple[int, ...]) -> Any:
         raise ConfigError(f"the inputs are a {type(given).__name__}; give an array, or a Dataset with samples by index")
     if isinstance(given, Dataset) and isinstance(given, Sized) and len(given):
         first = given[0]
-        if isinstance(first, tuple) and np.shape(first[0]) == shape:
+        found = tuple(np.shape(first[0])) if isinstance(first, tuple) else None
+        if found == shape or (found and channels_first_shape(found) == shape):
             return [given[index][0] for index in range(len(given))]
     return given
 
@@ -127,6 +130,11 @@ def _as_frame(given: Any) -> Any:
 def _tensor_inputs(values: Any, what: str, config: DataConfig, metadata: dict[str, Any]) -> PredictionInputs:
     inputs = arrays.to_input_tensor(values, what)
     wanted = tuple(metadata["input_shape"])
+    channels = choose_channels(inputs.shape[1:], getattr(config, "move_channels", None), metadata)
+    if channels.moves and channels_first_shape(inputs.shape[1:]) == wanted:
+        inputs = to_channels_first(inputs)
+        for note in channels.notes:
+            print_notice(note)
     if tuple(inputs.shape[1:]) != wanted:
         raise ConfigError(
             f"{what} are {tuple(inputs.shape)}, but the network takes (samples, {', '.join(map(str, wanted))}); give "

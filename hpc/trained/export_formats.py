@@ -25,6 +25,7 @@ replaces them only if none has changed.
 |---|---|
 | `name`, `task`, `input_shape`, `outputs` | the data set, the task, the shape of a sample, and the number of outputs |
 | `input_type` | the dtype of the inputs |
+| `channels_moved` | present if the training images were not stored as `input_shape`, with the channels first |
 | `mean`, `std` | the model takes float32 `(x - mean) / std`; a text's characters are int64 |
 | `labels` | the names of the outputs |
 | `columns` | of a table: the names of the inputs, in order |

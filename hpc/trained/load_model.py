@@ -9,6 +9,7 @@ from torch import nn
 from structlearn.folding.output_rescaling import rescale_by_hook, rescale_outputs
 from structlearn.hpc.config.sections.data import Tabular
 from structlearn.hpc.config.user_paths import expand_user_path
+from structlearn.hpc.data.channels_first import MOVED_KEY
 from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.methods.final_model import FinishedRun, load_finished_run
 from structlearn.hpc.runtime.console import print_notice
@@ -79,6 +80,8 @@ def _attach_preprocessing(model: Any, finished: FinishedRun) -> list[str]:
     about, notes = finished.data, []
     if isinstance(finished.config.data, Tabular):
         notes.append("the model takes the table's columns as the run has encoded them")
+    if MOVED_KEY in about:
+        notes.append(f"the model takes images with the channels first, as {tuple(about['input_shape'])}")
     mean, std = torch.tensor(about["mean"]), torch.tensor(about["std"])
     if mean.any() or (std != 1).any():
         model.register_buffer("input_mean", mean, persistent=False)

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from structlearn.hpc.config.sections.data import CustomData, SequenceFiles
 from structlearn.hpc.config.user_paths import expand_user_path
+from structlearn.hpc.data.channels_first import choose_channels
 from structlearn.hpc.data.dataset import Samples, TensorSamples
 from structlearn.hpc.data.prediction_inputs import read_prediction_inputs
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
@@ -318,10 +319,12 @@ def _collate(samples: Any, network: TrainedModel) -> Iterator[Batch]:
     reader = ReaderThreads("data.collate", 1, network.config.compute.deadline_s)
     with using_objects(network.finished.objects):
         collate = load_collate(config)
+    setting = config.move_channels
     collator = SampleCollator(
         Batcher("the inputs", network.config.seed, reader, collate),
         network.finished.batch,
         keeps_targets=RENUMBERED_KEY not in about,
+        moves_channels=lambda shape: choose_channels(shape, setting, about).moves,
     )
     mean, std = torch.tensor(about["mean"]), torch.tensor(about["std"])
     for batch in collator.batches(samples, network.evaluation_batch_size or config.batch_size):

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.config.data_files.channel_axis import channels_first_shape, moves_channels
 from structlearn.hpc.config.data_files.text_decoding import detect_text_encoding
 from structlearn.hpc.config.data_files.token_shards import shards_by_split
 from structlearn.hpc.config.sections.data import (
@@ -65,7 +66,10 @@ def read_dataset_metadata(config: DataConfig, files: Mapping[str, Path]) -> Data
                 shapes = {part: _npz_shape(path) for part, path in files.items()}
                 rows = {part: shape[0] for part, shape in shapes.items()}
                 main = "all" if "all" in rows else "train"
-                image = shapes[main][2:] if len(shapes[main]) == 4 else None
+                sample = shapes[main][1:]
+                if moves_channels(sample, config.move_channels):
+                    sample = channels_first_shape(sample)
+                image = sample[1:] if len(sample) == 3 else None
                 return DatasetMetadata(_nonempty_counts(rows[main], rows.get("valid"), rows.get("test")), image)
             case ImageFiles():
                 return _image_metadata(config.name, files)

@@ -7,7 +7,7 @@ from pydantic import AfterValidator, BeforeValidator, Tag
 from pydantic_core import PydanticCustomError
 
 from structlearn.hpc.config.sections.custom_code import CustomSection
-from structlearn.hpc.config.sections.data_common import ColumnName, DataSection, Normalize, as_text
+from structlearn.hpc.config.sections.data_common import ColumnName, DataSection, MoveChannels, Normalize, as_text
 from structlearn.hpc.config.sections.data_images import CustomImages, ImageNet
 from structlearn.hpc.config.sections.named_unions import CUSTOM_TAG, name_discriminator
 from structlearn.methods.options import Count, Flag, Fraction, Natural, PathText, Text, section
@@ -146,8 +146,8 @@ class Tabular(DataSection):
     - JSON has an object or array on each line, an array of these, or a layout of `DataFrame.to_json`. Nested keys
       become columns such as `address.city`. Of a workbook, the first visible sheet is read; if that lacks the target or
       a table, the only other one that has it.
-    - In an .npz file, `x` holds the inputs and `y` the targets. Inputs keep their shape, so they may be images
-      (samples, channels, height, width).
+    - In an .npz file, `x` holds the inputs and `y` the targets. Inputs may have more axes, so they may be images:
+      see `move_channels`.
     - Every rank holds all rows in memory. Ignored columns are not parsed.
     """
 
@@ -182,6 +182,10 @@ class Tabular(DataSection):
     """Train on targets with mean 0 and standard deviation 1 in each column. In a regression the default is true, except
     with a custom `loss` other than torch's MSE and L1. Predictions and the built-in loss stay in the targets' units.
     Set it to false if the model's outputs have a limited range, such as positive numbers only."""
+    move_channels: MoveChannels = None
+    """As for custom data: whether the images of an .npz file are stored as (height, width, channels) or (height,
+    width), and the model gets them as (channels, height, width). For the built-in image models, and those of
+    torchvision and timm, the default is `auto`, which decides by their shape."""
     legacy_reader: Flag = False
     """Read as earlier versions did: a workbook's first sheet, and 1.234 as a fraction unless plain numbers at the start
     of a text file have decimal commas. Their runs set this by themselves when they resume, and say if it matters."""
@@ -293,6 +297,20 @@ class CustomData(CustomSection, DataSection):
     per column (samples with one axis), per channel (the first of three or more axes), or over all values (two axes).
     `imagenet`: by ImageNet's numbers, for pixels that are uint8 or from 0 to 1. Or the numbers, such as `{mean: 0.5,
     std: 0.5}`, in the samples' units unless these are uint8. The inputs must be one tensor."""
+    move_channels: MoveChannels = None
+    """Whether images that are stored as (height, width, channels), or as (height, width), reach the model as (channels,
+    height, width). The inputs must be one tensor. Targets are not changed, and PIL images need no move.
+
+    - true: move the last axis to the front, or add an axis to gray images.
+    - false: the model gets the samples as they are.
+    - `auto`: as true for two axes, and for three that end in up to 4 channels or begin with a square, such as
+      (48, 64, 3) or (64, 64, 13). Shapes that begin with up to 4 channels or end in a square stay. The run says when it
+      moves the channels, and when it is in doubt. This is the default for the built-in image models (all but `mlp`,
+      `lstm` and `gpt`), and for those of torchvision and timm.
+    - null: as false, with a message if the samples look like images with the channels last.
+
+    Unless this is false, `evaluate` and `predict` take images in either order.
+    """
     test: Fraction = 0.2
     """Fraction of the samples held out for the test if the function returns no test split."""
     standardize_targets: Flag = False

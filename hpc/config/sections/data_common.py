@@ -5,7 +5,7 @@ from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import BeforeValidator, Discriminator, Field, Strict, Tag, model_validator
 
-from structlearn.methods.options import Count, Fraction, Positive, Text, section
+from structlearn.methods.options import Count, Flag, Fraction, Positive, Text, section
 
 
 @section
@@ -80,6 +80,15 @@ Normalize = Annotated[
     Annotated[Literal["imagenet", "channel", "none"], Tag("word")] | Annotated[MeanStd, Tag("numbers")],
     Discriminator(lambda value: "word" if isinstance(value, str | bool | None) else "numbers"),
 ]
+
+
+def _check_move_channels(value: Any) -> Any:
+    if not isinstance(value, bool | None) and value != "auto":
+        raise ValueError("write true (the channels are stored last), false or auto")
+    return value
+
+
+MoveChannels = Annotated[Flag | Literal["auto"] | None, BeforeValidator(_check_move_channels)]
 
 IMAGENET_MEAN_STD: Final = MeanStd(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
 """Mean and standard deviation of ImageNet's channels."""

@@ -8,6 +8,7 @@ import numpy as np
 from torch import Tensor
 
 from structlearn.hpc.config.user_code import describe_user_error
+from structlearn.hpc.data.channels_first import to_channels_first
 from structlearn.hpc.data.custom.arrays import Array, readable_by_numpy, to_input_tensor
 from structlearn.hpc.data.custom.target_encoding import TargetEncoding
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
@@ -25,6 +26,18 @@ def sole_input(batch: Batch) -> Tensor | None:
     """Return the inputs of a batch if they are one tensor, perhaps in a dict."""
     found = list(iter_tensors(split_batch(batch)[0]))
     return found[0] if len(found) == 1 else None
+
+
+def input_shape(batch: Batch) -> tuple[int, ...]:
+    """Return the shape of one sample's inputs; empty if they are not one tensor."""
+    inputs = sole_input(batch)
+    return () if inputs is None else tuple(inputs.shape[1:])
+
+
+def with_channels_first(batch: Batch) -> Batch:
+    """Return a batch with the channels of its only input moved to the front."""
+    images = sole_input(batch)
+    return map_tensors(lambda tensor: to_channels_first(tensor) if tensor is images else tensor, batch)
 
 
 def with_targets(batch: Batch, targets: Tensor) -> Batch:
@@ -52,6 +65,7 @@ class Batcher:
         collate: the user's function, or the name of a built-in one.
         encoding: the task, and the form in which its loss takes the targets.
         is_pair: whether batches are (inputs, targets) of a built-in task. Their inputs are converted as arrays are.
+        moves_channels: whether the inputs are images whose channels are moved to the front.
     """
 
     name: str
@@ -60,6 +74,7 @@ class Batcher:
     collate: Callable[[list[Any]], Any] | Literal["stack", "pad"] = "stack"
     encoding: TargetEncoding = field(default_factory=TargetEncoding)
     is_pair: bool = False
+    moves_channels: bool = False
 
     def make_batch(self, samples: Sequence[Any], draw: int, what: str) -> Batch:
         """Collate samples, in a reader thread.
@@ -97,6 +112,8 @@ class Batcher:
 
     def convert(self, batch: Batch, what: str) -> Batch:
         """Return a collated batch in the form that the task takes. Raises ConfigError if it has no targets for it."""
+        if self.moves_channels:
+            batch = with_channels_first(batch)
         if self.encoding.task == "custom":
             return batch
         targets = self.encoding.encode(self.checked_targets(batch, what), f"{self.name}: the targets in {what}")

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Subset
 
+from structlearn.hpc.data.channels_first import to_channels_first
 from structlearn.hpc.data.custom.arrays import Array, image_to_array, to_array, to_input_tensor
 from structlearn.hpc.data.custom.masks import MaskCounts
 from structlearn.hpc.data.custom.target_encoding import TargetScan
@@ -145,6 +146,8 @@ class PairSamples(TreeSamples):
                 f"{what} is of type {type(sample).__name__}; return an input and its target: (input, target)"
             )
         inputs = to_input_tensor(_add_batch_axis(sample[0]), f"{what}: its inputs", single=True)
+        if self.batcher.moves_channels:
+            inputs = to_channels_first(inputs)
         return inputs if self.convert is None else self.convert(inputs), sample[1]
 
     def map_pairs(self, function: Callable[[int, Tensor, Any], T], join: Callable[[list[T]], T]) -> list[T]:

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from structlearn.hpc.data.trees.batcher import Batcher
+from structlearn.hpc.data.trees.batcher import Batcher, input_shape, with_channels_first
 from structlearn.hpc.data.trees.collate import array_to_tensor, has_entries
 from structlearn.hpc.data.trees.columns import Columns, is_columns
 from structlearn.hpc.runtime.errors import ConfigError, RunError
@@ -99,11 +99,13 @@ class SampleCollator:
         batcher: has the run's collate function, and converts nothing.
         example: a batch of the run.
         keeps_targets: whether the samples' targets are passed on. Those of renumbered classes are not the model's.
+        moves_channels: given the shape of a sample's inputs, whether the model needs their channels moved.
     """
 
     batcher: Batcher
     example: Batch
-    keeps_targets: bool = True
+    keeps_targets: bool
+    moves_channels: Callable[[tuple[int, ...]], bool]
 
     def batches(self, samples: Any, batch_size: int) -> Iterator[Batch]:
         """Yield batches of the result of :func:`open_samples`. A tuple without targets has None in their place.
@@ -139,6 +141,8 @@ class SampleCollator:
         for form in forms:
             samples = list(map(form, samples))
         batch = self.batcher.reader.call(lambda: self.batcher.make_batch(samples, 0, what))
+        if self.moves_channels(input_shape(batch)):
+            batch = with_channels_first(batch)
         (inputs, targets), (like_inputs, like_targets) = split_batch(batch), split_batch(self.example)
         try:
             inputs = _conform(inputs, like_inputs)

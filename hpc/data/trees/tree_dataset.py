@@ -13,6 +13,7 @@ from structlearn._compat.data.classes import unmatched_classes
 from structlearn._compat.data.targets import number_run_classes
 from structlearn.hpc.config.sections.data import CustomData
 from structlearn.hpc.config.user_code import load_user_object
+from structlearn.hpc.data.channels_first import choose_channels, to_channels_first
 from structlearn.hpc.data.custom.arrays import check_parts_match, readable_by_numpy, to_array, to_input_tensor
 from structlearn.hpc.data.custom.class_names import encode_classes
 from structlearn.hpc.data.custom.target_encoding import (
@@ -27,7 +28,7 @@ from structlearn.hpc.data.dataset import PartName, RawDataset, Task
 from structlearn.hpc.data.input_conversion import describe_inputs
 from structlearn.hpc.data.prior_training import PriorTraining
 from structlearn.hpc.data.reading.reader_threads import ReaderThreads
-from structlearn.hpc.data.trees.batcher import Batcher, given_targets, sole_input
+from structlearn.hpc.data.trees.batcher import Batcher, given_targets, input_shape, sole_input, with_channels_first
 from structlearn.hpc.data.trees.pair_samples import PairSamples
 from structlearn.hpc.data.trees.stream import StreamSamples, StreamStart, UserStream, is_stream
 from structlearn.hpc.data.trees.stream_split import ReadLimits, read_evaluation_stream
@@ -71,6 +72,10 @@ def read_trees(
     batcher = Batcher(name, seed, ReaderThreads(name, config.threads, limits.deadline_s), load_collate(config))
     parts, notes = _open_parts(datasets, batcher, limits)
     trials = {part: _call_for_batches(each, TRIAL_SAMPLES, config.batch_size) for part, each in parts.items()}
+    channels = choose_channels(input_shape(trials["train"][0]), config.move_channels, prior.evaluated)
+    if channels.moves:
+        batcher = replace(batcher, moves_channels=True)
+        trials = {part: list(map(with_channels_first, batches)) for part, batches in trials.items()}
     batcher = _with_task(batcher, trials["train"], config)
     _check_batches(trials, batcher, config)
     encoding, scans = _fit_encoding(datasets, parts, trials, batcher, config, prior, limits)
@@ -85,7 +90,9 @@ def read_trees(
     assert not isinstance(valid, UserStream)
     assert not isinstance(test, UserStream)
     samples = StreamSamples(train, 1) if isinstance(train, UserStream) else train  # the split finds its length
-    return RawDataset(samples, valid, test, encoding.labels, encoding.task, notes + encoding.notes, encoding.details)
+    return channels.recorded_in(
+        RawDataset(samples, valid, test, encoding.labels, encoding.task, notes + encoding.notes, encoding.details)
+    )
 
 
 def read_pairs(
@@ -105,6 +112,11 @@ def read_pairs(
     numbers = range(min(FINGERPRINT_SAMPLES, len(parts["train"])))
     first = batcher.reader.call(lambda: list(map(parts["train"].read_pair, numbers)))
     check_parts_match(batcher.reader.call(lambda: {part: parts[part].read_pair(0)[0] for part in parts}), name)
+    channels = choose_channels(first[0][0].shape[1:], config.move_channels, prior.evaluated)
+    if channels.moves:
+        batcher = replace(batcher, moves_channels=True)
+        parts = {part: replace(samples, batcher=batcher) for part, samples in parts.items()}
+        first = [(to_channels_first(inputs), target) for inputs, target in first]
     all_targets = cache(lambda part: pair_targets(parts[part]))
     task, inputs = config.task, first[0][0]
     if task != "segmentation":  # only masks may differ in size
@@ -134,7 +146,7 @@ def read_pairs(
         parts = {part: samples.with_scan(scans[part]) for part, samples in _with_encoding(parts, encoding).items()}
     details = {**describe_inputs(torch.cat([values.flatten() for values, _ in first])), **encoding.details}
     valid, test = parts.get("valid"), parts.get("test")
-    return RawDataset(parts["train"], valid, test, encoding.labels, task, encoding.notes, details)
+    return channels.recorded_in(RawDataset(parts["train"], valid, test, encoding.labels, task, encoding.notes, details))
 
 
 def _with_encoding(parts: Mapping[PartName, PairSamples], encoding: TargetEncoding) -> dict[PartName, PairSamples]:

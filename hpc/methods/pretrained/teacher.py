@@ -17,6 +17,7 @@ from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.config.checks.pretrained_checks import names_function
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.user_code import describe_user_error, load_user_object
+from structlearn.hpc.data.channels_first import MOVED_KEY
 from structlearn.hpc.data.dataset import DataSet
 from structlearn.hpc.data.sample_history import SampleHistory, SampleRole
 from structlearn.hpc.data.standardization import TargetScaler
@@ -131,6 +132,12 @@ def _data_mismatch(finished: FinishedRun, dataset: DataSet) -> str:
         if field in theirs and field in ours and list(theirs[field]) != list(ours[field]):
             return f"has other {what}: {_first_difference(list(theirs[field]), list(ours[field]))}"
     shapes = [_input_scaling(each)[0].shape for each in (theirs, ours)]
+    only_one_moved = (MOVED_KEY in theirs) != (MOVED_KEY in ours)
+    if only_one_moved and list(theirs["input_shape"]) != ours["input_shape"]:
+        return (
+            f"takes inputs of the shape {tuple(theirs['input_shape'])}, and these have {dataset.input_shape}, under "
+            f"another data.move_channels"
+        )
     if all(shapes) and shapes[0] != shapes[1]:
         return f"takes inputs of the shape {tuple(theirs['input_shape'])}, and these have {dataset.input_shape}"
     return ""
