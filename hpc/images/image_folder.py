@@ -21,6 +21,7 @@ from structlearn.hpc.images.file_scan import (
     skipped_note,
 )
 from structlearn.hpc.images.image_source import PART_ORDER, ImageListing, NameArray
+from structlearn.hpc.images.label_table import TableLabels, TableReader, read_table_labels
 from structlearn.hpc.images.split_folders import find_layout, normalize_name
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 
@@ -67,23 +68,34 @@ class ClassGroup:
     names: NameArray
 
 
-def open_folder(root: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> ImageFolder:
-    """List the images of a folder.
+def open_folder(
+    root: Path, *, policy: ScanPolicy = DEFAULT_POLICY, read_table: TableReader | None = None
+) -> ImageFolder:
+    """List the images of a folder. With `read_table`, a table may give the classes of the validation images.
 
     Raises:
         ConfigError: the folder is not laid out as a data set; the message says what was found, and what is needed.
     """
-    top, splits, notes = find_layout(FolderNode.scan(root, policy=policy))
-    return ImageFolder(top.path, list_classes(top.path, splits, notes))
+    top, splits, notes, unsorted = find_layout(FolderNode.scan(root, policy=policy))
+    listed: dict[str, TableLabels] = {}
+    if unsorted is not None:
+        listed["valid"] = read_table_labels(top.path, unsorted, splits["train"].folders, read_table, policy=policy)
+    return ImageFolder(top.path, list_classes(top.path, splits, notes, listed))
 
 
-def list_classes(root: Path, tops: Mapping[str, FolderNode], notes: Sequence[str] = ()) -> ImageListing:
+def list_classes(
+    root: Path,
+    tops: Mapping[str, FolderNode],
+    notes: Sequence[str] = (),
+    listed: Mapping[str, TableLabels] | None = None,
+) -> ImageListing:
     """List the images of parts whose subfolders are classes.
 
     Args:
         root: the folder that names are relative to.
         tops: the folder of each part.
         notes: notes to include in the listing.
+        listed: further parts, whose classes come from a table.
 
     Raises:
         ConfigError: there are fewer than two classes, or a class is empty or missing from the training part.
@@ -117,7 +129,16 @@ def list_classes(root: Path, tops: Mapping[str, FolderNode], notes: Sequence[str
             f"end in {', '.join(IMAGE_EXTENSIONS)})"),
             *skipped_note(root, skipped),
         ])  # fmt: skip
+    for part, table in (listed or {}).items():
+        groups += class_groups(part, table.by_class)
+        notes, skipped = [*notes, *table.notes], skipped + table.skipped
+    groups.sort(key=lambda group: PART_ORDER.index(group.part))
     return build_listing(root, classes, groups, notes, skipped)
+
+
+def class_groups(part: str, by_class: Mapping[int, Sequence[bytes]]) -> list[ClassGroup]:
+    """Return the groups of a part in the order of their classes, given the sorted images of each."""
+    return [ClassGroup(part, label, NameArray.from_names(by_class[label])) for label in sorted(by_class)]
 
 
 def build_listing(

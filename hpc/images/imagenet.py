@@ -3,16 +3,13 @@
 Training images are in one folder per class, named by its WordNet id. Validation images are all in one folder. Their
 labels are in the development kit, as class numbers that its meta.mat maps to ids, or in a table from Kaggle. Many users
 sort them into class folders. The labels of the test images were never published, so everybody tests on the validation
-images: here they are the part "test".
+images: here they are the part "test". Tiny ImageNet has the labels in a table inside the validation folder.
 """
 
 import re
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
-
-import numpy as np
 
 from structlearn.hpc.config.data_files.text_decoding import detect_wide_encoding
 from structlearn.hpc.images.file_scan import (
@@ -23,8 +20,9 @@ from structlearn.hpc.images.file_scan import (
     loose_file_notes,
     scan_images,
 )
-from structlearn.hpc.images.image_folder import ClassGroup, ImageFolder, build_listing, list_classes
-from structlearn.hpc.images.image_source import ImageListing, NameArray
+from structlearn.hpc.images.image_folder import ImageFolder, list_classes
+from structlearn.hpc.images.label_table import TableLabels, TableReader, read_table_labels
+from structlearn.hpc.images.split_folders import count_unlabelled
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
@@ -33,6 +31,7 @@ VALIDATION: Final = ("val", "ILSVRC2012_img_val", "valid", "validation")
 GROUND_TRUTH: Final = "ILSVRC2012_validation_ground_truth.txt"
 META: Final = "meta.mat"
 KAGGLE: Final = "LOC_val_solution.csv"
+TINY_LABELS: Final = "val_annotations.txt"
 _KIT: Final = "ILSVRC2012_devkit_t12"
 _BELOW: Final = ("ILSVRC/Data/CLS-LOC", "Data/CLS-LOC")
 """Where Kaggle's archive has the images."""
@@ -48,7 +47,9 @@ _UNPACK: Final = {
 _UNPACK_CLASSES: Final = 'for f in n*.tar; do mkdir "${f%.tar}" && tar -xf "$f" -C "${f%.tar}" && rm "$f"; done'
 
 
-def open_imagenet(root: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> ImageFolder:
+def open_imagenet(
+    root: Path, *, policy: ScanPolicy = DEFAULT_POLICY, read_table: TableReader | None = None
+) -> ImageFolder:
     """List the images of ImageNet, or of some of its classes.
 
     Raises:
@@ -71,23 +72,37 @@ def open_imagenet(root: Path, *, policy: ScanPolicy = DEFAULT_POLICY) -> ImageFo
     if validation is None:
         raise _missing_folder_error("ImageNet's validation images", base, VALIDATION, "ILSVRC2012_img_val.tar")
     top = FolderNode.scan(validation)
-    if top.folders:
+    is_unsorted = count_unlabelled(top, set(train.folders)) > 0
+    if top.folders and not is_unsorted:
         notes = [*loose_file_notes(train), *loose_file_notes(top)]
         return ImageFolder(base, list_classes(base, {"train": train, "test": top}, notes))
-    if not top.images:
+    if not is_unsorted:
         raise ConfigError(f"{validation}: has no images; it needs those of ILSVRC2012_img_val.tar")
-    return ImageFolder(base, _list_with_flat_validation(root, base, train, validation))
+    if top.folders or (validation / TINY_LABELS).is_file():
+        labels = read_table_labels(base, validation, train.folders, read_table, policy=policy)
+    else:
+        labels = read_published_labels(root, base, validation, train.folders, policy=policy)
+    return ImageFolder(base, list_classes(base, {"train": train}, loose_file_notes(train), {"test": labels}))
+
+
+def find_part_folder(root: Path, names: Sequence[str]) -> Path | None:
+    """Return the folder with one of these names, wherever an archive of ImageNet may have put it below `root`."""
+    top = FolderNode.scan(root)
+    inside = [root / name for name in top.folders if len(top.folders) <= 3]  # an archive's own folder around it
+    bases = [root, *(root / below for below in _BELOW), *(each / below for each in inside for below in ("", *_BELOW))]
+    return next(filter(None, (_first_existing_folder(base, names) for base in bases)), None)
+
+
+def are_wordnet_ids(classes: Sequence[str]) -> bool:
+    """Return whether classes are named as ImageNet's are."""
+    return bool(classes) and all(map(_WORDNET.fullmatch, classes))
 
 
 def _find_training_folder(root: Path, *, policy: ScanPolicy) -> tuple[Path, FolderNode]:
     """Return the folder that holds the parts, and that of the training images."""
-    top = FolderNode.scan(root)
-    inside = [root / name for name in top.folders if len(top.folders) <= 3]  # an archive's own folder around it
-    bases = [root, *(root / below for below in _BELOW), *(each / below for each in inside for below in ("", *_BELOW))]
-    for base in bases:
-        if (found := _first_existing_folder(base, TRAIN)) is not None:
-            return base, FolderNode.scan(found, policy=policy)
-    if any(_WORDNET.fullmatch(name) for name in top.folders):
+    if (found := find_part_folder(root, TRAIN)) is not None:
+        return found.parent, FolderNode.scan(found, policy=policy)
+    if any(_WORDNET.fullmatch(name) for name in FolderNode.scan(root).folders):
         raise ConfigError(
             f"{root}: holds class folders, but the validation images are needed as well; give the folder that has "
             f"train/ and val/ in it"
@@ -111,10 +126,28 @@ def _missing_folder_error(what: str, folder: Path, names: Sequence[str], archive
     return ConfigError(f"{folder}: {what} are not here (looked for {folders}); they are {archive} from {_SOURCE}")
 
 
-def _list_with_flat_validation(root: Path, base: Path, train: FolderNode, validation: Path) -> ImageListing:
-    """List the training images by folder, and the images of a flat validation folder by their published labels."""
-    classes = {name: label for label, name in enumerate(train.folders)}
-    images, skipped = scan_images(base, validation, policy=train.policy)
+def is_published_validation(folder: Path) -> bool:
+    """Return whether a folder has validation images directly in it, under their published names."""
+    return any(folder.glob("ILSVRC2012_val_0*"))
+
+
+def read_published_labels(
+    root: Path, base: Path, validation: Path, class_names: Sequence[str], *, policy: ScanPolicy
+) -> TableLabels:
+    """Sort the images of a flat validation folder by their published labels.
+
+    Args:
+        root: the folder that the user has named.
+        base: the folder that the names of the images are relative to.
+        validation: the folder of the images.
+        class_names: the WordNet ids that are trained on.
+        policy: which files count as images.
+
+    Raises:
+        ConfigError: labels are missing or damaged.
+    """
+    classes = {name: label for label, name in enumerate(class_names)}
+    images, skipped = scan_images(base, validation, policy=policy)
     wordnet = _validation_labels(root, base, validation)
     by_class: dict[int, list[bytes]] = {}
     unknown, others = [], 0
@@ -135,21 +168,7 @@ def _list_with_flat_validation(root: Path, base: Path, train: FolderNode, valida
     notes = (
         [f"{validation}: left out {format_count(others, 'image')} of classes without training images"] if others else []
     )
-    notes += loose_file_notes(train)
-    trained = list_classes(base, {"train": train})
-    counts = np.bincount(trained.labels, minlength=len(classes))
-    ends = np.concatenate([[0], np.cumsum(counts)])
-    groups = [
-        ClassGroup("train", label, _slice_names(trained.names, ends[label], ends[label + 1]))
-        for label in classes.values()
-    ]
-    groups += [ClassGroup("test", label, NameArray.from_names(by_class[label])) for label in sorted(by_class)]
-    return build_listing(base, trained.classes, groups, notes, skipped + Counter(trained.skipped))
-
-
-def _slice_names(names: NameArray, begin: int, end: int) -> NameArray:
-    offsets = names.offsets[begin : end + 1]
-    return NameArray(names.content[offsets[0] : offsets[-1]], offsets - offsets[0])
+    return TableLabels(by_class, notes, skipped)
 
 
 def _validation_labels(root: Path, base: Path, validation: Path) -> Mapping[int, str]:

@@ -13,11 +13,6 @@ from structlearn.hpc.images.split_folders import normalize_name, split_from_name
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 
-LABEL_NAMES: Final = (
-    "label", "labels", "class", "classname", "labelname", "category", "target", "cls", "y", "classid", "labelid",
-    "categoryid", "classindex", "classidx",
-)  # fmt: skip
-"""Names of a column or a JSON key that holds the class, as :func:`fold_name` spells them. The first is preferred."""
 MAX_UNCHECKED_CLASSES: Final = 20
 """More classes than these need two images each, on average. Otherwise the labels are captions or measurements."""
 
@@ -30,11 +25,6 @@ class LabelledImages(NamedTuple):
     """The class of each image; empty: it has none."""
     parts: Sequence[str]
     """ "train", "valid" or "test" for each image."""
-
-
-def fold_name(name: str) -> str:
-    """Return the name of a column or key in lowercase, without spaces and punctuation."""
-    return re.sub(r"[\W_]", "", name.casefold())
 
 
 def assign_parts(splits: Mapping[str, str | None]) -> dict[str, str]:

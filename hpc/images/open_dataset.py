@@ -11,11 +11,10 @@ from structlearn.hpc.images.file_scan import DEFAULT_POLICY, FolderNode, ScanPol
 from structlearn.hpc.images.image_folder import ImageFolder, open_folder
 from structlearn.hpc.images.image_source import ImageListing, ImageSource
 from structlearn.hpc.images.imagenet import open_imagenet
+from structlearn.hpc.images.label_table import TableReader, is_path_table
 from structlearn.hpc.images.packed_file import PackedFile, open_packed
 from structlearn.hpc.images.path_table import (
-    TableReader,
     find_tables,
-    is_path_table,
     open_path_tables,
     open_unlabelled_tables,
 )
@@ -63,9 +62,9 @@ def open_images(
         return open_path_tables(root, tables, columns, read_table)
     if root.is_file():
         return _with_unused_columns(root, open_packed(root, imagenet=imagenet), columns)
-    return (
-        open_imagenet(root, policy=policy) if imagenet else _open_any_folder(root, columns, read_table, policy=policy)
-    )
+    if imagenet:
+        return open_imagenet(root, policy=policy, read_table=read_table)
+    return _open_any_folder(root, columns, read_table, policy=policy)
 
 
 def open_unlabelled(root: Path, columns: ImageColumns, read_table: TableReader) -> ImageSource | None:
@@ -104,8 +103,10 @@ def _open_any_folder(
     tables = find_tables(root) if read_table else []
     if read_table and tables and columns != NO_COLUMNS and not find_shards(root):
         return open_path_tables(root, tables, columns, read_table)
+    splits = {split_from_name(table.name) for table in tables}
     try:
-        folder = open_folder(root, policy=policy)
+        # If the training images have a table too, all images are read from the tables.
+        folder = open_folder(root, policy=policy, read_table=None if "train" in splits else read_table)
     except ConfigError as error:
         if shards := find_shards(root):
             return _open_shards(root, shards, columns)
@@ -113,7 +114,7 @@ def _open_any_folder(
             raise
         problems = error.problems
     else:
-        if tables:
+        if splits - {"valid", "eval"}:
             names = ",".join(table.name for table in tables)
             pattern = root / (f"{{{names}}}" if len(tables) > 1 else names)
             _add_note(folder, f"{root}: the classes are the folders; to read {names} instead, give '{pattern}'")

@@ -3,23 +3,21 @@
 import os
 import unicodedata
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from structlearn.hpc.config.data_files.locate import is_table
 from structlearn.hpc.config.sections.data_images import ImageColumns
 from structlearn.hpc.images.file_scan import common_folder, format_some, has_image_suffix, is_system_name
 from structlearn.hpc.images.image_folder import ImageFolder
 from structlearn.hpc.images.image_source import ImageListing, NameArray
+from structlearn.hpc.images.label_table import LABEL_NAMES, Columns, TableReader, fold_name, is_path_table
 from structlearn.hpc.images.labelled_listing import (
-    LABEL_NAMES,
     LabelledImages,
     assign_parts,
-    fold_name,
     list_labelled,
     look_like_classes,
     parts_of_files,
@@ -27,11 +25,6 @@ from structlearn.hpc.images.labelled_listing import (
 from structlearn.hpc.images.split_folders import split_from_name
 from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
-
-Columns = dict[str, list[str]]
-"""The cells of each column as text; empty where they are missing."""
-TableReader = Callable[[Path], Columns]
-"""Reads a table file. A first row that may be names stays among the cells, and the columns are numbered from 0."""
 
 PATH_NAMES: Final = (
     "path", "imagepath", "imgpath", "filepath", "filepaths", "filename", "file", "image", "img", "imagefile",
@@ -71,11 +64,6 @@ def find_tables(folder: Path) -> list[Path]:
         if "train" in (split_from_name(path.name) for path in named):
             return named
     return sure if len(sure) == 1 else []
-
-
-def is_path_table(path: Path) -> bool:
-    """Return whether a file's suffix is that of a table that can hold paths."""
-    return is_table(path) and path.suffix.lower() != ".npz"
 
 
 def open_path_tables(root: Path, files: Sequence[Path], wanted: ImageColumns, read: TableReader) -> ImageFolder:

@@ -48,6 +48,8 @@ class FolderLayout(NamedTuple):
     splits: dict[str, FolderNode]
     """The folder of each split, whose subfolders are classes. Without splits, "train" is the root."""
     notes: list[str]
+    unsorted: Path | None = None
+    """The folder of validation images that are not in class folders. It is not among the `splits`."""
 
 
 def find_layout(given: FolderNode) -> FolderLayout:
@@ -65,14 +67,17 @@ def find_layout(given: FolderNode) -> FolderLayout:
         return FolderLayout(top, {"train": top}, notes + (_check_classes(top) if top.policy.guesses_splits else []))
     splits = {"train": _unwrap_split(top.child(names["train"]), set())}
     classes = set(map(normalize_name, splits["train"].folders))
+    unsorted: Path | None = None
     for split, name in names.items():
         inner = _unwrap_split(top.child(name), classes)
-        if split == "test" and (count := _count_unlabelled(inner, classes)):
+        if split == "test" and (count := count_unlabelled(inner, classes)):
             notes.append(f"{inner.path}: left out {format_count(count, 'image')} in no class folder: no labels")
+        elif split == "valid" and count_unlabelled(inner, classes):
+            unsorted = top.path / name
         elif inner.folders:
             splits[split] = inner
             notes += loose_file_notes(inner)
-        elif inner.images or split == "train":
+        elif split == "train":
             raise ConfigError(_no_classes_message(inner))
         else:
             notes.append(f"{inner.path}: is empty, and left out")
@@ -82,7 +87,7 @@ def find_layout(given: FolderNode) -> FolderLayout:
             f"{top.path}: left out, since the splits are {', '.join(f'{name}/' for name in names.values())}: "
             f"{format_some(others)} ({files}); to use a folder as a split, call it train, val or test"
         )
-    return FolderLayout(top, splits, notes)
+    return FolderLayout(top, splits, notes, unsorted)
 
 
 def normalize_name(name: str) -> str:
@@ -233,7 +238,7 @@ def _unwrap_split(top: FolderNode, classes: set[str]) -> FolderNode:
     return top
 
 
-def _count_unlabelled(top: FolderNode, classes: set[str]) -> int:
+def count_unlabelled(top: FolderNode, classes: set[str]) -> int:
     """Return the number of images of a split without classes: directly in it, or in one folder such as test/images."""
     if len(top.folders) == 1 and normalize_name(top.folders[0]) not in classes:
         return top.images + top.child(top.folders[0]).images

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
 from structlearn.hpc.images.file_scan import SETTLED_NS, has_image_suffix, is_system_name
-from structlearn.hpc.images.labelled_listing import LABEL_NAMES, fold_name
+from structlearn.hpc.images.label_table import LABEL_NAMES, fold_name
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 

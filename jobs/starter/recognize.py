@@ -1,10 +1,10 @@
 """Recognize what a path holds (images, a table, a text or a script), and return the starting file for it."""
 
-import contextlib
 import os
 import re
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -61,11 +61,24 @@ def _folder_file(folder: Path, given: Mapping[str, Any]) -> StarterFile:
     kind = _kind_of_file((training or files)[0]) if files else "images"
     if kind == "images":
         return images_file(folder, given)
+    image_problem = ""
     if any(each.is_dir() or is_shard(each) for each in entries):
-        with contextlib.suppress(RunError):  # a table beside the folders of classes
-            return images_file(folder, given)
+        try:
+            return images_file(folder, given)  # the files may only describe the folders of classes
+        except RunError as error:
+            image_problem = str(error) if _has_images_below(folder) else ""
     alone = len(files) == 1 and not files[0].with_suffix(".test").exists()
-    return _DATA_KINDS[kind](files[0] if alone else folder, given)
+    try:
+        starter = _DATA_KINDS[kind](files[0] if alone else folder, given)
+    except RunError as error:
+        if not image_problem:
+            raise
+        raise ConfigError([image_problem, f"nor can the files beside the images be trained on: {error}"]) from None
+    return replace(starter, to_do=f"the images are not used: {image_problem}") if image_problem else starter
+
+
+def _has_images_below(folder: Path) -> bool:
+    return any(_IMAGE_PATH.search(name) for _, _, names in os.walk(folder) for name in names)
 
 
 def _kind_of_file(path: Path) -> str:

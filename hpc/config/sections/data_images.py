@@ -116,6 +116,8 @@ class CustomImages(ImageFolders):
 
     - Split names such as `Training`, `seg_train`, `train2017`, `dev` and `holdout` are recognized. `eval` is the
       validation split, or the test split if there is another one for validation. A single wrapping folder is entered.
+    - Validation images may be in one folder if a table lists their file names and classes, as Tiny ImageNet's
+      `val/val_annotations.txt` does. It lies in the split's folder, or beside it with the split in its name.
     - Other folders beside the splits, a test folder without classes, and system files such as `.DS_Store` are left out.
     - Two folders for one split, splits without one for training, and splits inside class folders are errors. So are two
       or three folders that look like splits with unknown names: rename them or, if they are classes, move them into
@@ -160,7 +162,7 @@ class ImageNet(ImageFolders):
     """ImageNet (ILSVRC 2012) as it is published. Its validation images are the test split here.
 
     It is read as its archives unpack, or in Kaggle's layout. The validation images may be in class folders, or in one
-    folder with the development kit beside it.
+    folder with the development kit beside it. Tiny ImageNet is read as it unpacks, too; set `size: 64` for it.
     """
 
     name: Literal["imagenet"] = "imagenet"
