@@ -3,7 +3,7 @@
 import os
 import shlex
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import cache, partial
@@ -35,9 +35,11 @@ from structlearn.hpc.images.decode import ImageError, Values, decode_box, to_byt
 from structlearn.hpc.images.file_scan import IMAGE_EXTENSIONS, MAX_NAMES_SHOWN, is_image, scan_images, skipped_note
 from structlearn.hpc.images.image_folder import ImageFolder
 from structlearn.hpc.images.image_source import ImageListing, ImageSource, NameArray
+from structlearn.hpc.images.imagenet import are_wordnet_ids
 from structlearn.hpc.images.inspection import find_obviously_damaged, measure_ranges
 from structlearn.hpc.images.open_dataset import describe_listing, open_images, open_unlabelled
 from structlearn.hpc.images.packed_file import PackedFile
+from structlearn.hpc.images.scored_images import open_images_to_score
 from structlearn.hpc.images.split_folders import normalize_name
 from structlearn.hpc.images.transforms import (
     CROP_DRAWS,
@@ -164,7 +166,8 @@ class ImageSamples(LazySamples):
     def _normalizer(self, to: BatchFormat) -> LookupNormalizer:
         """Return the normalizer that the threads use. It is cached."""
         if self._scaled is None or self._scaled[0] is not to:
-            self._scaled = to, LookupNormalizer(to.mean.flatten().cpu().numpy(), to.std.flatten().cpu().numpy())
+            mean, std = (values.flatten().expand(3).cpu().numpy() for values in (to.mean, to.std))
+            self._scaled = to, LookupNormalizer(mean, std)
         return self._scaled[1]
 
     def _fill_slots(
@@ -273,7 +276,10 @@ def read_image_dataset(
         ConfigError: there are no images, or they are laid out differently.
         RunError: some cannot be read.
     """
-    source = open_images(
+    open_source: Callable[..., ImageSource] = open_images
+    if prior.evaluated:
+        open_source = partial(open_images_to_score, classes=prior.evaluated["labels"])
+    source = open_source(
         Path(config.root), imagenet=isinstance(config, ImageNet), policy=scan_policy(config),
         columns=_named_columns(config), read_table=read_path_table,
     )  # fmt: skip
@@ -294,8 +300,25 @@ def read_image_dataset(
     known = {normalize_name(name): name for name in metadata.get("labels", ())}
     classes = tuple(known.get(normalize_name(name), name) for name in found.classes)
     notes = (f"{config.root}: {describe_listing(found)}", *found.notes, *scaled)
+    if prior.evaluated:
+        classes, class_notes = _match_scored_classes(config.root, classes, prior.evaluated["labels"])
+        notes += class_notes
     details = {"centre": config.centre, **({"pixel_ranges": ranges} if ranges else {})}
     return RawDataset(items["train"], items.get("valid"), items.get("test"), classes, notes=notes, details=details)
+
+
+def _match_scored_classes(
+    root: str, found: tuple[str, ...], known: Sequence[str]
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the classes of images under the names that a finished model has for them, and notes for the user."""
+    if are_wordnet_ids(known) and set(found) == set(map(str, range(len(known)))):  # as in ImageNetV2
+        ids = sorted(known)
+        note = f"{root}: the class numbers are taken for the model's WordNet ids in sorted order, so 0 is {ids[0]}"
+        return tuple(ids[int(number)] for number in found), (note,)
+    if set(found) < set(known):
+        note = f"{root}: has {len(found):,} of the model's {len(known):,} classes; the model still chooses among all"
+        return found, (note,)
+    return found, ()
 
 
 def _named_columns(config: ImageFolders) -> ImageColumns:

@@ -26,8 +26,9 @@ def evaluate(
 ) -> dict[str, Any]:
     """Evaluate a run's trained model on its validation and test samples, or on other data.
 
-    Other data are normalized like the run's, and their columns and classes are matched by name. Their validation and
-    test splits are scored; without such splits, all their samples count as the test split.
+    Other data are normalized like the run's, and their columns and classes are matched by name. Images get the run's
+    size and crop, also under another `name`. The validation and test splits are scored; without such splits, all
+    samples count as the test split.
 
     Args:
         run_dir: the run's folder; it is not modified. A list of folders is an ensemble of these runs.

@@ -3,19 +3,20 @@
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from structlearn._compat.data.metadata import stored_input_range
 from structlearn.hpc import data as datasets
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.loading import config_to_dict, validate_config
 from structlearn.hpc.config.overrides import set_dotted_key
 from structlearn.hpc.config.python_values import GivenObject
-from structlearn.hpc.config.sections.data import CustomData, DataConfig, SequenceFiles
+from structlearn.hpc.config.sections.data import CustomData, DataConfig, InMemoryImages, SequenceFiles
 from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.user_input import normalize_input
 from structlearn.hpc.data.data_object import name_data
@@ -26,7 +27,7 @@ from structlearn.hpc.data.reading.rng import seeded_global_rngs
 from structlearn.hpc.data.stratified_sampling import Indices
 from structlearn.hpc.data.tables.column_encoding import canonical_label, match_labels
 from structlearn.hpc.data.tables.target_classes import spell_as_trained
-from structlearn.hpc.data.trees.batcher import with_targets
+from structlearn.hpc.data.trees.batcher import is_tensor_pair, with_targets
 from structlearn.hpc.data.trees.stream import StreamSamples
 from structlearn.hpc.data.trees.stream_split import read_evaluation_stream
 from structlearn.hpc.images.file_scan import format_some
@@ -126,16 +127,13 @@ def splits_to_score(
         data: keys of the section `data` that differ from the run's.
         quiet: do not print the reader's notes on other data.
     """
-    values = config_to_dict(network.config)
     if data and isinstance(data.get("name"), GivenObject):
         data, objects = dict(data), network.finished.objects
         objects[DATA_NAME] = name_data(data)
         if isinstance(data.get("collate"), GivenObject):
             name = f"{DATA_NAME}.collate"
             objects[name], data["collate"] = data["collate"].value, name
-    for key, value in (data or {}).items():
-        set_dotted_key(values, f"data.{key}", value)
-    config = validate_config(normalize_input(values)).data
+    config = _data_section(network, data or {})
     if isinstance(config, CustomData) and getattr(network.config.data, "encode_targets", False):
         config = replace(config, encode_targets=True)  # another `name` resets the other keys
     try:
@@ -161,6 +159,8 @@ def splits_to_score(
         source = datasets.read_dataset(config, network.about["split"]["data_seed"], prior, limits=network.read_limits)
     for note in source.notes if isinstance(config, CustomData | ImageFolders) and not quiet else ():
         print_notice(note)
+    if isinstance(config, ImageFolders) and not quiet and not _knows_pixel_range(network):
+        print_notice("data: the model gets pixels from 0 to 255, but the scale of its training arrays is not known")
     published: dict[PartName, Samples | None] = {"valid": source.valid, "test": source.test}
     parts = {name: part for name, part in published.items() if part} or {"test": _all_samples(source, network)}
     numbers = _output_indices(source, parts.values(), config, network.about)
@@ -171,6 +171,46 @@ def splits_to_score(
         ScoredSplit(network, name, part, config, np.arange(len(part)), is_held_out=False, classes=classes)
         for name, part in parts.items()
     ]
+
+
+def _data_section(network: TrainedModel, changes: Mapping[str, Any]) -> DataConfig:
+    """Return the run's section ``data`` with some keys changed."""
+    values = config_to_dict(network.config)
+    own = values["data"]
+    # Another name clears the section, so it is set first.
+    for key, value in sorted(changes.items(), key=lambda change: change[0].lower() != "name"):
+        set_dotted_key(values, f"data.{key}", value)
+        if key.lower() == "name":
+            name = normalize_input({"data": {"name": value}})["data"]["name"]
+            values["data"] = _preprocessing_keys(network, own, str(name)) | values["data"]
+    config = validate_config(normalize_input(values)).data
+    if isinstance(config, ImageFolders) and not isinstance(network.config.data, ImageFolders):
+        takes_tensor = network.finished.batch is None or is_tensor_pair(network.finished.batch)
+        shape = tuple(network.about["input_shape"]) if takes_tensor else ()
+        has_size = "size" in map(str.lower, changes)
+        if not has_size and not (len(shape) == 3 and shape == (3, shape[2], shape[2])):
+            raise ConfigError(
+                f"data.name: {config.name} gives square color images, (3, size, size), but the model was trained on "
+                f"{shape or 'other samples'}; give samples like those or, if the model takes such images too, "
+                f"set data.size"
+            )
+    return config
+
+
+def _preprocessing_keys(network: TrainedModel, own: Mapping[str, Any], name: str) -> dict[str, Any]:
+    """Return the keys with which data of another name are prepared as the run's were. `own` is the run's section."""
+    if name not in {"images", "imagenet"}:
+        is_arrays = name == "tabular" or ":" in name
+        return {"move_channels": own["move_channels"]} if is_arrays and "move_channels" in own else {}
+    if isinstance(network.config.data, ImageFolders):
+        return {field.name: own[field.name] for field in fields(ImageFolders) if field.name != "root"}
+    shape = network.about["input_shape"]
+    return {"size": shape[-1], "centre": 1.0} if len(shape) == 3 else {}  # arrays were not cropped
+
+
+def _knows_pixel_range(network: TrainedModel) -> bool:
+    are_images = isinstance(network.config.data, InMemoryImages | ImageFolders)
+    return stored_input_range(network.about, are_images=are_images) is not None
 
 
 def _all_samples(source: RawDataset, network: TrainedModel) -> Samples:

@@ -17,6 +17,7 @@ from structlearn.hpc.accelerator.gpu_check import default_device
 from structlearn.hpc.config.checks.metric_checks import metric_problems
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.data import DataConfig
+from structlearn.hpc.config.sections.data_images import ImageFolders
 from structlearn.hpc.config.sections.metrics import MetricConfig, recorded_name
 from structlearn.hpc.config.user_code import describe_user_error
 from structlearn.hpc.data import BatchLoader
@@ -186,10 +187,12 @@ class TrainedModel:
             scaler: standardizes their targets; None: leave them unchanged.
         """
         about: Any = self.about
+        mean, std = torch.tensor(about["mean"]), torch.tensor(about["std"])
+        if isinstance(config, ImageFolders) and about.get("input_range") in {"bytes/255", "unit"}:
+            mean, std = 255 * mean, 255 * std  # files are decoded from 0 to 255, but training had arrays from 0 to 1
         dataset = DataSet(
             config.name, about["task"], samples, samples, samples, tuple(about["input_shape"]), about["outputs"],
-            torch.tensor(about["mean"]), torch.tensor(about["std"]), tuple(about["labels"]),
-            stored_input_type(about), scaler=scaler,
+            mean, std, tuple(about["labels"]), stored_input_type(about), scaler=scaler,
         )  # fmt: skip
         config = replace(config, batch_size=min(config.batch_size, len(samples)), placement="host")
         loader = self.loader(dataset, config)
