@@ -22,6 +22,7 @@ from structlearn.analysis.records.record_schema import (
     WARNINGS,
 )
 from structlearn.analysis.records.run_summary import best_epoch
+from structlearn.arguments.score_names import mode_by_name
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -30,18 +31,12 @@ if TYPE_CHECKING:
 
 _STANDARD: Final = frozenset({*REQUIRED_GROUPS["epochs"], *OPTIONAL_COLUMNS["epochs"]}) - {"lr"}
 """Columns that mean the same when a script logs them."""
-_MODES: Final = {
-    "min": re.compile(r"loss|error|perplexity|(?<![a-z])(err|ppl|r?mse|mae|nll|[wc]er|fid)(?![a-z])", re.IGNORECASE),
-    "max": re.compile(
-        r"accuracy|auroc|precision|recall|reward|bleu|(acc|(?<![a-z])(f1|auc|m?iou|r2|dice))(?![a-z])", re.IGNORECASE
-    ),
-}
 _VALIDATION: Final = re.compile(r"(?<![a-z])(e?val(id(ation)?)?|dev)(?![a-z])", re.IGNORECASE)
 
 
 def implied_mode(name: str) -> str:
-    """Return the direction that a name implies: min for a loss or an error, max for an accuracy; else empty."""
-    return next((mode for mode, pattern in _MODES.items() if pattern.search(name)), "")
+    """Return the direction that a name implies: min for a loss or an error, max for an accuracy; empty in doubt."""
+    return mode_by_name(name) or ""
 
 
 def implied_answer(name: str) -> str:

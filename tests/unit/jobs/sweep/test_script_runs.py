@@ -157,7 +157,10 @@ def test_commands_for_trainings_say_that_it_is_a_script_run(expand):
         load_config(Path("runs", run.id, "config.yaml"))
 
 
-@pytest.mark.parametrize("name", ["val_loss", "val/acc", "valid_accuracy", "eval_f1", "val-mae", "error", "grad_accum"])
+@pytest.mark.parametrize(
+    "name",
+    ["val_loss", "val/acc", "valid_accuracy", "eval_f1", "val-mae", "error", "grad_accum", "neg_log_loss", "acc_drop"],
+)
 def test_a_name_implies_the_same_direction_at_submit_and_in_the_report(expand, name):
     try:
         mode = expand(f"command: python train.py\nmonitor: {name}").runs[0].launch.mode
