@@ -43,7 +43,7 @@ VERSION_TESTS ?= -m "not slow" tests/unit $(foreach name,comm defaults stop_and_
 LANES := mpich-tcp openmpi-shm openmpi-tcp openmpi-device
 TEST_STEPS := main unit ranks slurm hosts shrink device likely $(LANES)
 # The arguments of gate.py run side by side, and the steps within an argument in turn.
-ALL_STEPS := "slurm shrink $(LANES)" "ranks hosts" "lint imports types device docs" unit
+ALL_STEPS := "ranks slurm hosts shrink $(LANES)" "lint imports types device docs" unit
 
 # Steps share the compiled files, so Python must write them. Each process uses one core.
 unexport PYTHONDONTWRITEBYTECODE

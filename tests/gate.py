@@ -25,9 +25,9 @@ from typing import NamedTuple
 from support.warm.cost_log import forked_seconds, read_cases
 
 YIELDING = ("unit", "types", "docs")
-"""They take what the others leave: ranks that are held up hold up those that wait for them."""
+"""They run with a lower priority, since ranks that are held up hold up those that wait for them."""
 YIELDING_TIMEOUT_S = 1200
-"""The limit for one of their tests, which takes up to ten times as long beside the ranks as alone."""
+"""The limit for one of their tests, which takes several times as long beside the ranks as alone."""
 STATIC = ("lint", "imports", "types")
 """Steps that import none of the code."""
 COSTLIEST = 10
@@ -63,7 +63,7 @@ def run_step(step: str, warm: str, alone: bool) -> Result:
         options += f" --timeout={YIELDING_TIMEOUT_S}"
     start = time.monotonic()
     with subprocess.Popen(
-        [*(("nice", "-n", "10") if step in YIELDING else ()), "make", "--no-print-directory", step],
+        [*(("nice", "-n", "3") if step in YIELDING else ()), "make", "--no-print-directory", step],
         env=os.environ | {"PYTEST_ADDOPTS": options, "PYTEST_WARM": warm, "PYTEST_COSTS": str(COSTS / step)},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
