@@ -169,7 +169,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
     if status.get("state") == "done" and "ended_by" in status:
         with suppress(OSError):  # a failing file system is no evidence
             if _is_record_lost(run_dir):
-                return status | {"state": "lost", "error": RECORD_LOST}
+                return {**status, "state": "lost", "error": RECORD_LOST}
     return upgrade_outcome(status)
 
 

@@ -206,7 +206,8 @@ class PowerSgdStrategy(Exchange):
     @property
     def _flags(self) -> Tensor:
         """For each trained parameter, the share of the ranks that have used it, once the last P has arrived."""
-        return self._buckets[-1].p.views[-1]
+        flags: Tensor = self._buckets[-1].p.views[-1]
+        return flags
 
     def _bind_gradients(self, batches: Sequence[MatrixBatch]) -> None:
         """Make the tensor that each parameter gets as its gradient in every step.

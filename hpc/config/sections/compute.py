@@ -32,6 +32,7 @@ class Compute:
     | sums over ranks without NCCL | every sum |
     | local SGD, synchronous EASGD | every `consensus_every` steps |
     | uncompressed local SGD with frozen parameters or constant buffers | every round |
+    | a parameter that this rank has not used, with `powersgd` | every such step |
     | models, callbacks and optimizers that read values, such as Prodigy | when they do |
     """
 
