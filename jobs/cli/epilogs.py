@@ -65,7 +65,7 @@ Hyphens and underscores are alike in options and keys. `structlearn --install-co
 SUBMIT: Final = unwrap("""
 Clusters: `slurm` submits job arrays. `local` trains in the background on this machine, as many runs at once as it has
 cores and GPUs for. `debug` trains them one after the other, in the foreground. It ends with their states, and exits
-with 1 if one that it has started is neither done nor paused.
+with 1 if one that it has started is neither done nor paused, or if a run of the file has failed before.
 
 Each run's folder is named by a hash of every setting that affects its result. Resubmitting also resumes the runs that
 are stopped, lost or cancelled.

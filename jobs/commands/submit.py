@@ -100,7 +100,9 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
             jobs = submit_runs(folder, [(run.id, run.resources) for run in missing], cluster)
     summary = _submission_summary(folder, expanded, missing, states, cluster, search)
     _print_summary(summary | {"jobs": jobs}, as_json=as_json)
-    return _print_ending(folder, cluster, earlier_submissions, as_json=as_json) if jobs else 0
+    exit_code = _print_ending(folder, cluster, earlier_submissions, as_json=as_json) if jobs else 0
+    failed_before = cluster == "debug" and any(state.kind == "failed" for state in states)
+    return 1 if failed_before else exit_code
 
 
 def _print_ending(folder: SweepFolder, cluster: ClusterName, earlier_submissions: int, *, as_json: bool) -> int:

@@ -122,6 +122,7 @@ def test_submit_and_retry_in_this_process_end_with_the_outcome(sweep, tmp_path, 
     assert "1 failed, 1 done" in said
     assert "the cause" in said
     assert "retry --failed" in said.splitlines()[-1]
+    assert submit_sweep(sweep, [], "debug", dry_run=False, as_json=False) == 1  # or `submit && paper` would go on
     assert retry_runs(tmp_path / "s", None, failed=False) == 0
     assert "retry --failed" in capsys.readouterr().out
     for failed, exit_code, counts in [(True, 1, "1 failed"), (True, 1, "1 stopped"), (False, 0, "2 done")]:
