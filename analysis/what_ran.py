@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 from typing import TYPE_CHECKING, Any, Final
 
 import pandas as pd
 
 from structlearn.analysis.grouping import differs
-from structlearn.analysis.records.record_schema import COMMUNICATION, LOGGED, NOTES, VARIANT, WARNINGS
+from structlearn.analysis.records.record_schema import COMMUNICATION, LOGGED, METRICS, MONITOR, NOTES, VARIANT, WARNINGS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -133,12 +134,25 @@ def describe_irregular_runs(records: Records, runs: pd.DataFrame) -> list[str]:
     masks = {
         "Runs that failed to learn, and are in the means": (runs["failed"] != "") & runs["averaged"],
         "Runs that resumed with other settings, and are shown with the last ones": runs["run"].isin(changes["run"]),
+        "Runs that minimized a monitor which other runs maximized": _has_minimized(runs),
         "Runs that lost a rank": runs["run"].isin(records.lost["run"]),
     }
     for text, mask in masks.items():
         if mask.any():
             sentences.append(f"{text}: {_count_with_names(runs.loc[mask, 'group'].tolist())}.")
     return sentences
+
+
+def _has_minimized(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return a mask of the runs that have minimized a monitor which other runs have maximized."""
+    monitors = _column(runs, MONITOR).fillna("")
+    modes = pd.Series("", index=runs.index, dtype=object)
+    for column, prefix in ((METRICS, "valid_"), (LOGGED, "")):
+        for (monitor, text), group in runs.groupby([monitors, _column(runs, column).fillna("")]):
+            mode = json.loads(str(text) or "{}").get(str(monitor).removeprefix(prefix))
+            if mode:
+                modes.loc[group.index] = mode
+    return (modes == "min") & monitors.isin(monitors[modes == "max"])
 
 
 def _count_with_names(settings: Sequence[str]) -> str:

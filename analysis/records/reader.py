@@ -153,7 +153,7 @@ def translate_hdf5_errors(file: Path) -> Iterator[None]:
             file,
             f"not readable as HDF5 ({reason})",
             "a complete record written by a run",
-            "copy it again from where the run was, or leave this run out",
+            "copy it again from where the run was; if it is damaged there too, move it away and submit or train again",
         ) from error
 
 

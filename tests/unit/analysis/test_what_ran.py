@@ -193,3 +193,11 @@ def test_the_notes_of_runs_are_repeated_apart_from_their_warnings(add, tmp_path,
     assert "left out 7 rows" in caplog.text
     assert "left out 7 rows" in page["notes"][0]
     assert not page["warnings"]
+
+
+@pytest.mark.parametrize(("modes", "is_named"), [(("min", "max"), True), (("min", "min"), False)])
+def test_runs_that_selected_their_models_in_opposite_directions_are_named(add, tmp_path, modes, is_named) -> None:
+    for seed, mode in enumerate(modes):
+        ends = {"monitor": "valid_gain", "metrics": json.dumps({"gain": mode})}
+        add(str(seed), scores={"valid_gain": 1.0, "test_gain": 1.0}, ends=ends, seed=seed)
+    assert ("maximized: 1" in caption(tmp_path / "runs")) == is_named
