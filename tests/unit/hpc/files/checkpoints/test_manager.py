@@ -475,12 +475,9 @@ def tiny_disk(tmp_path) -> Iterator[Path]:
         pytest.skip("only root on Linux may mount a small file system")
     place = tmp_path / "disk"
     place.mkdir()
-    try:
-        done = subprocess.run(
-            ["mount", "-t", "tmpfs", "-o", "size=96k", "tmpfs", str(place)], capture_output=True, text=True, check=False
-        )
-    except FileNotFoundError:
-        pytest.skip("no mount command")
+    done = subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=96k", "tmpfs", str(place)], capture_output=True, text=True, check=False
+    )
     if done.returncode:
         pytest.skip(f"mounting is not permitted here: {done.stderr.strip()}")
     try:
@@ -489,6 +486,7 @@ def tiny_disk(tmp_path) -> Iterator[Path]:
         subprocess.run(["umount", str(place)], check=True)
 
 
+@pytest.mark.needs("mount", "umount")
 @pytest.mark.parametrize("numbers", [10, 100_000])
 def test_a_full_disk_is_refused_and_the_older_one_stays(environment, tiny_disk, numbers):
     if numbers == 10:
