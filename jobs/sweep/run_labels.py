@@ -22,14 +22,15 @@ def make_labels(combinations: Sequence[Mapping[str, Any]], *, complete: bool = T
 def _short_keys(keys: Sequence[str]) -> dict[str, str]:
     """Return a short name for each dotted key: its last component, or the whole key if that would be ambiguous.
 
-    A key that ends in `.name` is named by its section.
+    A key that ends in `.name` is named by its section, and an item of a list by the list too: `widths.1`.
     """
     found = {}
     for key in keys:
         words = key.split(".")
         if words[-1] == "name" and len(words) > 1:
             words = words[:-1]
-        found[key] = words[-1]
+        start = max((index for index, word in enumerate(words) if not word.isdecimal()), default=0)
+        found[key] = ".".join(words[start:])
     often = Counter(found.values())
     return {key: word if often[word] == 1 else key for key, word in found.items()}
 

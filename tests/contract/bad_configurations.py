@@ -113,9 +113,9 @@ CONFIGURATION: Final = [
     command(
         "a key below a list",
         "train --regularizers.0.strength 3",
-        "--regularizers.0.strength",
-        "a list is given whole",
-        "regularizers: [{name: ..., strength: 3}]",
+        "regularizers.0.strength",
+        "no list regularizers is given",
+        "regularizers: [{...}]",
     ),
     command("keys below a value", "train bad.yaml --epochs.x 3", "--epochs.x", "no keys below it", yaml="epochs: 3"),
     command("a key without a value", "train --epochs", "--epochs: no value follows", "--KEY.SUBKEY VALUE"),

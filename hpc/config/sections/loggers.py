@@ -64,11 +64,12 @@ LoggerConfig = Annotated[
 ]
 
 
-def _names_as_list(given: Any) -> Any:
+def names_as_list(given: Any) -> Any:
+    """Let a text such as "tensorboard, wandb" stand for a list of names."""
     return given.replace(",", " ").split() if isinstance(given, str) else given
 
 
-LoggersConfig = Annotated[tuple[LoggerConfig, ...], BeforeValidator(_names_as_list)]
+LoggersConfig = Annotated[tuple[LoggerConfig, ...], BeforeValidator(names_as_list)]
 
 
 def logger_problems(loggers: Sequence[Logger]) -> Iterator[str]:
