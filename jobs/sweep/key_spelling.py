@@ -105,19 +105,19 @@ def normalize_exclude_rule(rule: Mapping[str, Any], varied: Mapping[str, Sequenc
     found = {}
     for word, value in normalize_section_names(rule).items():
         key = match_spelling(word, varied) or word
-        column, plain = varied.get(key, ()), _canonical_value(value)
+        column, plain = varied.get(key, ()), canonical_value(value)
         found[key] = (
-            value if value in column else next((each for each in column if _canonical_value(each) == plain), plain)
+            value if value in column else next((each for each in column if canonical_value(each) == plain), plain)
         )
     return found
 
 
-def _canonical_value(value: Any) -> Any:
+def canonical_value(value: Any) -> Any:
     """Return a value in a form that is equal for all its spellings: SGD and sgd, 01 and 1, yes and true."""
     if isinstance(value, Mapping):
-        return {_canonical_value(key): _canonical_value(each) for key, each in value.items()}
+        return {canonical_value(key): canonical_value(each) for key, each in value.items()}
     if isinstance(value, list):
-        return [_canonical_value(each) for each in value]
+        return [canonical_value(each) for each in value]
     if isinstance(value, UnquotedWord):
         value = normalize_input(value, int)
     return fold_spelling(value) if isinstance(value, str) else value
