@@ -14,13 +14,14 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.measure import format_median, publish_section
-from structlearn.jobs.sweep.expansion import MAX_SEARCH_RUNS, MAX_SETTINGS, parse_sweep
+from structlearn.jobs.sweep.expansion import parse_sweep
 from structlearn.jobs.sweep.random_search import sample_settings
 from structlearn.jobs.sweep.search.drawing import advance_search, expand_settings, take_waiting_run
 from structlearn.jobs.sweep.search.planning import new_search
 from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.search.tpe import Result, suggest_setting
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
+from structlearn.jobs.sweep.sweep_section import MAX_SEARCH_RUNS, MAX_SETTINGS
 from structlearn.jobs.sweep.training_runs import TrainingKind
 
 SPACE = {

@@ -12,6 +12,7 @@ tasks (22.05).
 """
 
 import contextlib
+import shlex
 import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -23,10 +24,14 @@ from structlearn.hpc.runtime.console import format_count, print_line, print_noti
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
 from structlearn.jobs.clusters.run_watcher import SLURM_POLL_S
+from structlearn.jobs.commands.promote import submit_promoted
+from structlearn.jobs.commands.retry import in_submission_directory
 from structlearn.jobs.sweep.attempts import CANCELLED, append_mark, read_attempts
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.run_states import RunStatus, newest_jobs
 from structlearn.jobs.sweep.sweep_folder import SweepFolder, resolve_run_id
+from structlearn.jobs.sweep.tuning.state import Study
+from structlearn.jobs.sweep.tuning.winners import advance_study
 
 MARK_DELAY_S: Final = 60.0
 """Maximum delay in seconds until another node sees a mark: NFS's default cache time for directories (nfs(5))."""
@@ -40,8 +45,8 @@ def cancel_sweep(path: Path, runs: Sequence[str]) -> int:
     A job that also has other runs continues with them. SLURM jobs that are training are cancelled once their ranks have
     stopped, or after `resources.signal_s` plus a minute; all other jobs are cancelled immediately.
 
-    Under halving and in a search with TPE, the jobs of the named runs continue with other runs. If no run is named,
-    promotions and draws stop as well.
+    Under halving, TPE and tuning, the jobs of the named runs continue with other runs. If no run is named, no further
+    run is promoted, drawn or chosen. A failed trial can be cancelled too, and its cell then continues without it.
 
     Raises:
         ConfigError: the folder contains no sweep, or not these runs.
@@ -50,7 +55,7 @@ def cancel_sweep(path: Path, runs: Sequence[str]) -> int:
     folder = SweepFolder.existing(path)
     states = {state.id: state for state in query_run_states(folder)}
     named = dict.fromkeys(resolve_run_id(states, run) for run in runs)
-    if not (folder.halving_file.exists() or folder.search_file.exists()):
+    if not (folder.halving_file.exists() or folder.jobs_add_runs):
         count = _cancel_runs(folder, states, named or states)
     else:
         count = _cancel_trials(folder, [states[run] for run in named]) if named else _halt_sweep(folder, states)
@@ -58,7 +63,24 @@ def cancel_sweep(path: Path, runs: Sequence[str]) -> int:
         f"cancelled {format_count(count, 'run')}" if count else "nothing to cancel: no run is pending or running",
         sys.stdout,
     )
+    if count and named and folder.tuning_file.exists():
+        _continue_without_trials(SweepFolder(path.absolute()))
     return 0
+
+
+def _continue_without_trials(folder: SweepFolder) -> None:
+    """Start the winners of the cells that cancelled trials have held: no job may be left to do so. Raises RunError."""
+    last = folder.submissions()[-1:]
+    if not last or last[0].cluster == "debug":  # it would train inside this command
+        print_line(f"structlearn retry {shlex.quote(str(folder.path))}   trains the winners that are due", sys.stdout)
+        return
+    with folder.locked():
+        study = Study.read(folder)
+        if study is None or not advance_study(study):
+            return
+    with in_submission_directory(last):
+        submit_promoted(folder, cast("ClusterName", last[0].cluster))
+    print_line("a cell has no open trial left, so its winner is chosen and trained", sys.stdout)
 
 
 def _cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: Collection[str]) -> int:
@@ -92,7 +114,8 @@ def _cancel_runs(folder: SweepFolder, states: Mapping[str, RunStatus], wanted: C
 
 def _cancel_trials(folder: SweepFolder, states: Collection[RunStatus]) -> int:
     """Cancel runs, including paused ones, but not their jobs, which continue with others; return their number."""
-    run_dirs = [folder.run_dir(state.id) for state in states if state.kind not in {"done", "failed"}]
+    unfinished = [state for state in states if state.kind != "done"]
+    run_dirs = [folder.run_dir(state.id) for state in unfinished if state.kind != "failed" or state.stage == "tuning"]
     for run_dir in filter(Path.is_dir, run_dirs):
         append_mark(run_dir, CANCELLED)
     _sync_halving_state(folder, [run_dir.name for run_dir in run_dirs])
@@ -102,7 +125,7 @@ def _cancel_trials(folder: SweepFolder, states: Collection[RunStatus]) -> int:
 def _halt_sweep(folder: SweepFolder, states: Mapping[str, RunStatus]) -> int:
     """Cancel a whole sweep whose jobs take further runs; return how many were pending or running. Raises RunError."""
     live = {run: state for run, state in states.items() if state.kind in {"pending", "running"}}
-    if not (live or folder.search_file.exists()):  # a job of a search may be between two runs
+    if not (live or folder.jobs_add_runs):  # such a job may be between two runs
         return 0
     folder.halted_file.touch()  # else jobs would promote other runs in place of those that are cancelled
     _sync_halving_state(folder, ())

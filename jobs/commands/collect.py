@@ -13,6 +13,7 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.tuning.state import Study
 
 MAX_LISTED: Final = 40
 """Maximum number of runs listed in the terminal for each kind of problem; the file lists all."""
@@ -38,8 +39,8 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
         as_json: print one JSON object.
 
     Returns:
-        0 if every run is done or paused at a rung and its record is in the file; 1 if the file is incomplete, or
-        a search has settings left to draw.
+        0 if every run is done or paused at a rung and its record is in the file; 1 if the file is incomplete,
+        a search has settings left to draw, or a tuned cell has no winner.
 
     Raises:
         ConfigError: the folder contains no sweep, or `out` is a folder or a file that collect did not write.
@@ -54,6 +55,8 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
     if file.exists() and not (file.is_file() and is_collected(file)):
         raise ConfigError(f"--out: {file} exists and was not written by collect; choose another name, or remove it")
     undrawn = search.remaining if (search := SearchState.read(folder)) else 0
+    study = Study.read(folder)
+    without_winner = [cell.label for cell in study.incomplete] if study else []
     parts = write_collected_file(file, folder, query_run_states(folder))
     missing = [
         IncompleteRun(part.state.id, part.state.label, part.state.kind, part.record, part.reason)
@@ -65,6 +68,7 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
     if as_json:
         about = {"file": str(file), "bytes": size, "runs": len(parts), "records": records}
         about |= {"undrawn": undrawn} if search else {}
+        about |= {"without_winner": without_winner} if study else {}
         print_line(json.dumps(about | {"missing": [asdict(each) for each in missing], "unknown": strays}), sys.stdout)
     else:
         print_line(f"{file}: {records:,} of {len(parts):,} records, {size:,} bytes", sys.stdout)
@@ -72,9 +76,11 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
         _print_runs("not done", [each for each in missing if each.record == "here"])
         if undrawn:
             print_line(f"not drawn yet: {format_count(undrawn, 'setting')} of the search", sys.stdout)
+        if without_winner:
+            print_line(f"tuning has not chosen a winner for: {'; '.join(without_winner[:MAX_LISTED])}", sys.stdout)
         if strays:
             print_line(f"skipped, because they are not part of the sweep: {', '.join(strays[:MAX_LISTED])}", sys.stdout)
-    return 1 if missing or undrawn else 0
+    return 1 if missing or undrawn or without_winner else 0
 
 
 def _default_output(path: Path) -> Path:

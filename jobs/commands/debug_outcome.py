@@ -6,9 +6,11 @@ from typing import NamedTuple
 from structlearn.hpc.runtime.console import format_count
 from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.commands.status_summary import error_messages, status_headline, sweep_advice
+from structlearn.jobs.commands.status_tuning import render_study, summarize_study
 from structlearn.jobs.sweep.run_states import newest_jobs
 from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.tuning.state import Study
 
 
 class DebugOutcome(NamedTuple):
@@ -21,7 +23,8 @@ class DebugOutcome(NamedTuple):
 def read_debug_outcome(path: Path, earlier_submissions: int) -> DebugOutcome:
     """Return the states and errors of a sweep's runs, with advice.
 
-    The exit code is 0 if every run that the command took is done or paused at a rung, and no search has settings left.
+    The exit code is 0 if every run that the command took is done or paused at a rung, no search has settings left,
+    and each tuned cell has its winner.
 
     Args:
         path: the sweep's folder, as the user has given it.
@@ -36,4 +39,7 @@ def read_debug_outcome(path: Path, earlier_submissions: int) -> DebugOutcome:
     if search and search.remaining:
         unfinished = True
         text += f"not drawn yet: {format_count(search.remaining, 'setting')} of the search\n"
+    if study := Study.read(folder):
+        unfinished = unfinished or bool(study.incomplete)
+        text += render_study(summarize_study(study, states), path, has_jobs=False).plain + "\n"
     return DebugOutcome((text + sweep_advice(path, states)).rstrip(), 1 if unfinished else 0)

@@ -22,11 +22,12 @@ from structlearn.jobs.doctor.slurm_test_job import POLL_S, signals_as_interrupts
 from structlearn.jobs.rehearsal.estimate import estimate_kind
 from structlearn.jobs.rehearsal.short_runs import STEPS, Kind, group_into_kinds
 from structlearn.jobs.sweep.attempts import read_attempts
-from structlearn.jobs.sweep.expansion import load_sweep
+from structlearn.jobs.sweep.expansion import expand_sweep, load_sweep_source
 from structlearn.jobs.sweep.run_states import RunStatus, count_states, find_job_log
 from structlearn.jobs.sweep.script_runs import has_command
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from structlearn.jobs.sweep.training_runs import SweepRun
+from structlearn.jobs.sweep.tuning.planning import make_cells, stand_in_runs
 
 _TOTALS: Final = ("hours", "gpu_hours", "core_hours", "disk_bytes")
 
@@ -40,14 +41,21 @@ def rehearse_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *
     """
     if has_command(path, overrides):
         raise ConfigError("--rehearse: a script cannot be shortened; try one of its runs with --cluster debug")
-    sweep = prepare_for_cluster(load_sweep(path, overrides), cluster)
+    source = load_sweep_source(path, overrides)
+    sweep = prepare_for_cluster(expand_sweep(source), cluster)
+    winners = stand_in_runs(make_cells(source, sweep), sweep.runs)
+    runs = [*sweep.runs, *winners]
     # Beside the sweep's folder: on its file system, which the nodes reach, but not among its records.
     folder = SweepFolder(sweep.folder.resolve().parent / f".structlearn-rehearsal-{secrets.token_hex(4)}")
-    kinds = group_into_kinds([run for run in sweep.runs if isinstance(run, SweepRun)], folder.path)
+    kinds = group_into_kinds([run for run in runs if isinstance(run, SweepRun)], folder.path)
     rows: list[dict[str, Any]] = [{"label": kind.label, "runs": len(kind.runs)} for kind in kinds]
-    report = {"folder": str(sweep.folder), "cluster": cluster, "runs": len(sweep.runs), "kinds": rows}
-    size = f"{format_count(len(sweep.runs), 'run')} of {format_count(len(kinds), 'kind')}"
+    report = {"folder": str(sweep.folder), "cluster": cluster, "runs": len(runs), "kinds": rows}
+    size = f"{format_count(len(runs), 'run')} of {format_count(len(kinds), 'kind')}"
     print_notice(f"{size}; a rehearsal trains each kind for {STEPS} steps")
+    if winners:
+        print_notice(
+            f"that includes {format_count(len(winners), 'run')} of winners, at the cost of their middle trials"
+        )
     if dry_run:
         print_line(json.dumps(report) if as_json else "\n".join(row["label"] for row in rows), sys.stdout)
         return 0

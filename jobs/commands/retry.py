@@ -17,6 +17,8 @@ from structlearn.jobs.sweep.attempts import RETRIED, append_mark
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
+from structlearn.jobs.sweep.tuning.state import Study
+from structlearn.jobs.sweep.tuning.winners import advance_study
 
 
 def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
@@ -40,8 +42,10 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
     with folder.locked():
         states = query_run_states(folder)
         chosen = [state for state in states if (state.kind == "failed" if failed else state.kind in SUBMITTABLE_STATES)]
+        study = Study.read(folder)
         search = None if failed else SearchState.read(folder)
-        if not chosen and not (search and search.remaining):
+        has_open_cells = not failed and study is not None and bool(study.undecided or study.waiting_runs())
+        if not chosen and not (search and search.remaining) and not has_open_cells:
             nothing = f"nothing to retry: no run is {'failed' if failed else 'stopped, lost or new'}"
             print_line(f"{nothing}\n{sweep_advice(path, states)}".rstrip(), sys.stdout)
             return 0
@@ -64,16 +68,17 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
         halving = HalvingState.read(folder)
         if search:
             runs = continue_search(search, halving, states, runs, where)
+        if study:
+            runs = _continue_study(study, runs)
         known = folder.runs()
         if halving:
             runs = halving.claim_runs(states, runs, promote=not folder.halted_file.exists())
             halving.save()
-        with _in_submission_directory(last):
+        with in_submission_directory(last):
             jobs = submit_runs(folder, [(run, known[run].resources) for run in runs], where)
     submitted = f"submitted {format_count(len(runs), 'run')} in {format_count(len(jobs), 'job')} to {where}"
-    print_line(
-        submitted if runs or chosen else "nothing to retry: the search waits for its unfinished runs", sys.stdout
-    )
+    waits = f"nothing to retry: the search waits for its unfinished runs\n{sweep_advice(path, states)}".rstrip()
+    print_line(submitted if runs or chosen else waits, sys.stdout)
     if where != "debug" or not jobs:
         return 0
     outcome = read_debug_outcome(path, len(submissions))
@@ -81,7 +86,22 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
     return outcome.exit_code
 
 
-def _in_submission_directory(last: Sequence[Submission]) -> contextlib.AbstractContextManager[None]:
+def _continue_study(study: Study, runs: Sequence[str]) -> list[str]:
+    """Choose the winners that are due; return the retried `runs` and the winners' runs that have no job.
+
+    Raises:
+        ConfigError: a winner's runs cannot be created, and there is nothing else to do.
+    """
+    advance_study(study)
+    listed = study.folder.runs()  # a new winner takes the unfinished runs of the old one off the list
+    wanted = [run for run in dict.fromkeys([*runs, *study.waiting_runs()]) if run in listed]
+    errors = [f"{cell.label}: {cell.error}" for cell in study.undecided if cell.error]
+    if errors and not wanted:
+        raise ConfigError(errors)
+    return wanted
+
+
+def in_submission_directory(last: Sequence[Submission]) -> contextlib.AbstractContextManager[None]:
     """Change to the directory that the sweep was submitted from, which its relative paths refer to."""
     folder = Path(str(last[0].origin.get("folder", ""))) if last else Path()
     return contextlib.chdir(folder) if folder.is_absolute() and folder.is_dir() else contextlib.nullcontext()

@@ -28,8 +28,10 @@ from structlearn.jobs.commands.status_summary import (
     sweep_advice,
 )
 from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, runs_table
+from structlearn.jobs.commands.status_tuning import render_study, summarize_study
 from structlearn.jobs.sweep.run_states import count_states
 from structlearn.jobs.sweep.search.state import SearchState
+from structlearn.jobs.sweep.tuning.state import Study
 
 MAX_ROWS: Final = 40
 """Maximum number of rows in the table without --all; runs that need attention come first."""
@@ -53,6 +55,8 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
         halving = summarize_halving(snapshot.halving, snapshot.states)
     state = SearchState.read(watcher.sweep) if watcher.sweep and not is_run_folder(path) else None
     search = summarize_search(state, snapshot.states) if state else None
+    study = Study.read(watcher.sweep) if watcher.sweep and not is_run_folder(path) else None
+    tuning = summarize_study(study, snapshot.states) if study else None
     if as_json:
         why = watcher.pending_reasons(snapshot)
         about = {
@@ -61,7 +65,8 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
             "failed_to_learn": sum(bool(state.failed) for state in snapshot.states),
         }
         runs = [asdict(each) | {"waits": why.get(each.id, "")} for each in snapshot.states]
-        about |= {key: value for key, value in (("halving", halving), ("search", search)) if value}
+        sections = {"halving": halving, "search": search, "tuning": tuning}
+        about |= {key: value for key, value in sections.items() if value}
         print_line(json.dumps(about | {"runs": runs}), sys.stdout)
     elif console is not None:
         _print_table(console, path, snapshot, None if everything else MAX_ROWS, curves=follow)
@@ -69,6 +74,8 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
             console.print(render_halving(halving))
         if search:
             console.print(render_search(search, path, snapshot), soft_wrap=True)
+        if tuning:
+            console.print(render_study(tuning, path, has_jobs=snapshot.has_jobs, everything=everything), soft_wrap=True)
         _print_messages(console, path, watcher, snapshot)
     return EXIT_INTERRUPTED if follow and not snapshot.ended else 0
 

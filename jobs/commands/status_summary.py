@@ -125,7 +125,7 @@ def sweep_advice(path: Path, states: Sequence[RunStatus]) -> str:
         lines.append(f"structlearn retry --failed {name}   restarts the failed runs")
     if {"stopped", "lost", "new"} & found.keys():
         lines.append(f"structlearn retry {name}   resumes the stopped, lost and new runs")
-    if any(state.failed for state in states):
+    if any(state.failed and state.stage != "tuning" for state in states):
         lines.append(_FAILED_TO_LEARN_HINT)
     return "".join(f"{line}\n" for line in lines)
 

@@ -31,6 +31,7 @@ from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepSource, expand_
 from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER
 from structlearn.jobs.sweep.halving_state import HalvingState, plan_halving
 from structlearn.jobs.sweep.provenance import collect_provenance, find_edited_modules
+from structlearn.jobs.sweep.published import PublishedRow, read_published, save_published
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import RunStatus, count_states, derive_run_state
@@ -39,6 +40,10 @@ from structlearn.jobs.sweep.search.planning import new_search, plan_search
 from structlearn.jobs.sweep.search.state import SearchState, end_search
 from structlearn.jobs.sweep.search.tpe import check_optuna_installed
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
+from structlearn.jobs.sweep.tuning.cell import Cell
+from structlearn.jobs.sweep.tuning.planning import make_cells, plan_study, stand_in_runs
+from structlearn.jobs.sweep.tuning.state import Study
+from structlearn.jobs.sweep.tuning.winners import replace_earlier_winners
 
 SUBMITTABLE_STATES: Final = frozenset({"new", "stopped", "lost"})
 """States of the runs that are submitted; a run that failed waits for ``structlearn retry --failed``."""
@@ -57,7 +62,7 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
     source = load_sweep_source(path, overrides)
     search, expanded = _check_search(source, cluster) or (None, expand_sweep(source))
     expanded = prepare_for_cluster(expanded, cluster)
-    folder = SweepFolder(expanded.folder)
+    folder, cells = SweepFolder(expanded.folder), make_cells(source, expanded)
     if not as_json:  # first: a preset may be the reason for an error that follows
         for preset in _site_presets(expanded):
             _print_line(f"site preset: {preset}")
@@ -66,21 +71,26 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
     if expanded.halving and expanded.kind.loss_columns(expanded.runs):
         print_notice(LOSSES_DIFFER)
     _print_warnings(expanded)
+    published = _check_published(source, expanded)
     if cluster == "slurm":
         _check_torch(expanded.runs, dry_run=dry_run)
     launches = _describe_launches(expanded.runs, cluster)
     if dry_run:
         expanded = _draw_first_settings(search) if search else expanded
+        study, expanded = _add_winners(source, expanded, cells)
         _, missing, states = _plan_submission(folder, expanded, search)
         # Also for --json: it finds what the cluster refuses.
         preview = [*_preview_lines(folder, expanded, missing, cluster), *(launches if missing else ())]
-        _print_summary(_submission_summary(folder, expanded, missing, states, cluster, search), as_json=as_json)
+        _print_summary(_submission_summary(expanded, missing, states, cluster, search, cells), as_json=as_json)
         for text in () if as_json else preview:
             _print_line(text)
         return 0
     with folder.locked():
         expanded = _draw_first_settings(search) if search else expanded
+        study, expanded = _add_winners(source, expanded, cells)
         folder.add_runs(expanded.runs)
+        _save_study(study)
+        save_published(folder.path, published)
         save_defaults_version(folder.path, expanded.defaults_version)
         halving, missing, states = _plan_submission(folder, expanded, search)
         _save_search(folder, search)
@@ -98,11 +108,37 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         # With --cluster debug the runs print, too; --json promises one object.
         with contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext():
             jobs = submit_runs(folder, [(run.id, run.resources) for run in missing], cluster)
-    summary = _submission_summary(folder, expanded, missing, states, cluster, search)
+    summary = _submission_summary(expanded, missing, states, cluster, search, cells)
     _print_summary(summary | {"jobs": jobs}, as_json=as_json)
     exit_code = _print_ending(folder, cluster, earlier_submissions, as_json=as_json) if jobs else 0
-    failed_before = cluster == "debug" and any(state.kind == "failed" for state in states)
+    failed_before = cluster == "debug" and any(state.kind == "failed" and not state.cancelled for state in states)
     return 1 if failed_before else exit_code
+
+
+def _check_published(source: SweepSource, expanded: ExpandedSweep) -> list[PublishedRow]:
+    """Return the published values that the file names, and print what was assumed. Raises ConfigError."""
+    if source.file.sweep.published is None:
+        return []
+    rows, warnings = read_published(Path(source.file.sweep.published), expanded.runs)
+    for warning in warnings:
+        print_notice(warning)
+    return rows
+
+
+def _add_winners(source: SweepSource, expanded: ExpandedSweep, cells: list[Cell]) -> tuple[Study | None, ExpandedSweep]:
+    """Return the folder's study after this submission, and the runs with those of known winners. Nothing is written."""
+    folder = SweepFolder(expanded.folder)
+    if not cells and not folder.tuning_file.exists():
+        return None, expanded
+    restarting = {state.id for state in query_run_states(folder) if _is_idle(state)}
+    study, finals = plan_study(source, expanded, cells, restarting)
+    return study, replace(expanded, runs=(*expanded.runs, *finals))
+
+
+def _save_study(study: Study | None) -> None:
+    if study:
+        replace_earlier_winners(study)
+        study.save()
 
 
 def _print_ending(folder: SweepFolder, cluster: ClusterName, earlier_submissions: int, *, as_json: bool) -> int:
@@ -288,21 +324,26 @@ def _plan_submission(
 
 
 def _submission_summary(
-    folder: SweepFolder,
     expanded: ExpandedSweep,
     missing: Sequence[PlannedRun],
     states: Sequence[RunStatus],
     cluster: ClusterName,
     search: SearchState | None,
+    cells: Sequence[Cell],
 ) -> dict[str, Any]:
     """Return a summary of a submission as plain values."""
     rule, epochs = expanded.halving, max(run.epochs for run in expanded.runs)
     billed = [*missing] + [*missing[:1]] * (search.remaining * search.runs_per_setting if search else 0)
+    to_come = stand_in_runs(cells, expanded.runs)
+    billed += [PlannedRun(run.id, run.label, run.resources) for run in to_come]
+    runs, trials = len(expanded.runs) + len(to_come), sum(len(cell.trial_runs) for cell in cells)
+    stages = {"cells": len(cells), "tuning": trials, "final": runs - trials, "final_to_come": len(to_come)}
     return {
-        "folder": str(folder.path),
+        "folder": str(expanded.folder),
         "cluster": cluster,
         "presets": _site_presets(expanded),
-        "runs": len(expanded.runs),
+        "runs": runs,
+        **({"stages": stages} if cells else {}),
         "repeated": expanded.repeated,
         **(
             {"rungs": rule.rungs(epochs or rule.from_epochs * rule.factor**3), "epochs": epochs or None} if rule else {}
@@ -350,6 +391,12 @@ def _print_summary(about: dict[str, Any], *, as_json: bool) -> None:
         _print_line(
             f"tpe by {search['objective']}: {format_count(search['remaining'], 'more setting')} will be drawn as runs "
             f"end, by {format_count(search['workers'], 'job')}"
+        )
+    if stages := about.get("stages"):
+        later = f", of which {stages['final_to_come']:,} follow their trials" if stages["final_to_come"] else ""
+        _print_line(
+            f"tuning: {format_count(stages['tuning'], 'run')} in {format_count(stages['cells'], 'cell')}; "
+            f"final: {format_count(stages['final'], 'run')}{later}"
         )
     if not about["submitted"]:
         _print_line(

@@ -17,6 +17,7 @@ login node would wait for it.
 | `/ID/variant.json`, `/ID/warnings.json` | likewise |
 | `/sweep/runs` | a table of all runs, in order |
 | `/sweep/runs.json`, `/sweep/submissions.jsonl` | these files |
+| `/sweep/published.json`, `/sweep/tuning.json` | those of the files that exist |
 
 The columns of `/sweep/runs` are `id`, `label`, `state`, `record`, `reason`, `epoch` (finished), `epochs` (planned),
 `starts` and `stops`. A text file is a dataset of bytes with an element per line, so
@@ -56,6 +57,7 @@ from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, STATUS_FILE, VARIANT_FILE, WARNINGS_FILE
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.sweep.attempts import ATTEMPTS_FILE
+from structlearn.jobs.sweep.published import PUBLISHED_FILE
 from structlearn.jobs.sweep.run_states import RunStatus
 from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, SUBMISSIONS_FILE, SweepFolder
 
@@ -156,10 +158,10 @@ def _write_contents(
                 for state, each in zip(some, found, strict=True)
             ]
     sweep_group = file.create_group(METADATA_DIR)
-    for name in (RUNS_FILE, SUBMISSIONS_FILE):
+    for name in (RUNS_FILE, SUBMISSIONS_FILE, PUBLISHED_FILE, folder.tuning_file.name):
         try:
             _write_lines(sweep_group, name, _read_regular_file(folder.metadata / name))
-        except OSError:  # never submitted
+        except OSError:  # never submitted, or the sweep has no such file
             continue
     _write_runs_table(sweep_group.create_group(RUNS_TABLE), parts)
     return parts

@@ -75,11 +75,11 @@ def flatten_space(space: Mapping[str, Any]) -> dict[str, Any]:
     """
     found = {}
     for section, whole in space.items():
-        varies = any(_iter_distributions(whole))
+        varies = has_distribution(whole)
         for key, value in iter_leaves(section, whole) if varies else [(section, whole)]:
             if key in found:
                 raise ConfigError(f"sweep.random: {key} is given twice; keep one")
-            found[key] = {"choice": [value]} if varies and not any(_iter_distributions(value)) else value
+            found[key] = {"choice": [value]} if varies and not has_distribution(value) else value
     return found
 
 
@@ -88,36 +88,51 @@ def iter_leaves(key: str, value: Any) -> Iterator[tuple[str, Any]]:
     return iter_dotted_items({key: value}, is_leaf=parse_distribution)
 
 
-def sample_settings(space: Mapping[str, Any], runs: int, seed: int) -> list[dict[str, Any]]:
+def sample_settings(space: Mapping[str, Any], runs: int, seed: int, *, where: str = "sweep") -> list[dict[str, Any]]:
     """Return the first `runs` distinct settings in a seed's sequence.
 
     Args:
         space: for each key a distribution, or a list or section that contains distributions.
         runs: the number of settings.
         seed: selects the sequence.
+        where: the section with the keys `random` and `runs`, for messages.
 
     Raises:
         ConfigError: a distribution is invalid, or the space has too few settings.
     """
-    if problems := [
-        f"sweep.random: {key}: {each}" for key, value in space.items() for each in _distribution_problems(value)
-    ]:
+    check_space(space, f"{where}.random")
+    most = math.prod(map(_count_values, space.values()))
+    if most >= runs:  # else drawing would take long to find out that there are too few
+        settings = draw_distinct(space, runs, seed)
+        if len(settings) == runs:
+            return settings
+        most = len(settings)
+    raise ConfigError(
+        f"{where}.runs: got {runs:,}, but {where}.random gives only {format_count(most, 'different setting')}; ask "
+        f"for fewer, widen the space, or repeat each with sweep.seeds"
+    )
+
+
+def check_space(space: Mapping[str, Any], where: str) -> None:
+    """Raise ConfigError unless each key has valid distributions."""
+    problems = [f"{where}: {key}: {each}" for key, value in space.items() for each in _distribution_problems(value)]
+    if problems:
         raise ConfigError(problems)
-    if (most := math.prod(map(_count_values, space.values()))) < runs:  # drawing would take long to find this out
-        raise _too_few_settings_error(runs, most)
+
+
+def draw_distinct(space: Mapping[str, Any], runs: int, seed: int) -> list[dict[str, Any]]:
+    """Return the first `runs` distinct settings from a valid space, or fewer if it has no more."""
     found: dict[str, dict[str, Any]] = {}
     for setting in iter_draws(space, runs, seed):
         found.setdefault(repr(setting), setting)
         if len(found) == runs:
-            return list(found.values())
-    raise _too_few_settings_error(runs, len(found))
+            break
+    return list(found.values())
 
 
-def _too_few_settings_error(runs: int, most: int) -> ConfigError:
-    return ConfigError(
-        f"sweep.runs: got {runs:,}, but sweep.random gives only {format_count(most, 'different setting')}; ask "
-        f"for fewer, widen the space, or repeat each with sweep.seeds"
-    )
+def has_distribution(value: Any) -> bool:
+    """Return whether a value is or contains a distribution."""
+    return any(_iter_distributions(value))
 
 
 def _count_values(value: Any) -> int:

@@ -2,8 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
 
+from structlearn.hpc.config.identity import hash_identity
 from structlearn.jobs.sweep.halving_rule import Halving
 from structlearn.jobs.sweep.resources import Resources
 
@@ -12,10 +13,16 @@ EXPLICIT_NULL: Final = object()
 
 
 class Variant(NamedTuple):
-    """The name of an entry of `sweep.variants`, and its position among them."""
+    """The name of an entry of `sweep.variants`, its position among them, and a run's stage if the sweep tunes."""
 
     name: str
     position: int
+    stage: Literal["", "tuning", "final", "replaced"] = ""
+    """`tuning` for a trial, `final` for a run that tables show, and `replaced` for one of an earlier winner."""
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return what the sweep's files store."""
+        return {key: value for key, value in self._asdict().items() if value != ""}
 
 
 class Run(Protocol):
@@ -70,6 +77,11 @@ class Run(Protocol):
         """Create its folder with everything that its job needs. Raises RunError."""
 
 
+def hash_run(identity: Mapping[str, Any], resources: Resources, salt: str) -> str:
+    """Return the id of a run in a sweep."""
+    return hash_identity({**identity, "ranks": resources.ranks} | ({"salt": salt} if salt else {}))
+
+
 RunT = TypeVar("RunT", bound=Run)
 
 
@@ -85,9 +97,19 @@ class RunKind(Protocol[RunT]):
         """Return the parts (grid, zip, random search), then the rules of `exclude`, with one spelling for each key."""
 
     def build_run(
-        self, values: Mapping[str, Any], chosen: Mapping[str, Any], label: str, resources: Resources, defaults: int
+        self,
+        values: Mapping[str, Any],
+        chosen: Mapping[str, Any],
+        label: str,
+        resources: Resources,
+        defaults: int,
+        *,
+        salt: str = "",
     ) -> RunT:
-        """Return the run with the `chosen` values (None: the file's own), under a numbered set of defaults."""
+        """Return the run with the `chosen` values (None: the file's own), under a numbered set of defaults.
+
+        A `salt` changes only its id, and so its folder.
+        """
 
     def check_duplicate(self, run: RunT, earlier: RunT) -> None:
         """Raise ConfigError if a run has the id of an earlier one, but the user means another run."""

@@ -1,4 +1,4 @@
-"""Choose the next run for a job: those it was submitted with, then promoted or newly drawn runs that no job has.
+"""Choose the next run for a job: those it was submitted with, then promoted or added runs that no job has.
 
 Halving has no process of its own. A job that brings a run to a rung becomes free just when another run may be promoted,
 so promotions do not wait in the scheduler's queue. Between two runs, a job:
@@ -8,7 +8,8 @@ so promotions do not wait in the scheduler's queue. Between two runs, a job:
 3. saves the state and unlocks;
 4. starts ``commands/promote.py`` if promoted runs remain that no job is about to take.
 
-A search with TPE draws its next settings between steps 1 and 2 (see ``search/drawing.py``).
+A search with TPE draws its next settings between steps 1 and 2 (see ``search/drawing.py``). In a study, a job
+chooses the winner if it has ended a cell's last trial, and then takes runs of winners (see ``tuning/``).
 
 Ranks learn their rung from an environment variable, so it is not part of a run's identity.
 """
@@ -30,9 +31,11 @@ from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.console import print_notice
 from structlearn.jobs.sweep.halving_state import HalvingState, resources_key
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.search.drawing import advance_search, runs_needing_workers, take_waiting_run
+from structlearn.jobs.sweep.search.drawing import advance_search, open_runs, runs_needing_workers
 from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
+from structlearn.jobs.sweep.tuning.state import Study
+from structlearn.jobs.sweep.tuning.winners import advance_study
 
 LOCK_TIMEOUT_S: Final = 1800.0
 """Seconds that a job waits for the sweep's lock: a thousand jobs may start together."""
@@ -82,6 +85,8 @@ class RunQueue:
         self, folder: SweepFolder, assigned: deque[Path], last: Assignment | None, stopping: Callable[[], bool]
     ) -> Assignment | None:
         """Record the result of the last assignment, and return the next; None if the job has nothing left to do."""
+        if folder.tuning_file.exists() and last:
+            return self._next_in_study(folder, assigned, last[0].name, stopping)
         halving = folder.halving_file.exists() or (last is not None and last[1])
         searching = folder.search_file.exists()
         if not halving and (assigned or not searching):
@@ -102,12 +107,41 @@ class RunQueue:
             elif assigned:
                 assignment = assigned.popleft(), 0
             if search and not (assignment or search.halved):
-                run_dir = take_waiting_run(search, self.cluster, self.job, self.resources)
+                waiting = [run for run, waits in open_runs(search, None).items() if waits]
+                run_dir = self._take_waiting_run(folder, waiting)
                 assignment = (run_dir, 0) if run_dir else None
             needing_jobs = runs_needing_workers(search, state) if search else state and runs_needing_jobs(state, due)
         if self.resources and needing_jobs:
             self._request_jobs(folder)
         return assignment
+
+    def _next_in_study(
+        self, folder: SweepFolder, assigned: deque[Path], last_id: str, stopping: Callable[[], bool]
+    ) -> Assignment | None:
+        """Record the result of a trial, and return the job's next own run, or else a waiting run of a winner."""
+        import_module("h5py")  # on a network file system, too slow to do under the lock
+        run_dir = assigned.popleft() if assigned else None
+        with folder.locked(LOCK_TIMEOUT_S, stopping) if self.resources else contextlib.nullcontext():
+            study = Study.read(folder)
+            has_decided = study is not None and advance_study(study, last_id)
+            waiting = study.waiting_runs() if study else []
+            run_dir = run_dir or self._take_waiting_run(folder, waiting)
+        is_any_left = any(folder.run_dir(run) != run_dir for run in waiting)
+        if self.resources and is_any_left and (has_decided or run_dir is None):
+            self._request_jobs(folder)
+        return (run_dir, 0) if run_dir else None
+
+    def _take_waiting_run(self, folder: SweepFolder, waiting: Sequence[str]) -> Path | None:
+        """Assign the first of these runs that has this job's resources to it; return its folder, or None."""
+        planned = folder.runs() if waiting and not folder.halted_file.exists() else {}
+        for run in waiting:
+            if run in planned and (self.resources is None or planned[run].resources == self.resources):
+                self._log_assignment(folder, run)
+                return folder.run_dir(run)
+        return None
+
+    def _log_assignment(self, folder: SweepFolder, run: str) -> None:
+        folder.append_submission(Submission(time.time(), self.cluster, {self.job: [run]}, {"folder": str(Path.cwd())}))
 
     def _record_result(self, state: HalvingState, assigned: deque[Path], last_id: str) -> None:
         """Copy the scores of the last assignment into the halving state, and drop own runs that are no longer due."""
@@ -136,9 +170,7 @@ class RunQueue:
                 break
             state.refresh_trial(trial)  # the user may have cancelled it, or trained it by hand
             if not (trial.out or trial.done):
-                folder.append_submission(
-                    Submission(time.time(), self.cluster, {self.job: [trial.id]}, {"folder": str(Path.cwd())})
-                )
+                self._log_assignment(folder, trial.id)
                 trial.until = due[trial.id]
                 return (folder.run_dir(trial.id), trial.until), due
         if rung:

@@ -11,7 +11,15 @@ from typing import Any, Final, Literal
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.run_folder import process_state, read_status, watch_locks
 from structlearn.hpc.run_warnings import read_notes, read_warnings
-from structlearn.jobs.sweep.attempts import CANCELLED, RETRIED, Attempt, has_given_up, is_cancelled, read_attempts
+from structlearn.jobs.sweep.attempts import (
+    CANCELLED,
+    RETRIED,
+    Attempt,
+    has_given_up,
+    is_cancelled,
+    needs_manual_retry,
+    read_attempts,
+)
 from structlearn.jobs.sweep.job_names import job_log_path
 from structlearn.jobs.sweep.log_tail import read_last_line
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
@@ -60,6 +68,7 @@ class RunStatus:
         last_lines: the end of the output of a script that has crashed, as the script wrote it.
         steps: the steps made and planned; None unless its length is given in steps.
         variant: the name of its variant; empty if it has none.
+        stage: in a sweep with `tune`, "tuning" for a trial, "final", or "replaced" for a run of an earlier winner.
         ranks: its number of ranks.
         communication: its exchange in words, with frequency and compression; empty until it runs on several ranks.
         warnings: what it has warned of, such as a pruner that removed nothing.
@@ -93,6 +102,7 @@ class RunStatus:
     communication: str = ""
     warnings: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    stage: str = ""
 
 
 def count_states(states: Sequence[RunStatus]) -> dict[str, int]:
@@ -207,7 +217,11 @@ def derive_run_state(
     if (doing == "starting" and reported != "done") or (doing and reported == "running"):
         kind: StateKind = "running"
     elif is_cancelled(attempts) and reported != "running":  # its job, if any, trains other runs
-        kind = _state_kind("", status, None, given_up=has_given_up(attempts), known=True, now=now)
+        # A failed trial that is cancelled stays failed, so that `retry` does not restart it with its cell's winner.
+        given_up = has_given_up(attempts)
+        if run.variant and run.variant.stage == "tuning":
+            given_up = needs_manual_retry([attempt for attempt in attempts if attempt.how != CANCELLED])
+        kind = _state_kind("", status, None, given_up=given_up, known=True, now=now)
     else:
         kind = _state_kind(job, status, job_state, given_up=has_given_up(attempts), known=known, now=now)
     starting = kind == "running" and (doing == "starting" or status.get("doing") == "starting")
@@ -239,6 +253,7 @@ def derive_run_state(
         curves=status.get("curves", {}),
         last_lines=tuple(status.get("last_lines", ())) if error else (),
         variant=run.variant.name if run.variant else "",
+        stage=run.variant.stage if run.variant else "",
         ranks=status.get("world_size", run.resources.ranks),
         communication=str(status.get("communication", "")),
     )

@@ -7,17 +7,16 @@ import difflib
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any, Final, Literal, Self, cast
 
 from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config import yaml_io
-from structlearn.hpc.config.dotted_keys import flatten_keys
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
-from structlearn.hpc.config.identity import hash_identity
 from structlearn.hpc.config.loading import load_raw_values, validate_section
-from structlearn.hpc.config.overrides import parse_overrides, set_dotted_key
+from structlearn.hpc.config.overrides import items_last, parse_overrides, set_dotted_key
 from structlearn.hpc.config.sections.loggers import LoggersConfig, logger_problems
 from structlearn.hpc.config.sections.metrics import Mode
 from structlearn.hpc.config.source_checksums import source_checksum
@@ -34,7 +33,7 @@ from structlearn.jobs.scripts.script_arguments import ArgumentWriter, Passed
 from structlearn.jobs.scripts.script_source import entry_point, read_source
 from structlearn.jobs.sweep.halving_rule import Halving
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant, hash_run
 from structlearn.methods.options import Natural, PathText, Text, section
 
 
@@ -80,7 +79,8 @@ class ScriptOptions:
 
     - `{run_dir}` is the run's folder, as an absolute path. `status.json`, `launch.json`, `record.h5` and
       `logs/metrics.jsonl` in it are reserved.
-    - `sweep.seeds` sets `{seed}`. `{optimizer.lr}` is a nested key. `{{x}}` is the text `{x}`.
+    - `sweep.seeds` sets `{seed}`. `{optimizer.lr}` is a nested key, and `{widths.0}` an item of a list.
+      `{{x}}` is the text `{x}`.
     - Keys are case-sensitive. `010` and `yes` stay text. Numbers are printed as Python prints them, so quote a version
       such as `'1.10'`.
     - A leading `NAME=value` sets an environment variable, and `~/` is your home. Pipes, redirections, `&&` and `$NAME`
@@ -239,11 +239,11 @@ class ScriptKind:
         """Return the file's values, with its dotted keys nested."""
         values: dict[str, Any] = {}
         for key, value in load_raw_values(path).items():
-            _set_key(values, _spell_reserved(str(key)), value)
+            set_dotted_key(values, _spell_reserved(str(key)), value, literal=True)
         for word, value in parse_overrides(overrides):
             key = _spell_reserved(word)
             is_ours = key.partition(".")[0] in SWEEP_SECTIONS and not key.startswith(_VARIED_PREFIXES)
-            (set_dotted_key if is_ours else _set_key)(values, key, value)
+            set_dotted_key(values, key, value, literal=not is_ours)
         return Path(_split_options(values)[0].run_dir) if "run_dir" in values else None, values
 
     def spell_keys(
@@ -253,18 +253,28 @@ class ScriptKind:
         return [{_spell_reserved(key): value for key, value in each.items()} for each in (*parts, *rules)]
 
     def build_run(
-        self, values: Mapping[str, Any], chosen: Mapping[str, Any], label: str, resources: Resources, defaults: int
+        self,
+        values: Mapping[str, Any],
+        chosen: Mapping[str, Any],
+        label: str,
+        resources: Resources,
+        defaults: int,
+        *,
+        salt: str = "",
     ) -> ScriptRun:
         """Fill the command with a run's values, and look for its program."""
         merged = dict(values)
-        for key, value in chosen.items():
-            if value is not None or _look_up(merged, key) is _MISSING:
-                _set_key(merged, key, None if value is EXPLICIT_NULL else value)
+        for key, value in items_last(chosen).items():
+            if value is not None:
+                set_dotted_key(merged, key, None if value is EXPLICIT_NULL else value, literal=True)
+            elif _look_up(merged, key) is _MISSING:
+                with suppress(ConfigError):  # null adds no item to a list
+                    set_dotted_key(merged, key, None, literal=True)
         options, script_values = _split_options(merged)
         template = CommandTemplate.parse(options.command)
         if problems := list(_key_problems(template.keys, script_values, varied=list(chosen))):
             raise ConfigError(problems)
-        identifier = hash_identity({"script": _script_identity(template, script_values), "ranks": resources.ranks})
+        identifier = hash_run({"script": _script_identity(template, script_values)}, resources, salt)
         run_dir = Path(options.run_dir, identifier)
         known = script_values | {"run_dir": str(run_dir.absolute())}
         filling = {key: _look_up(known, key) for key in template.keys}
@@ -386,22 +396,11 @@ def _spell_reserved(key: str) -> str:
     return (match_spelling(first, (*_OPTIONS, *SWEEP_SECTIONS)) or first) + dot + rest
 
 
-def _set_key(values: dict[str, Any], key: str, value: Any) -> None:
-    """Set a dotted key in nested values. Sections on its path are copied: other runs share them."""
-    first, _, rest = key.partition(".")
-    if not rest or key in values:  # a grid has dotted keys
-        values[key] = value
-        return
-    inner = values.get(first)
-    if not isinstance(inner, Mapping | None):
-        raise ConfigError(f"{key}: {first} is {inner!r}, which has no keys below it; remove one of them")
-    values[first] = dict(inner or {})
-    _set_key(values[first], rest, value)
-
-
 def _look_up(values: Any, key: str) -> Any:
     """Return the value of a dotted key in nested values; `_MISSING` if there is none."""
     first, _, rest = key.partition(".")
+    if isinstance(values, list):
+        values = {str(index): item for index, item in enumerate(values)}
     if not isinstance(values, Mapping):
         return _MISSING
     return values.get(key, _MISSING) if not rest or key in values else _look_up(values.get(first), rest)
@@ -428,10 +427,23 @@ def _script_identity(template: CommandTemplate, values: Mapping[str, Any]) -> di
     return {**values, "command": [*template.assignments, *template.words]}
 
 
+def _unused_keys(values: Mapping[Any, Any], placeholders: Sequence[str], prefix: str = "") -> Iterator[str]:
+    """Yield the dotted keys that no placeholder covers. A list counts item by item if a placeholder reaches into it."""
+    for word, value in values.items():
+        key = f"{prefix}{word}"
+        if any(f"{key}.".startswith(f"{name}.") for name in placeholders):
+            continue
+        if isinstance(value, list) and any(name.startswith(f"{key}.") for name in placeholders):
+            yield from _unused_keys(dict(enumerate(value)), placeholders, f"{key}.")
+        elif isinstance(value, Mapping) and value:
+            yield from _unused_keys(value, placeholders, f"{key}.")
+        else:
+            yield key
+
+
 def _key_problems(placeholders: Sequence[str], values: Mapping[str, Any], varied: Sequence[str]) -> Iterator[str]:
     """Yield a message for each placeholder without a key, and for each key that would not reach the script."""
-    named = [f"{key}." for key in placeholders]
-    unused = [key for key in flatten_keys(values) if not f"{key}.".startswith(tuple(named))]
+    unused = list(_unused_keys(values, placeholders))
     for key in placeholders:
         if key in _OPTIONS and key != "run_dir":
             yield f"command: {{{key}}}: {key} is a key of structlearn itself; give the script's key another name"

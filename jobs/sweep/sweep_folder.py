@@ -11,7 +11,9 @@
 | `sweep/code.json` | a checksum of each custom module or script |
 | `sweep/halving.json` | the halving rule, and the runs' scores at its rungs |
 | `sweep/search.json` | with `sampler: tpe`, the settings so far and their results |
-| `sweep/halted` | exists while the whole sweep is cancelled: no run is promoted, and no setting drawn |
+| `sweep/tuning.json` | with `tune`, the [trials and the winner](#tuning) of each cell |
+| `sweep/published.json` | the [published values](#published-values) |
+| `sweep/halted` | exists while the whole sweep is cancelled: no run is promoted, drawn or chosen as a winner |
 | `sweep/logs/` | the output of the jobs, and submitit's files |
 
 A line of `submissions.jsonl` has:
@@ -81,6 +83,7 @@ class SweepFolder:
         self.metadata = path / METADATA_DIR
         self.halving_file, self.halted_file = self.metadata / "halving.json", self.metadata / "halted"
         self.search_file = self.metadata / "search.json"
+        self.tuning_file = self.metadata / "tuning.json"
 
     @classmethod
     def existing(cls, path: Path) -> "SweepFolder":
@@ -94,6 +97,11 @@ class SweepFolder:
     def logs(self) -> Path:
         """The folder for the output of jobs."""
         return self.metadata / JOB_LOGS_DIR
+
+    @property
+    def jobs_add_runs(self) -> bool:
+        """Whether jobs create further runs: the settings of a search, or the fresh seeds of winners."""
+        return self.search_file.exists() or self.tuning_file.exists()
 
     def run_dir(self, identifier: str) -> Path:
         """The folder of a run."""
@@ -159,7 +167,20 @@ class SweepFolder:
                 self._save_variant(run)
             elif run.variant != earlier.get(run.id, run).variant and self.run_dir(run.id).is_dir():
                 self._save_variant(run)
-        ordered = sorted(known.values(), key=lambda run: run.variant.position if run.variant else math.inf)
+        self._save_runs(known.values())
+
+    def replace_runs(self, replaced: Collection[str], *, unlisted: Collection[str]) -> None:
+        """Give runs the stage `replaced`, and take some of them off the list. Their folders stay."""
+        known = self.runs()
+        for identifier in replaced:
+            run = known[identifier]
+            known[identifier] = replace(run, variant=run.variant and run.variant._replace(stage="replaced"))
+            if self.run_dir(identifier).is_dir():
+                self._save_variant(known[identifier])
+        self._save_runs([run for run in known.values() if run.id not in unlisted])
+
+    def _save_runs(self, runs: Collection[PlannedRun]) -> None:
+        ordered = sorted(runs, key=lambda run: run.variant.position if run.variant else math.inf)
         entries = {run.id: _write_entry(run) for run in ordered}
         write_atomically(self.metadata / RUNS_FILE, json.dumps({"runs": entries}) + "\n")
 
@@ -167,7 +188,7 @@ class SweepFolder:
         """Note a run's variant in its own folder, which loggers and reports read, and which may be copied alone."""
         path = self.run_dir(run.id) / VARIANT_FILE
         if run.variant:
-            write_atomically(path, json.dumps(run.variant._asdict()) + "\n", durable=False)
+            write_atomically(path, json.dumps(run.variant.to_dict()) + "\n", durable=False)
         else:
             path.unlink(missing_ok=True)
 
@@ -197,21 +218,24 @@ def _read_entry(identifier: str, entry: dict[str, Any]) -> PlannedRun:
 def _write_entry(run: PlannedRun) -> dict[str, Any]:
     entry = {"label": run.label, "resources": asdict(run.resources)}
     if run.variant:
-        entry["variant"] = run.variant._asdict()
+        entry["variant"] = run.variant.to_dict()
     return entry
 
 
 def _follow_variants(earlier: dict[str, PlannedRun], added: dict[str, PlannedRun]) -> dict[str, PlannedRun]:
     """Give earlier runs, such as further seeds, the names and positions that their variants have in the added ones."""
     current = {run.variant.name: run.variant for run in added.values() if run.variant}
+    tuned = {run.variant.name for run in added.values() if run.variant and run.variant.stage == "tuning"}
     for run in added.values():
         before = earlier.get(run.id, run).variant
+        if before and before.stage != "tuning" and before.name in tuned:
+            continue  # a winner's runs may pass to a variant with the same fixed values, which renames nothing
         if before and run.variant and before.name != run.variant.name:
             current[before.name] = run.variant
     updated = dict(earlier)
     for run in earlier.values():
         if run.variant and run.variant.name in current:
-            variant = current[run.variant.name]
+            variant = current[run.variant.name]._replace(stage=run.variant.stage)
             label = variant.name + run.label.removeprefix(run.variant.name)
             updated[run.id] = replace(run, label=label, variant=variant)
     return updated

@@ -14,10 +14,10 @@ from structlearn.hpc.config.checks.exchange_warnings import compression_warnings
 from structlearn.hpc.config.data_files.copies import are_copies
 from structlearn.hpc.config.error_messages import SWEEP_SECTIONS
 from structlearn.hpc.config.frozen_config import freeze_config, load_frozen_config
-from structlearn.hpc.config.identity import hash_identity, run_identity
+from structlearn.hpc.config.identity import run_identity
 from structlearn.hpc.config.loading import load_raw_values, resolve_config
 from structlearn.hpc.config.moved_inputs import describe_moves, find_original_path, follow_moved_inputs
-from structlearn.hpc.config.overrides import set_dotted_key
+from structlearn.hpc.config.overrides import items_last, set_dotted_key
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.source_checksums import custom_source_checksums
 from structlearn.hpc.config.user_input import normalize_input
@@ -26,7 +26,7 @@ from structlearn.jobs.sweep.defaults import keep_begun_defaults, mixed_optimizer
 from structlearn.jobs.sweep.halving_rule import Halving, losses_differ
 from structlearn.jobs.sweep.key_spelling import normalize_section_names, resolve_aliases
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant
+from structlearn.jobs.sweep.run_kind import EXPLICIT_NULL, Variant, hash_run
 
 
 @dataclass(frozen=True)
@@ -108,16 +108,23 @@ class TrainingKind:
         return [resolve_aliases(each, everything) for each in named]
 
     def build_run(
-        self, values: Mapping[str, Any], chosen: Mapping[str, Any], label: str, resources: Resources, defaults: int
+        self,
+        values: Mapping[str, Any],
+        chosen: Mapping[str, Any],
+        label: str,
+        resources: Resources,
+        defaults: int,
+        *,
+        salt: str = "",
     ) -> SweepRun:
         """Resolve a run's configuration, and check it as far as this machine can."""
         run_values = deepcopy(dict(values))
-        for key, value in chosen.items():
+        for key, value in items_last(chosen).items():
             if value is not None:
                 set_dotted_key(run_values, key, None if value is EXPLICIT_NULL else value)
         config = resolve_config(run_values, defaults)
         config = follow_moved_inputs(config, partial(self._find_original, Path(config.run_dir)))
-        identifier = hash_identity(run_identity(config) | {"ranks": resources.ranks})
+        identifier = hash_run(run_identity(config), resources, salt)
         config = replace(config, run_dir=str(Path(config.run_dir) / identifier))
         installed_here = resources.python is None
         check_config(config, None, resources.ranks, installed_here)

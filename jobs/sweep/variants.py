@@ -17,10 +17,7 @@ def normalize_variants(
 ) -> dict[str, dict[str, Any]]:
     """Return each variant's overrides by dotted key, spelled like those of a grid. Raises ConfigError."""
     normalized: dict[str, dict[str, Any]] = {}
-    for given_name, given in variants.items():
-        name = _check_name(given_name)
-        if name in normalized:
-            raise ConfigError(f"sweep.variants: two variants are named {name}; rename one")
+    for name, given in variants.items():
         overrides = {}
         for key, value in _dotted_items(given or {}):
             if key in overrides:
@@ -59,7 +56,8 @@ def resolve_variant_rule(rule: Mapping[str, Any], names: Sequence[str]) -> dict[
     return resolved
 
 
-def _check_name(given: Any) -> str:
+def normalize_name(given: Any) -> str:
+    """Return a variant's name as text on one line. Raises ConfigError."""
     if not isinstance(given, str) and type(given) is not int:
         raise ConfigError(f"sweep.variants: YAML reads a name as the value {given}; put that name in quotes")
     name = " ".join(str(given).split())

@@ -7,23 +7,17 @@ run ends. So the pool shrinks after its random start, and grows again if it has 
 A setting is saved before its runs are created. If the job dies in between, the next one creates them.
 """
 
-import contextlib
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final
 
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.expansion import ExpandedSweep, expand_sweep, parse_sweep
+from structlearn.jobs.sweep.expansion import ExpandedSweep, expand_sweep
 from structlearn.jobs.sweep.halving_state import HalvingState
-from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_states import newest_jobs
-from structlearn.jobs.sweep.script_runs import ScriptKind
 from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.search.tpe import Result, suggest_setting
-from structlearn.jobs.sweep.sweep_folder import Submission
-from structlearn.jobs.sweep.training_runs import TrainingKind
 
 RETURN_TIMEOUT_S: Final = 120.0
 """Seconds for which a job whose run has ended is expected back. Until then, no other job is submitted in its place."""
@@ -32,17 +26,10 @@ RETURN_TIMEOUT_S: Final = 120.0
 def expand_settings(search: SearchState, settings: Sequence[dict[str, Any]]) -> ExpandedSweep:
     """Return the runs of settings. Raises ConfigError if one is invalid, or if `exclude` leaves no run."""
     folder = search.folder.path.absolute()
-    with _in_directory(search):
-        file, run_dir = search.file, Path(search.run_dir)
-        if run_dir.resolve() != folder.resolve():  # it has been moved
-            file, run_dir = file | {"run_dir": str(folder)}, folder
-        expanded = expand_sweep(parse_sweep(ScriptKind() if search.script else TrainingKind(), run_dir, file, settings))
+    with search.stored_file.in_directory():
+        expanded = expand_sweep(search.stored_file.parse(folder, settings))
     runs = tuple(run.with_resources(replace(run.resources, site=search.site)) for run in expanded.runs)
     return replace(expanded, runs=runs)
-
-
-def _in_directory(search: SearchState) -> contextlib.AbstractContextManager[None]:
-    return contextlib.chdir(search.directory) if Path(search.directory).is_dir() else contextlib.nullcontext()
 
 
 def draw_setting(search: SearchState) -> ExpandedSweep | None:
@@ -126,7 +113,7 @@ def _read_results(search: SearchState, halving: HalvingState | None, ended: str 
 
 def _create_runs(search: SearchState, expanded: ExpandedSweep, halving: HalvingState | None) -> list[str]:
     """Create the runs of the last setting, unless they exist; return their ids."""
-    with _in_directory(search):
+    with search.stored_file.in_directory():
         for run in expanded.runs:
             run.freeze()
     search.folder.add_runs(expanded.runs)
@@ -135,21 +122,6 @@ def _create_runs(search: SearchState, expanded: ExpandedSweep, halving: HalvingS
         halving.save()
     search.unwritten = 0
     return [run.id for run in expanded.runs]
-
-
-def take_waiting_run(search: SearchState, cluster: str, job: str, resources: Resources | None) -> Path | None:
-    """Assign a waiting run that has these resources (None: any) to a job; return its folder, or None.
-
-    This is for a search without halving, which would assign the runs itself.
-    """
-    folder = search.folder
-    waiting = [run for run, waits in open_runs(search, None).items() if waits]
-    planned = folder.runs() if waiting and not folder.halted_file.exists() else {}
-    for run in waiting:
-        if run in planned and (resources is None or planned[run].resources == resources):
-            folder.append_submission(Submission(time.time(), cluster, {job: [run]}, {"folder": str(Path.cwd())}))
-            return folder.run_dir(run)
-    return None
 
 
 def runs_needing_workers(search: SearchState, halving: HalvingState | None) -> list[str]:

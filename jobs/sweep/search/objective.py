@@ -11,8 +11,11 @@ from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.attempts import is_cancelled, needs_manual_retry, read_attempts
+from structlearn.jobs.sweep.expansion import ExpandedSweep
 from structlearn.jobs.sweep.script_results import read_best_value, script_answer
+from structlearn.jobs.sweep.script_runs import ScriptRun
 from structlearn.jobs.sweep.search.tpe import Result
 
 
@@ -72,6 +75,32 @@ class Objective:
             short = self.name.removeprefix("valid_")
             self.mode = modes.get(short) or mode_by_name(short) or "max"
         return score
+
+
+def choose_objective(sample: ExpandedSweep, user: str) -> Objective:
+    """Return the metric of halving, or else the runs' monitor. Raises ConfigError if `user` cannot compare by it."""
+    scripts = [run.launch for run in sample.runs if isinstance(run, ScriptRun)]
+    configs = [] if scripts else [run.config for run in sample.runs]
+    monitors = {(each.monitor, each.mode) if each.monitor else ("valid_loss", "min") for each in scripts} | {
+        (each.monitor.name, each.monitor.mode or "") if each.monitor else ("valid_accuracy", "") for each in configs
+    }
+    if len(monitors) > 1 and not sample.halving:
+        raise ConfigError(f"{user} optimizes the monitor, which varies over the runs; give one for all")
+    name, mode = min(monitors)
+    if sample.halving and (len(monitors) > 1 or sample.halving.metric != name or sample.halving.mode):
+        name, mode = str(sample.halving.metric), sample.halving.mode or ""
+    if any(config.data.validation == 0 for config in configs):
+        raise ConfigError(
+            f"{user} compares runs by {name}, but data.validation is 0; hold some samples out, for example "
+            f"data.validation: 0.1"
+        )
+    is_loss = name == "valid_loss" or any(getattr(each.data, "task", "") == "regression" for each in configs)
+    if is_loss and name in {"valid_loss", "valid_accuracy"} and sample.kind.loss_columns(sample.runs):
+        raise ConfigError(
+            f"{user} would compare runs by valid_loss, but the loss varies over them; make one of their "
+            "metrics the monitor"
+        )
+    return Objective(name, mode)
 
 
 def mean_result(results: Sequence[Result]) -> Result:

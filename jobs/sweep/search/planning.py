@@ -4,27 +4,25 @@ import contextlib
 import itertools
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, replace
-from pathlib import Path
+from dataclasses import replace
 from typing import Any, Final
 
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.expansion import (
-    MAX_SEARCH_RUNS,
     AllExcludedError,
     ExpandedSweep,
     SweepSource,
-    iter_combinations,
 )
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.random_search import iter_draws, sample_settings
 from structlearn.jobs.sweep.resources import Resources
-from structlearn.jobs.sweep.script_runs import ScriptKind, ScriptRun
 from structlearn.jobs.sweep.search.drawing import draw_setting, expand_settings
-from structlearn.jobs.sweep.search.objective import Objective
+from structlearn.jobs.sweep.search.objective import Objective, choose_objective
 from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.search.tpe import STARTUP_SETTINGS, Result, check_optuna_installed, find_parameters
+from structlearn.jobs.sweep.stored_file import StoredFile
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.sweep_section import MAX_SEARCH_RUNS
 
 DEFAULT_ROUNDS: Final = 10
 """Without `sweep.concurrent`, `sweep.runs` divided by this many settings train at the same time."""
@@ -45,13 +43,10 @@ def new_search(source: SweepSource, resources: Resources) -> tuple[SearchState, 
     check_optuna_installed()
     sweep, runs = source.file.sweep, source.file.sweep.runs or 0
     # Before any run is built, which takes far longer than counting them.
-    _check_run_count(runs, sum(1 for _ in iter_combinations(sweep, source.draws[:1])))
-    # Jobs must get the same resources even if the site preset changes.
-    values = source.values | source.sections | {"resources": asdict(resources) | {"site": None}}
+    _check_run_count(runs, len(source._replace(draws=source.draws[:1]).combinations()))
     search = SearchState(
-        SweepFolder(source.folder), isinstance(source.kind, ScriptKind), str(source.folder), values, resources.site,
-        str(Path.cwd()), sweep.random, sweep.seed or 0, runs, Objective(""),
-        halved=sweep.halving is not None,
+        SweepFolder(source.folder), *StoredFile.of(source, resources), sweep.random, sweep.seed or 0, runs,
+        Objective(""), halved=sweep.halving is not None,
     )  # fmt: skip
     sample, runs_per_setting, warnings = _check_random_settings(search)
     _check_run_count(runs, runs_per_setting)
@@ -61,7 +56,8 @@ def new_search(source: SweepSource, resources: Resources) -> tuple[SearchState, 
             f"sweep.runs: got {runs}, but settings are random until {STARTUP_SETTINGS} have a score, so tpe may never "
             f"choose one; ask for more runs" + (", or lower sweep.concurrent" if runs > STARTUP_SETTINGS else "")
         )
-    search.objective, search.concurrent_runs = _choose_objective(sample), concurrent * runs_per_setting
+    search.objective = choose_objective(sample, "sweep.sampler: tpe")
+    search.concurrent_runs = concurrent * runs_per_setting
     search.runs_per_setting = runs_per_setting
     return search, sample, warnings
 
@@ -90,32 +86,6 @@ def _check_random_settings(search: SearchState) -> tuple[ExpandedSweep, int, lis
     sample = expand_settings(search, valid or settings)
     skipped = f"{len(problems)} of {len(settings)} random settings are invalid, and such settings are skipped"
     return sample, max(sizes), [f"{skipped}; the first: {problem}" for problem in problems[:1]]
-
-
-def _choose_objective(sample: ExpandedSweep) -> Objective:
-    """Return the metric of halving, or else the runs' monitor. Raises ConfigError if it cannot compare the runs."""
-    scripts = [run.launch for run in sample.runs if isinstance(run, ScriptRun)]
-    configs = [] if scripts else [run.config for run in sample.runs]
-    monitors = {(each.monitor, each.mode) if each.monitor else ("valid_loss", "min") for each in scripts} | {
-        (each.monitor.name, each.monitor.mode or "") if each.monitor else ("valid_accuracy", "") for each in configs
-    }
-    if len(monitors) > 1 and not sample.halving:
-        raise ConfigError("sweep.sampler: tpe optimizes the monitor, which varies over the runs; give one for all")
-    name, mode = min(monitors)
-    if sample.halving and (len(monitors) > 1 or sample.halving.metric != name or sample.halving.mode):
-        name, mode = str(sample.halving.metric), sample.halving.mode or ""
-    if any(config.data.validation == 0 for config in configs):
-        raise ConfigError(
-            f"sweep.sampler: tpe compares runs by {name}, but data.validation is 0; hold some samples out, for example "
-            f"data.validation: 0.1"
-        )
-    is_loss = name == "valid_loss" or any(getattr(each.data, "task", "") == "regression" for each in configs)
-    if is_loss and name in {"valid_loss", "valid_accuracy"} and sample.kind.loss_columns(sample.runs):
-        raise ConfigError(
-            "sweep.sampler: tpe would compare runs by valid_loss, but the loss varies over them; make one of their "
-            "metrics the monitor"
-        )
-    return Objective(name, mode)
 
 
 def plan_search(search: SearchState) -> tuple[ExpandedSweep, int]:

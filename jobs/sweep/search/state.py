@@ -9,19 +9,17 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final
 
 from structlearn._compat.run_states import upgrade_search_results
-from structlearn.hpc.config.yaml_io import UnquotedWord
 from structlearn.hpc.locks.atomic_write import write_atomically
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.halving_rule import Trial
 from structlearn.jobs.sweep.run_states import RunStatus
 from structlearn.jobs.sweep.search.objective import Objective, mean_result
 from structlearn.jobs.sweep.search.tpe import History, Result
+from structlearn.jobs.sweep.stored_file import StoredFile, decode_object, encode_values
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 
 _ENDED_FILE: Final = "search-ended.json"
 """The state of a search whose folder has since been given to a sweep with another sampler."""
-_WORD: Final = "!word"
-_ITEMS: Final = "!items"
 
 
 @dataclass
@@ -43,11 +41,7 @@ class SearchState:
 
     Attributes:
         folder: the sweep's folder.
-        script: whether its runs are those of a script.
-        run_dir: that folder as the sweep file names it.
-        file: the values of the sweep file with its overrides, and with the site preset applied to `resources`.
-        site: the path of that preset.
-        directory: the directory that the file's relative paths refer to.
+        script, run_dir, file, site, directory: the fields of its `stored_file`.
         space: the distributions of `sweep.random`.
         seed: `sweep.seed`.
         runs: `sweep.runs`.
@@ -93,7 +87,7 @@ class SearchState:
         ended = even_ended and not folder.search_file.exists()
         path = folder.metadata / _ENDED_FILE if ended else folder.search_file
         try:
-            values = json.loads(path.read_bytes(), object_hook=_decode_object)
+            values = json.loads(path.read_bytes(), object_hook=decode_object)
             values["objective"] = Objective(**values["objective"])
             values["settings"] = [DrawnSetting(**each) for each in values["settings"]]
             values["results"] = {run: Result(*each) for run, each in values["results"].items()}
@@ -111,7 +105,12 @@ class SearchState:
         """Write the file. The caller must hold the sweep's lock."""
         values = {each.name: getattr(self, each.name) for each in fields(self) if each.name != "folder"}
         values |= {"objective": vars(self.objective), "settings": list(map(vars, self.settings))}
-        write_atomically(self.folder.search_file, json.dumps(_encode(values), separators=(",", ":")) + "\n")
+        write_atomically(self.folder.search_file, json.dumps(encode_values(values), separators=(",", ":")) + "\n")
+
+    @property
+    def stored_file(self) -> StoredFile:
+        """The sweep file, from which jobs make the runs of further settings."""
+        return StoredFile(self.script, self.run_dir, self.file, self.site, self.directory)
 
     @property
     def drawn(self) -> int:
@@ -157,8 +156,8 @@ class SearchState:
 
 
 def mark_waiting_runs(folder: SweepFolder, states: list[RunStatus], *, live: bool) -> list[RunStatus]:
-    """Return the states with a search's new runs as pending if a job will take them. `live`: the sweep has a job."""
-    if not live or not folder.search_file.exists() or folder.halted_file.exists():
+    """Return the states with the runs that jobs have added as pending if one will take them. `live`: there is one."""
+    if not live or not folder.jobs_add_runs or folder.halted_file.exists():
         return states
     waiting = {state.id for state in states if state.kind == "new" and not (state.job or state.cancelled)}
     return [replace(state, kind="pending") if state.id in waiting else state for state in states]
@@ -167,20 +166,3 @@ def mark_waiting_runs(folder: SweepFolder, states: list[RunStatus], *, live: boo
 def end_search(folder: SweepFolder) -> None:
     """Stop drawing settings, but keep the state for a later search. The caller must hold the sweep's lock."""
     folder.search_file.replace(folder.metadata / _ENDED_FILE)
-
-
-def _encode(value: Any) -> Any:
-    """Wrap what YAML has and JSON would lose: unquoted words such as `no`, and keys that are not text."""
-    if isinstance(value, UnquotedWord):
-        return {_WORD: str(value)}
-    if isinstance(value, list | tuple):
-        return list(map(_encode, value))
-    if not isinstance(value, Mapping):
-        return value
-    if all(type(key) is str and key not in {_WORD, _ITEMS} for key in value):
-        return {key: _encode(each) for key, each in value.items()}
-    return {_ITEMS: _encode(list(value.items()))}
-
-
-def _decode_object(value: dict[str, Any]) -> Any:
-    return UnquotedWord(value[_WORD]) if _WORD in value else dict(value.get(_ITEMS, value))

@@ -6,7 +6,6 @@ import math
 import os
 import random
 import statistics
-from collections import Counter
 from pathlib import Path
 
 import h5py
@@ -15,73 +14,24 @@ import pytest
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.clusters.backends import BACKENDS, query_run_states
+from structlearn.jobs.clusters.backends import query_run_states
 from structlearn.jobs.commands.cancel import cancel_sweep
 from structlearn.jobs.commands.collect import collect_sweep
-from structlearn.jobs.commands.promote import submit_promoted
-from structlearn.jobs.commands.retry import retry_runs
-from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.attempts import (
     CONFIG_ERROR_CODE,
     Attempt,
     append_attempt,
-    needs_manual_retry,
-    read_attempts,
 )
-from structlearn.jobs.sweep.run_queue import RunQueue
-from structlearn.jobs.sweep.run_states import count_states, newest_jobs
 from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from tests.support.stepped_cluster import KilledError, SteppedCluster
 
 SPACE = {"optimizer.lr": {"uniform": [0.001, 1]}}
 
 
-class KilledError(BaseException):
-    """A job dies."""
-
-
-class Lab:
-    """A cluster whose jobs move when a test says so. A run's accuracy is its learning rate, and so is its loss."""
-
-    def __init__(self, path: Path) -> None:
-        self.file, self.folder = path / "sweep.yaml", SweepFolder(path / "runs")
-        self.jobs, self.numbers, self.starts, self.busy = {}, itertools.count(), Counter(), {}
-        self.started = set()
-        self.outcome = lambda _: "epochs"
-
-    def submit(self, jobs, resources, *_):
-        names = [f"job{next(self.numbers)}" for _ in jobs]
-        self.jobs |= {name: self._job(name, run_dirs, resources) for name, run_dirs in zip(names, jobs, strict=True)}
-        yield names
-
-    def job_states(self, names, _):
-        return dict.fromkeys(self.jobs.keys() & names, "running")
-
-    def pending_reasons(self, _):
-        return {}
-
-    def preview(self, *_):
-        return ""
-
-    def cancel(self, names) -> None:
-        for name in names:
-            self.jobs.pop(name, None)
-
-    def _job(self, name, run_dirs, resources):
-        def mine(run_dir):
-            return newest_jobs(self.folder.submissions()).get(run_dir.name) == ("slurm", name)
-
-        for run_dir, rung in RunQueue(run_dirs, "slurm", name, resources, mine)():
-            assert self.folder.runs()[run_dir.name].resources == resources
-            if mine(run_dir):
-                assert self.busy.get(run_dir) not in self.jobs, "two jobs train one run"
-                self.busy[run_dir] = name
-                yield
-                if not needs_manual_retry(read_attempts(run_dir)):
-                    self._train(run_dir, rung or 9)
-                del self.busy[run_dir]
-                yield
+class Lab(SteppedCluster):
+    """A run's accuracy is its learning rate, and so is its loss."""
 
     def _train(self, run_dir, until) -> None:
         rate = yaml_io.load_yaml(run_dir / "config.yaml")["optimizer"]["lr"]
@@ -102,26 +52,9 @@ class Lab:
         self.file.write_text(yaml_io.dump_yaml({"run_dir": str(self.folder.path), "epochs": 9, "sweep": sweep}))
         assert submit_sweep(self.file, overrides, "slurm", dry_run=dry_run, as_json=False) == 0
 
-    def step(self, name=None) -> None:
-        name = name or next(iter(self.jobs))
-        self.started.add(name)
-        try:
-            next(self.jobs[name])
-        except (StopIteration, KilledError):
-            del self.jobs[name]
-
     def run_until(self, drawn: int) -> None:
         while self.search.drawn < drawn:
             self.step()
-
-    def finish(self) -> dict[str, int]:
-        """Run all jobs, one after the other; return the counts of the runs' states."""
-        while self.jobs:
-            self.step()
-        return count_states(query_run_states(self.folder))
-
-    def retry(self, *, failed=False) -> None:
-        assert retry_runs(self.folder.path, None, failed=failed) == 0
 
     @property
     def search(self) -> SearchState:
@@ -131,22 +64,13 @@ class Lab:
     def rates(self) -> list[float]:
         return [setting["optimizer.lr"] for setting, _ in self.search.history()]
 
-    def status(self, capsys, *, as_json=False):
-        capsys.readouterr()
-        print_status(self.folder.path, everything=False, as_json=as_json)
-        said = capsys.readouterr().out
-        return json.loads(said) if as_json else " ".join(said.split())
-
     def start_over(self, name: str) -> None:
         self.folder = SweepFolder(self.folder.path.with_name(name))
 
 
 @pytest.fixture
 def lab(tmp_path, monkeypatch) -> Lab:
-    monkeypatch.setitem(BACKENDS, "slurm", made := Lab(tmp_path))
-    monkeypatch.setattr(RunQueue, "_request_jobs", lambda _, folder: submit_promoted(folder, "slurm"))
-    monkeypatch.setattr("os.fsync", lambda _: None)
-    return made
+    return Lab(tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,101 @@
+"""The part of ``structlearn status`` about a study: how far both stages are, the winners, and what holds a cell."""
+
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from rich.text import Text
+
+from structlearn.hpc.runtime.console import format_count, format_metric
+from structlearn.jobs.commands.status_table import printable
+from structlearn.jobs.sweep.run_labels import make_labels
+from structlearn.jobs.sweep.run_states import RunStatus, count_states
+from structlearn.jobs.sweep.tuning.cell import Cell
+from structlearn.jobs.sweep.tuning.state import Study
+
+MAX_CELLS: Final = 40
+"""Maximum number of cells that are listed without --all; those that need attention come first."""
+
+
+def summarize_study(study: Study, states: Sequence[RunStatus]) -> dict[str, Any]:
+    """Return the states of the runs in each stage, and each cell, as plain values. No record is read."""
+    by_id = {state.id: state for state in states}
+    return {
+        "tuning": count_states([state for state in states if state.stage == "tuning"]),
+        "final": count_states([state for state in states if state.stage in {"final", ""}]),
+        "final_to_come": sum(max(0, cell.seeds - len(cell.final)) for cell in study.undecided),
+        "replaced": sum(state.stage == "replaced" for state in states),
+        "cells": [_summarize_cell(cell, by_id) for cell in study.cells],
+    }
+
+
+def _summarize_cell(cell: Cell, states: Mapping[str, RunStatus]) -> dict[str, Any]:
+    ended, failed = 0, []
+    for trial in cell.trials:
+        runs = [states[run] for run in trial.runs if run in states]
+        if any(run.cancelled for run in runs) or all(run.kind == "done" for run in runs):
+            ended += 1
+        else:
+            failed += [run.id for run in runs if run.kind == "failed"]
+    winner = None if cell.winner is None else cell.trials[cell.winner]
+    return {
+        "label": cell.label,
+        "variant": cell.variant,
+        "point": cell.point,
+        "objective": cell.objective,
+        "trials": len(cell.trials),
+        "ended": ended,
+        "failed": failed,
+        "decided": cell.decided,
+        "winner": winner and {"values": winner.values, "score": winner.score, "runs": cell.final},
+        "edges": cell.edges,
+        "error": cell.error,
+    }
+
+
+def render_study(about: Mapping[str, Any], path: Path, *, has_jobs: bool, everything: bool = False) -> Text:
+    """Render the result of :func:`summarize_study` for the terminal."""
+    trials, finals = sum(about["tuning"].values()), sum(about["final"].values()) + about["final_to_come"]
+    text = Text(f"tuning: {about['tuning'].get('done', 0):,} of {format_count(trials, 'run')} done; ")
+    text.append(f"final: {about['final'].get('done', 0):,} of {format_count(finals, 'run')} done")
+    if about["final_to_come"]:
+        text.append(f", {about['final_to_come']:,} waiting for a winner")
+    if about["replaced"]:
+        text.append(f"; replaced by a new winner: {format_count(about['replaced'], 'run')}")
+    rows = [(cell, _cell_problems(cell, shlex.quote(str(path)), has_jobs=has_jobs)) for cell in about["cells"]]
+    if len(rows) > MAX_CELLS and not everything:
+        rows = sorted(rows, key=lambda row: (not row[1], row[0]["decided"]))[:MAX_CELLS]
+    for cell, problems in rows:
+        text.append("\n" + printable(f"{cell['label']}: {_cell_progress(cell)}"))
+        for problem in problems:
+            text.append(f"\n  {printable(problem)}", "yellow")
+    if len(rows) < len(about["cells"]):
+        text.append(f"\nand {len(about['cells']) - len(rows):,} more; status --all shows them", "dim")
+    return text
+
+
+def _cell_progress(cell: Mapping[str, Any]) -> str:
+    trials, winner = format_count(cell["trials"], "trial"), cell["winner"]
+    if not cell["decided"]:
+        return f"{cell['ended']:,} of {trials} ended"
+    if not winner:
+        return f"no winner among {trials}"
+    values = make_labels([winner["values"]], complete=False)[0]
+    return f"{values} is the best of {trials}, with {cell['objective']} {format_metric(winner['score'])}"
+
+
+def _cell_problems(cell: Mapping[str, Any], folder: str, *, has_jobs: bool) -> list[str]:
+    """Return what the user should know or do about a cell."""
+    if cell["decided"] and cell["winner"]:
+        return list(cell["edges"])
+    if cell["decided"]:
+        score = cell["objective"] or "validation score"
+        return [f"each trial has diverged, was cancelled or has no {score}; submit other values, or another monitor"]
+    if cell["failed"]:
+        return [f"it waits for failed trials: retry them, or structlearn cancel {folder} {' '.join(cell['failed'])}"]
+    if cell["error"]:
+        return [f"the winner's runs could not be created: {cell['error']}", f"structlearn retry {folder}   tries again"]
+    if cell["ended"] == cell["trials"] and not has_jobs:
+        return [f"structlearn retry {folder}   continues it"]
+    return []

@@ -1,0 +1,121 @@
+"""Combine the parts of the section `sweep` into the values and the label of each run."""
+
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from structlearn.jobs.sweep.key_spelling import restore_aliases
+from structlearn.jobs.sweep.run_kind import Variant
+from structlearn.jobs.sweep.run_labels import make_labels
+from structlearn.jobs.sweep.sweep_section import Sweep, Tuning
+from structlearn.jobs.sweep.variant_search import VariantSearch, grid_points, zip_rows
+from structlearn.jobs.sweep.variants import VARIANT_KEY
+
+
+class Combination(NamedTuple):
+    """The values of one run.
+
+    Attributes:
+        chosen: its values of the keys that vary, and the name of its variant under `VARIANT_KEY`.
+        values: what it sets in the file, in this order, with the keys of its variant. None keeps the file's value.
+        label: the name of its variant, and then the other values that vary. The seed comes last.
+        variant: its variant and stage.
+    """
+
+    chosen: dict[str, Any]
+    values: dict[str, Any]
+    label: str
+    variant: Variant | None
+
+
+def iter_combinations(
+    sweep: Sweep, draws: Sequence[dict[str, Any]] = ({},), searches: Mapping[str, VariantSearch] | None = None
+) -> Iterator[dict[str, Any]]:
+    """Yield the values of each run, trials first.
+
+    Seeds vary slowest, then draws, variants, the grid (last key fastest), zip, and a variant's own search.
+    """
+    tuned: list[tuple[dict[str, str], VariantSearch]] = []
+    others = [] if sweep.variants else [({}, VariantSearch())]
+    for name in sweep.variants:
+        search = (searches or {}).get(name, VariantSearch())
+        (tuned if search.tune else others).append(({VARIANT_KEY: name}, search))
+    points = [point | row for point, row in itertools.product(grid_points(sweep.grid), zip_rows(sweep.zip))]
+    for seeds, variants in (((sweep.tuning or Tuning()).trial_seeds, tuned), (sweep.seed_values, others)):
+        for seed, setting, (variant, search), point in itertools.product(seeds, draws, variants, points):
+            for own_point, candidate in itertools.product(search.points, search.candidates):
+                chosen = _sections_first(point | setting) if setting else point
+                chosen = chosen | own_point | candidate | ({} if seed is None else {"seed": seed}) | variant
+                if not _is_excluded(chosen, sweep):
+                    yield {key: value for key, value in chosen.items() if value is not None}
+
+
+def list_combinations(
+    sweep: Sweep, draws: Sequence[dict[str, Any]], searches: Mapping[str, VariantSearch], typed_sweep: Any
+) -> list[Combination]:
+    """Return the combinations of a checked sweep. Labels use the spellings of `typed_sweep`."""
+    choices = list(iter_combinations(sweep, draws, searches))
+    labels = restore_aliases(_label_choices(choices, sweep, searches), typed_sweep)
+    tuned = {name for name, search in searches.items() if search.tune}
+    variants = {}
+    for position, name in enumerate(sweep.variants):
+        variants[name] = Variant(name, position, "tuning" if name in tuned else "final" if tuned else "")
+    combinations = []
+    for chosen, label in zip(choices, labels, strict=True):
+        values, variant = dict(chosen), variants.get(chosen.get(VARIANT_KEY))
+        varied, words = [*sweep.grid, *sweep.zip, *sweep.random], [label]
+        if variant:
+            del values[VARIANT_KEY]
+            words = [variant.name, label] if values else [variant.name]
+            values = _apply_variant(values, sweep.variants[variant.name] or {}, searches.get(variant.name))
+        values |= {key: None for key in varied if key not in values}
+        combinations.append(Combination(chosen, values, " ".join(words), variant))
+    return combinations
+
+
+def final_combinations(trial: Combination, sweep: Sweep) -> list[Combination]:
+    """Return the combinations that a trial gets if it wins: one for each of `sweep.seeds`."""
+    assert trial.variant
+    variant, label = trial.variant._replace(stage="final"), trial.label.rpartition(" ")[0]
+    finals = []
+    for seed in sweep.seed_values:
+        chosen, values = trial.chosen | {"seed": seed}, trial.values | {"seed": seed}
+        if not _is_excluded(chosen, sweep):
+            finals.append(Combination(chosen, values, label if seed is None else f"{label} seed={seed}", variant))
+    return finals
+
+
+def _is_excluded(chosen: Mapping[str, Any], sweep: Sweep) -> bool:
+    return any(all(key in chosen and chosen[key] == value for key, value in rule.items()) for rule in sweep.exclude)
+
+
+def _apply_variant(chosen: dict[str, Any], fixed: Mapping[str, Any], search: VariantSearch | None) -> dict[str, Any]:
+    """Add a variant's fixed values, except those that its own search replaces."""
+    own = search.varied_keys if search else []
+    replaced = tuple(f"{key}." for key in own if key in chosen)
+    values = {key: value for key, value in chosen.items() if key not in own}
+    values |= {key: value for key, value in fixed.items() if not f"{key}.".startswith(replaced)}
+    values |= chosen  # its own keys come last, so they also replace those in another spelling
+    return _sections_first(values) | {key: None for key in own if key not in values}
+
+
+def _sections_first(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Order keys so that a section and its name come before the keys below them, which they would replace."""
+    return {key: values[key] for key in sorted(values, key=lambda key: (key.count("."), not _is_name(key)))}
+
+
+def _is_name(key: str) -> bool:
+    return key.lower().endswith(".name")
+
+
+def _label_choices(choices: Sequence[dict[str, Any]], sweep: Sweep, searches: Mapping[str, VariantSearch]) -> list[str]:
+    """Return labels without the variants' names. A variant with its own search shortens its keys by itself."""
+    groups: dict[str, dict[int, dict[str, Any]]] = {}
+    for index, chosen in enumerate(choices):
+        values = dict(chosen)
+        name = values.pop(VARIANT_KEY, "")
+        groups.setdefault(name if name in searches else "", {})[index] = values
+    labels: dict[int, str] = {}
+    for group in groups.values():
+        labels.update(zip(group, make_labels(list(group.values()), complete=sweep.sampler == "random"), strict=True))
+    return [labels[index] for index in range(len(choices))]

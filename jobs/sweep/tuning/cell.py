@@ -1,0 +1,161 @@
+"""A cell of a study: its trials, their results, and the rule by which one of them wins."""
+
+import math
+import re
+import statistics
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final, Literal
+
+from structlearn.arguments.score_names import mode_by_name
+from structlearn.hpc.run_folder import read_status
+from structlearn.jobs.sweep.attempts import is_cancelled, needs_manual_retry, read_attempts
+from structlearn.jobs.sweep.search.objective import Objective
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+TrialState = Literal["open", "failed", "cancelled", "diverged", "done"]
+_BY_PRECEDENCE: Final[tuple[TrialState, ...]] = ("cancelled", "open", "failed", "diverged", "done")
+"""A trial has the first of these states that one of its runs has."""
+
+
+@dataclass
+class Trial:
+    """One combination of a cell's tuned values.
+
+    Attributes:
+        values: its value for each tuned key.
+        combination: the position of its first run among the combinations of the cell's sweep file.
+        runs: the ids of its runs, one for each seed.
+        state: as it was last read. A finished trial without a score counts as diverged.
+        score: the mean score of its runs, if it is done.
+    """
+
+    values: dict[str, Any]
+    combination: int
+    runs: list[str] = field(default_factory=list)
+    state: TrialState = "open"
+    score: float | None = None
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether all its runs have trained to their end."""
+        return self.state in {"done", "diverged"}
+
+    @property
+    def holds_cell(self) -> bool:
+        """Whether no winner may be chosen without it."""
+        return self.state in {"open", "failed"}
+
+
+@dataclass
+class Cell:
+    """A tuned variant at one point of the sweep.
+
+    Attributes:
+        variant: the variant's name.
+        label: that name, and the point.
+        point: the values of the keys that tell the variant's cells apart.
+        space: the variant's `tune`.
+        trials: each has its `values`, the ids of its `runs`, their mean `score`, and a `state`, which is `open`,
+            `failed`, `cancelled`, `diverged` or `done`.
+        objective: the score by which trials are compared; for a script without a monitor, empty until one has ended.
+        mode: `min` or `max`; empty until it is known.
+        has_one_loss: whether the trials' validation losses can be compared, to break ties.
+        seeds: the number of runs that the winner gets.
+        winner: the winner's position among the trials; null if there is none yet, or if no trial has a score.
+        decided: whether the trials have ended, and the winner's runs exist. Until then, an earlier winner stays.
+        final: the ids of the winner's runs.
+        edges: a sentence for each value of the winner that lies at the edge of its range.
+        error: why the winner's runs could not be created.
+        file: the position of its sweep file among the study's.
+        defaults_version: the set of defaults of its trials; 0 for a script.
+    """
+
+    variant: str
+    label: str
+    point: dict[str, Any]
+    space: dict[str, Any]
+    trials: list[Trial] = field(default_factory=list)
+    objective: str = ""
+    mode: str = ""
+    has_one_loss: bool = True
+    seeds: int = 1
+    winner: int | None = None
+    decided: bool = False
+    final: list[str] = field(default_factory=list)
+    edges: list[str] = field(default_factory=list)
+    error: str = ""
+    file: int = 0
+    defaults_version: int = 0
+
+    @property
+    def trial_runs(self) -> list[str]:
+        """The ids of the runs of all trials."""
+        return [run for trial in self.trials for run in trial.runs]
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the trials have ended, but the winner has not been chosen."""
+        return not self.decided and not any(trial.holds_cell for trial in self.trials)
+
+    def read_trial(self, trial: Trial, folder: SweepFolder, restarting: Collection[str] = ()) -> None:
+        """Update a trial from the folders of its runs. Those that are `restarting` count as open."""
+        before = trial.state, trial.score
+        results = [("open", 0.0) if run in restarting else self._read_run(folder.run_dir(run)) for run in trial.runs]
+        states = {state for state, _ in results}
+        trial.state = next(state for state in _BY_PRECEDENCE if state in states)
+        trial.score = statistics.fmean(score for _, score in results) if trial.state == "done" else None
+        if (trial.state, trial.score) != before:
+            self.decided = False
+
+    def best_trial(self, folder: SweepFolder) -> int | None:
+        """Return the position of the best trial; None if none has a score."""
+        scores = {index: trial.score for index, trial in enumerate(self.trials) if trial.score is not None}
+        if not scores:
+            return None
+        best = min(scores.values()) if self.mode == "min" else max(scores.values())
+        tied = [index for index, score in scores.items() if math.isclose(score, best, rel_tol=1e-12)]
+        if len(tied) == 1 or not self.has_one_loss:
+            return tied[0]
+        return min(tied, key=lambda index: _mean_loss(self.trials[index], folder))
+
+    def _read_run(self, run_dir: Path) -> tuple[TrialState, float]:
+        status = read_status(run_dir)
+        if status.get("state") != "done":
+            attempts = read_attempts(run_dir)
+            if is_cancelled(attempts):
+                return "cancelled", math.nan
+            return "failed" if needs_manual_retry(attempts) else "open", math.nan
+        if not self.objective:
+            self.objective, self.mode = _validation_score(status.get("logged", {}))
+        if not self.objective or status.get("failed") == "diverged":
+            return "diverged", math.nan
+        objective = Objective(self.objective, self.mode)
+        score = objective.read_result(run_dir).score
+        if score is None:
+            return "diverged", math.nan
+        self.objective, self.mode = objective.name, objective.mode  # the record knows the task and the direction
+        return "done", objective.signed(score)
+
+
+def _mean_loss(trial: Trial, folder: SweepFolder) -> float:
+    losses = [Objective("valid_loss", "min").read_result(folder.run_dir(run)).score for run in trial.runs]
+    return statistics.fmean(math.inf if loss is None else loss for loss in losses)
+
+
+def is_test_score(name: str) -> bool:
+    """Return whether a name, such as `test/acc` or `bestTestLoss`, says that it is measured on the test set."""
+    return re.search(r"(?<![A-Za-z])(test|TEST)|Test", name) is not None
+
+
+def _validation_score(logged: Mapping[str, Any]) -> tuple[str, str]:
+    """Return the name and direction of a validation score that a script has logged; both empty if there is none."""
+    from structlearn.hpc.script.script_record import implied_answer  # loads h5py
+
+    names = [name for name in logged if implied_answer(name) == "best" and not is_test_score(name)]
+    for mode in ("max", "min"):
+        for name in names:
+            if mode_by_name(name) == mode:
+                return name, mode
+    return "", ""

@@ -1,0 +1,89 @@
+"""Find the values of a winner that lie at the edge of their range, and the values to try beyond it."""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+from structlearn.jobs.sweep.random_search import parse_distribution
+from structlearn.jobs.sweep.tuning.cell import Cell, Trial
+
+EDGE_FRACTION: Final = 0.1
+"""The part of a distribution's range, at each end, that counts as its edge."""
+_CLOSE_TO_ONE: Final = 0.75
+"""Values that rise to between this and 1, as momentums do, continue toward 1 and not beyond."""
+
+
+def describe_edges(cell: Cell, winner: Trial, is_valid: Callable[[str, float], bool]) -> Iterator[str]:
+    """Yield a sentence for each such value. A range that ends at 0, or where valid values end, has no edge there.
+
+    Args:
+        cell: a cell whose trials have ended.
+        winner: its best trial.
+        is_valid: returns whether the winner could train with another value for a key.
+    """
+    for key, space in cell.space.items():
+        value = winner.values[key]
+        tried = sorted(
+            {trial.values[key] for trial in cell.trials if trial.is_finished and _is_number(trial.values[key])}
+        )
+        if not _is_number(value) or value == 0 or len(tried) < 2:
+            continue
+        kind, bounds = parse_distribution(space) or ("choice", ())
+        for side, outward in (("smallest", tried[::-1]), ("largest", tried)):
+            if kind == "choice":
+                further = [each for each in _continue_values(outward) if value == outward[-1] and is_valid(key, each)]
+                if further:
+                    listed = " and ".join(f"{each:g}" for each in further)
+                    yield f"{key}={value:g} is at the edge, as the {side} value that was tried; add {listed}"
+                continue
+            inner, outer = bounds if side == "largest" else bounds[::-1]
+            if value != outward[-1] and _position(kind, inner, outer, value) < 1 - EDGE_FRACTION:
+                continue
+            wider = _widen(kind, inner, outer)
+            if outer not in {0, wider} and is_valid(key, wider):
+                low, high = sorted((inner, wider))
+                yield f"{key}={value:g} is at the edge, among the {side} draws; widen its range to [{low:g}, {high:g}]"
+
+
+def _is_number(value: Any) -> bool:
+    return type(value) in {int, float} and math.isfinite(value)
+
+
+def _continue_values(values: Sequence[float]) -> list[float]:
+    """Return up to two values that continue a rising or falling sequence: 0.3 and 1 after 0.01, 0.03 and 0.1."""
+    before, last = values[-2:]
+    first = values[-3] if len(values) > 2 else math.nan
+    step = last - before
+    if max(before, _CLOSE_TO_ONE) < last < 1:
+        return [1 - (1 - last) / 2, 1 - (1 - last) / 10]
+    if before * last <= 0 or (math.isclose(before - first, step) and last + step > 0):
+        further = [last + step, last + 2 * step]
+    elif first * last > 0:
+        further = [before * last / first, last * last / first]
+    else:
+        further = [last * last / before, last * last / before * last / before]
+    is_whole = all(isinstance(value, int) for value in values)
+    rounded = [round(each) if is_whole else float(f"{each:.3g}") for each in further if math.isfinite(each)]
+    return [each for each in dict.fromkeys(rounded) if each * last > 0 and each != last]
+
+
+def _position(kind: str, inner: float, outer: float, value: float) -> float:
+    """Return where a value lies between two bounds, from 0 to 1, on the distribution's scale."""
+    if kind.startswith("log"):
+        return math.log(value / inner) / math.log(outer / inner)
+    return (value - inner) / (outer - inner)
+
+
+def _widen(kind: str, inner: float, outer: float) -> float:
+    """Return the bound that replaces `outer`: a decade or half the range further out, but not across 0."""
+    if kind.startswith("log"):
+        wider = outer * 10 if outer > inner else outer / 10
+    elif inner < outer < 1:
+        wider = min(outer + (outer - inner) / 2, (outer + 1) / 2)
+    else:
+        wider = outer + (outer - inner) / 2
+    if wider * outer <= 0:
+        wider = outer / 10
+    if kind.endswith("integer"):
+        return math.ceil(wider)
+    return float(f"{wider:.4g}")

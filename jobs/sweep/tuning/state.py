@@ -1,0 +1,89 @@
+"""The persistent state of a study. It is modified under the sweep's lock, and replaced atomically.
+
+### Tuning
+
+`sweep/tuning.json` has the submitted sweep files, from which jobs create the runs of winners, and a list of `cells`.
+A cell has:
+"""
+
+import itertools
+import json
+from dataclasses import dataclass, field
+from typing import Any
+
+from structlearn.hpc.locks.atomic_write import write_atomically
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.sweep.stored_file import StoredFile, decode_object, encode_values
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+from structlearn.jobs.sweep.tuning.cell import Cell, Trial
+
+
+@dataclass
+class Study:
+    """The tuned cells of a sweep. Changes stay in memory until :meth:`save`.
+
+    Attributes:
+        folder: the sweep's folder, as an absolute path.
+        cells: those of the last sweep file, and those of earlier files that it does not replace.
+        files: the sweep files of these cells.
+        untuned: the ids of the runs of the variants without `tune`.
+        created: the runs of winners that needed a job when they were created, with the number of submissions by then.
+    """
+
+    folder: SweepFolder
+    cells: list[Cell] = field(default_factory=list)
+    files: list[StoredFile] = field(default_factory=list)
+    untuned: list[str] = field(default_factory=list)
+    created: dict[str, int] = field(default_factory=dict)
+
+    @classmethod
+    def read(cls, folder: SweepFolder) -> "Study | None":
+        """Load a sweep's study; None if it has none. Raises ConfigError if the file is damaged."""
+        try:
+            values = json.loads(folder.tuning_file.read_bytes(), object_hook=decode_object)
+            cells = [
+                Cell(**cell | {"trials": [Trial(**trial) for trial in cell["trials"]]}) for cell in values["cells"]
+            ]
+            files = [StoredFile(**file) for file in values["files"]]
+            return cls(SweepFolder(folder.path.absolute()), cells, files, values["untuned"], values["created"])
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise ConfigError(
+                f"{folder.tuning_file}: cannot be read ({error}); submit the sweep again with this file moved away: "
+                f"it is rebuilt from the runs' records"
+            ) from None
+
+    def save(self) -> None:
+        """Write the file, or remove it if no cell is left. The caller must hold the sweep's lock."""
+        if not self.cells:
+            self.folder.tuning_file.unlink(missing_ok=True)
+            return
+        values: dict[str, Any] = {
+            "cells": [vars(cell) | {"trials": list(map(vars, cell.trials))} for cell in self.cells],
+            "files": [encode_values(file._asdict()) for file in self.files],
+            "untuned": self.untuned,
+            "created": self.created,
+        }
+        write_atomically(self.folder.tuning_file, json.dumps(values, separators=(",", ":")) + "\n")
+
+    @property
+    def undecided(self) -> list[Cell]:
+        """The cells whose winner is still to be chosen."""
+        return [cell for cell in self.cells if not cell.decided]
+
+    @property
+    def incomplete(self) -> list[Cell]:
+        """The undecided cells, and those in which no trial has a score."""
+        return [cell for cell in self.cells if not cell.decided or cell.winner is None]
+
+    def waiting_runs(self) -> list[str]:
+        """Return the runs of winners that have not been given to a job, unless the sweep is cancelled."""
+        if not self.created or self.folder.halted_file.exists():
+            return []
+        waiting = dict(self.created)
+        for number, submission in enumerate(self.folder.submissions()):
+            for run in itertools.chain(*submission.jobs.values()):
+                if run in waiting and number >= waiting[run]:
+                    del waiting[run]
+        return [run for cell in self.cells for run in cell.final if run in waiting]

@@ -1,0 +1,56 @@
+"""Which winners lie at the edge of their range, and what to add."""
+
+import pytest
+
+from structlearn.jobs.sweep.tuning.cell import Cell, Trial
+from structlearn.jobs.sweep.tuning.edges import describe_edges
+
+
+def advice(space, winner, tried=None, is_valid=lambda *_: True):
+    cell = Cell("", "", {}, {"x": space}, [Trial({"x": value}, 0, state="done") for value in tried or space])
+    return "".join(text.partition("; ")[2] for text in describe_edges(cell, Trial({"x": winner}, 0), is_valid))
+
+
+@pytest.mark.parametrize(
+    ("values", "winner", "expected"),
+    [
+        ([0.01, 1, 0.1], 0.1, ""),
+        ([0.01, 1, 0.1], 1, "add 10 and 100"),
+        ([0.01, 0.03, 0.1], 0.1, "add 0.3 and 1"),
+        ([0.01, 0.03, 0.1], 0.01, "add 0.003 and 0.001"),
+        ([0.1, 0.2, 0.3], 0.3, "add 0.4 and 0.5"),
+        ([0.1, 0.2, 0.3], 0.1, "add 0.0667 and 0.0333"),
+        ([32, 64], 32, "add 16 and 8"),
+        ([1, 2, 3], 1, ""),
+        ([0.9, 0.99], 0.99, "add 0.995 and 0.999"),
+        ([0, 0.9], 0.9, "add 0.95 and 0.99"),
+        ([0, 0.001, 0.01], 0.01, "add 0.1 and 1"),
+        ([0, 0.001], 0, ""),
+        ([0.1], 0.1, ""),
+        ([False, True], True, ""),
+        (["relu", "tanh"], "tanh", ""),
+    ],
+)
+def test_a_list_is_continued_beyond_its_winner(values, winner, expected):
+    assert advice(values, winner) == expected
+
+
+@pytest.mark.parametrize(
+    ("space", "tried", "winner", "expected"),
+    [
+        ({"log_uniform": [0.001, 1]}, [0.002, 0.03, 0.2], 0.03, ""),
+        ({"log_uniform": [0.001, 1]}, [0.002, 0.03, 0.2], 0.002, "[0.0001, 1]"),
+        ({"log_uniform": [0.001, 1]}, [0.002, 0.6, 0.9], 0.6, "[0.001, 10]"),
+        ({"uniform": [0, 0.9]}, [0.1, 0.5, 0.8], 0.8, "[0, 0.95]"),
+        ({"uniform": [0, 0.9]}, [0.1, 0.5, 0.8], 0.1, ""),
+        ({"integer": [1, 9]}, [1, 5, 9], 9, "[1, 13]"),
+        ({"integer": [1, 9]}, [1, 5, 9], 1, ""),
+    ],
+)
+def test_a_distribution_is_widened_if_an_outer_draw_wins(space, tried, winner, expected):
+    assert advice(space, winner, tried).removeprefix("widen its range to ") == expected
+
+
+def test_values_that_a_run_would_refuse_are_not_advised():
+    assert advice([0.125, 0.25], 0.25, is_valid=lambda _, value: value < 1) == "add 0.5"
+    assert advice([0.5, 1.0], 1.0, is_valid=lambda _, value: value <= 1) == ""

@@ -1,0 +1,263 @@
+"""A study under all commands. Jobs use the real run queue, but training only writes a record and a status."""
+
+import json
+import math
+import random
+
+import h5py
+import pytest
+
+from structlearn.hpc.config import yaml_io
+from structlearn.hpc.run_folder import read_status
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.clusters.backends import query_run_states
+from structlearn.jobs.commands.cancel import cancel_sweep
+from structlearn.jobs.commands.collect import collect_sweep
+from structlearn.jobs.commands.rehearse import rehearse_sweep
+from structlearn.jobs.commands.submit import submit_sweep
+from structlearn.jobs.sweep.attempts import CONFIG_ERROR_CODE, Attempt, append_attempt
+from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.tuning import winners
+from structlearn.jobs.sweep.tuning.state import Study
+from tests.support.stepped_cluster import KilledError, SteppedCluster
+
+RATES = [0.01, 0.1, 1]
+
+
+def accuracy(config):
+    """The best rate is a hundredth of the batch size."""
+    return 0.9 - abs(math.log10(100 * config["optimizer"]["lr"] / config["data"]["batch_size"])) / 10
+
+
+class Lab(SteppedCluster):
+    """The test accuracy ranks the runs the other way round, and the loss falls with the rate."""
+
+    accuracy = staticmethod(accuracy)
+
+    def _train(self, run_dir, _):
+        if read_status(run_dir).get("state") == "done":
+            return
+        config = yaml_io.load_yaml(run_dir / "config.yaml")
+        rate = config["optimizer"]["lr"]
+        self.starts[run_dir.name] += 1
+        if self.outcome(rate) == "failed":
+            (run_dir / "status.json").write_text(json.dumps({"state": "stopped", "exit_code": 1}))
+            append_attempt(run_dir, Attempt("job", 0, 0, CONFIG_ERROR_CODE, "failed"))
+            return
+        with h5py.File(run_dir / "record.h5", "w") as file:
+            score = self.accuracy(config)
+            file["epochs/epoch"], file["epochs/valid_loss"] = [1], [1 / rate]
+            file["epochs/valid_accuracy"], file["epochs/test_accuracy"] = [score], [1 - score]
+        (run_dir / "status.json").write_text(json.dumps({"state": "done", "ended_by": self.outcome(rate), "epoch": 1}))
+
+    def send(self, *overrides, rates=RATES, name="SGD", others=None, dry_run=False, **sweep):
+        sweep = {"seeds": 2, "variants": {name: {"tune": {"optimizer.lr": rates}}, **(others or {})}} | sweep
+        values = {"run_dir": str(self.folder.path), "data": {"batch_size": 10}, "optimizer": {"name": "sgd"}}
+        self.file.write_text(json.dumps(values | {"sweep": sweep}))
+        assert submit_sweep(self.file, overrides, "slurm", dry_run=dry_run, as_json=dry_run) == 0
+
+    def runs(self, stage="final"):
+        """Return the variant, rate and seed of the finished runs of a stage, as their folders have them."""
+        found = []
+        for file in self.folder.path.glob("*/variant.json"):
+            variant, config = json.loads(file.read_text()), yaml_io.load_yaml(file.with_name("config.yaml"))
+            if variant.get("stage") == stage and read_status(file.parent).get("state") == "done":
+                found.append((variant["name"], config["optimizer"]["lr"], config["seed"]))
+        return sorted(found)
+
+    def failed(self):
+        return [state.id for state in query_run_states(self.folder) if state.kind == "failed"]
+
+
+@pytest.fixture
+def lab(tmp_path, monkeypatch):
+    return Lab(tmp_path, monkeypatch)
+
+
+def seeds_of(rate, name="SGD", seeds=(0, 1)):
+    return [(name, rate, seed) for seed in seeds]
+
+
+@pytest.mark.parametrize("order", range(3))
+def test_each_cell_trains_its_own_winner_once_with_fresh_seeds_in_any_order_of_jobs(lab, order):
+    fixed = {"fixed": {"optimizer.lr": 0.5}}
+    lab.send("--resources.pack", str(order + 1), grid={"data.batch_size": [10, 100]}, others=fixed)
+    chance = random.Random(order)
+    while lab.jobs:
+        lab.step(chance.choice(list(lab.jobs)))
+    assert lab.runs() == [*seeds_of(0.1), *seeds_of(1), *seeds_of(0.5, "fixed", (0, 0, 1, 1))]
+    assert lab.runs("tuning") == sorted(("SGD", rate, 1_000_000) for rate in RATES * 2)
+    assert list(lab.starts.values()) == [1] * 14
+
+
+def test_a_trial_counts_with_the_mean_over_its_seeds(lab):
+    scores = {0.01: (0.9, 0.1), 0.1: (0.6, 0.7), 1: (0.2, 0.8)}
+    lab.accuracy = lambda config: scores[config["optimizer"]["lr"]][config["seed"] % 2]
+    lab.send(tuning={"seeds": 2})
+    assert lab.finish() == {"done": 8}
+    assert lab.runs() == seeds_of(0.1)
+    assert [trial.score for trial in Study.read(lab.folder).cells[0].trials] == pytest.approx([0.5, 0.65, 0.5])
+
+
+@pytest.mark.parametrize("score", [0.9, math.nan], ids=["a tie", "a regression"])
+def test_the_lowest_loss_wins_where_the_accuracy_does_not_decide(lab, score):
+    lab.accuracy = lambda _: score
+    lab.send(rates=[0.01, 1, 0.1])
+    lab.finish()
+    assert lab.runs() == seeds_of(1)
+
+
+def test_a_trial_that_diverges_ranks_last_despite_its_best_epoch(lab):
+    lab.outcome = lambda rate: "diverged" if rate >= 0.1 else "epochs"
+    lab.send()
+    lab.finish()
+    assert lab.runs() == seeds_of(0.01)
+
+
+def test_a_cell_in_which_all_diverge_has_no_winner(lab, capsys):
+    lab.outcome = lambda _: "diverged"
+    lab.send()
+    assert lab.finish() == {"done": 3}
+    assert "no winner" in lab.status(capsys)
+    assert collect_sweep(lab.folder.path, None, as_json=True) == 1
+    assert json.loads(capsys.readouterr().out)["without_winner"] == ["SGD"]
+
+
+def test_a_failed_trial_holds_its_cell_until_it_is_cancelled_and_may_still_win_after_a_retry(lab, capsys):
+    lab.outcome = lambda rate: "failed" if rate == 0.1 else "epochs"
+    lab.send(rates=[0.02, 0.1, 1])
+    assert lab.finish() == {"done": 2, "failed": 1}
+    lab.send(rates=[0.02, 0.1, 1])
+    lab.retry()
+    assert not lab.jobs
+    assert f"cancel {lab.folder.path} {lab.failed()[0]}" in lab.status(capsys)
+
+    cancel_sweep(lab.folder.path, lab.failed())
+    lab.finish()
+    assert lab.runs() == seeds_of(0.02)
+    lab.send(rates=[0.02, 0.1, 1])
+    assert not lab.jobs
+
+    lab.outcome = lambda _: "epochs"
+    lab.retry(failed=True)
+    lab.finish()
+    assert (lab.runs(), lab.runs("replaced")) == (seeds_of(0.1), seeds_of(0.02))
+
+
+def test_added_values_and_seeds_train_only_what_is_missing_and_a_new_winner_replaces_the_old(lab, capsys):
+    lab.send(rates=[0.001, 0.01])
+    lab.finish()
+    assert "add 0.1 and 1" in lab.status(capsys)
+    lab.send(rates=[0.001, *RATES])
+    assert (len(lab.jobs), lab.runs()) == (2, seeds_of(0.01))
+    lab.finish()
+    assert (lab.runs(), lab.runs("replaced")) == (seeds_of(0.1), seeds_of(0.01))
+    assert lab.status(capsys, as_json=True)["tuning"]["cells"][0]["edges"] == []
+    lab.send(rates=[3, *RATES], seeds=3, name="renamed")
+    lab.finish()
+    assert lab.runs() == seeds_of(0.1, "renamed", range(3))
+    lab.send(rates=[0.001, 0.01])
+    assert (lab.jobs, lab.runs()) == ({}, seeds_of(0.01))
+    assert list(lab.starts.values()) == [1] * 10
+
+
+def test_the_unfinished_runs_of_a_replaced_winner_never_train(lab):
+    lab.send()
+    while not Study.read(lab.folder).cells[0].decided:
+        lab.step()
+    lab.send(rates=[1])
+    lab.retry()
+    assert lab.finish() == {"done": 5}
+    assert (lab.runs(), lab.runs("replaced")) == (seeds_of(1), [])
+
+
+def test_the_cells_of_an_earlier_submission_still_get_their_winners(lab):
+    lab.send(grid={"data.batch_size": [10]})
+    lab.send(grid={"data.batch_size": [100]})
+    lab.finish()
+    assert lab.runs() == [*seeds_of(0.1), *seeds_of(1)]
+
+
+@pytest.mark.parametrize("added_later", [False, True])
+def test_a_winner_with_the_values_of_an_untuned_variant_keeps_its_own_row(lab, added_later):
+    if added_later:
+        lab.send()
+        lab.finish()
+    lab.send(others={"default": {"optimizer.lr": 0.1}})
+    lab.finish()
+    assert lab.runs() == [*seeds_of(0.1), *seeds_of(0.1, "default")]
+
+
+def test_tuning_a_variant_replaces_its_untuned_runs(lab):
+    lab.send(variants={"SGD": {"optimizer.lr": 0.5}})
+    lab.finish()
+    lab.send()
+    lab.finish()
+    assert (lab.runs(), lab.runs("replaced")) == (seeds_of(0.1), seeds_of(0.5))
+
+
+def test_cancelling_the_sweep_chooses_no_winner_from_a_part_of_the_trials(lab):
+    lab.send()
+    while "job0" in lab.jobs:
+        lab.step()
+    cancel_sweep(lab.folder.path, [])
+    assert not winners.advance_study(Study.read(lab.folder))
+    lab.retry()
+    lab.finish()
+    assert lab.runs() == seeds_of(0.1)
+
+
+@pytest.mark.parametrize("error", [KilledError(), ConfigError("the data are gone")], ids=["killed", "invalid"])
+def test_retry_continues_if_the_last_job_could_not_create_the_runs_of_the_winner(lab, monkeypatch, capsys, error):
+    def fail(*_, **__):
+        raise error
+
+    lab.send()
+    with monkeypatch.context() as patch:
+        patch.setattr(winners, "build_run" if isinstance(error, ConfigError) else "replace_earlier_winners", fail)
+        lab.finish()
+    assert lab.runs() == []
+    assert "structlearn retry" in lab.status(capsys)
+    lab.retry()
+    assert lab.finish() == {"done": 5}
+
+
+@pytest.mark.parametrize(("parallel", "jobs"), [(2, 2), (100, 4)])
+def test_the_seeds_of_a_winner_train_side_by_side_within_the_limit(lab, parallel, jobs):
+    lab.send("--resources.parallel", str(parallel), rates=[0.1], seeds=4)
+    while not Study.read(lab.folder).cells[0].decided:
+        lab.step()
+    assert len(lab.jobs) == jobs
+    assert [state.kind for state in query_run_states(lab.folder)] == ["done"] + ["pending"] * 4
+    assert lab.finish() == {"done": 5}
+
+
+def test_the_last_job_trains_the_winner_where_jobs_may_not_submit(lab, monkeypatch):
+    monkeypatch.setattr(RunQueue, "_request_jobs", lambda *_: None)
+    lab.send()
+    assert lab.finish() == {"done": 5}
+
+
+def test_a_dry_run_a_rehearsal_and_the_status_count_both_stages(lab, capsys):
+    options = {"seeds": 4, "others": {"fixed": {}}}
+    lab.send("--resources.timeout_min", "60", "--resources.cpus_per_rank", "1", dry_run=True, **options)
+    about = json.loads(capsys.readouterr().out)
+    assert about["stages"] == {"cells": 1, "tuning": 3, "final": 8, "final_to_come": 4}
+    assert (about["runs"], about["submitted"], about["core_hours"]) == (11, 7, 11)
+    rehearse_sweep(lab.file, [], "local", dry_run=True, as_json=True)
+    assert sum(kind["runs"] for kind in json.loads(capsys.readouterr().out)["kinds"]) == 11
+    assert not lab.folder.path.exists()
+    lab.send(**options)
+    about = lab.status(capsys, as_json=True)["tuning"]
+    assert (about["tuning"], about["final"], about["final_to_come"]) == ({"pending": 3}, {"pending": 4}, 4)
+
+
+def test_a_damaged_state_is_rebuilt_from_the_records(lab):
+    lab.send()
+    lab.finish()
+    lab.folder.tuning_file.write_text("{")
+    with pytest.raises(ConfigError, match="moved away"):
+        lab.send()
+    lab.folder.tuning_file.unlink()
+    lab.send()
+    assert (lab.jobs, lab.runs()) == ({}, seeds_of(0.1))
