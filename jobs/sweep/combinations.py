@@ -36,7 +36,7 @@ def iter_combinations(
     Seeds vary slowest, then draws, variants, the grid (last key fastest), zip, and a variant's own search.
     """
     tuned: list[tuple[dict[str, str], VariantSearch]] = []
-    others = [] if sweep.variants else [({}, VariantSearch())]
+    others: list[tuple[dict[str, str], VariantSearch]] = [] if sweep.variants else [({}, VariantSearch())]
     for name in sweep.variants:
         search = (searches or {}).get(name, VariantSearch())
         (tuned if search.tune else others).append(({VARIANT_KEY: name}, search))

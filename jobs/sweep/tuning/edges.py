@@ -28,7 +28,7 @@ def describe_edges(cell: Cell, winner: Trial, is_valid: Callable[[str, float], b
         )
         if not _is_number(value) or value == 0 or len(tried) < 2:
             continue
-        kind, bounds = parse_distribution(space) or ("choice", ())
+        kind, bounds = parse_distribution(space) or ("choice", space)
         for side, outward in (("smallest", tried[::-1]), ("largest", tried)):
             if kind == "choice":
                 further = [each for each in _continue_values(outward) if value == outward[-1] and is_valid(key, each)]

@@ -129,8 +129,8 @@ def _carry_over(earlier: Study, study: Study, source: SweepSource) -> None:
     }
     for old in earlier.cells:
         if old.winner is not None and old.trials[old.winner].runs[0] in places:
-            cell, cell.winner = places[old.trials[old.winner].runs[0]]
-            cell.final = old.final
+            cell, winner = places[old.trials[old.winner].runs[0]]
+            cell.winner, cell.final = winner, old.final
         is_replaced = _cell_key(old.variant, old.point) in keys or any(run in places for run in old.trial_runs)
         if not is_replaced and old.variant not in untuned_variants:
             file = earlier.files[old.file]
