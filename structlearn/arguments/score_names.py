@@ -30,6 +30,7 @@ _DERIVED_VALUE: Final = re.compile(
 def mode_by_name(name: str) -> Literal["min", "max"] | None:
     """Return the direction that the name of a score implies; None if it is not certain.
 
+    >>> from structlearn.arguments.score_names import mode_by_name
     >>> [mode_by_name(name) for name in ("val/loss", "valid_neg_mean_squared_error", "accuracy_drop")]
     ['min', 'max', None]
     """

@@ -42,7 +42,7 @@ def contents(seed=0, epochs=3, **attributes):
 @pytest.fixture
 def sweep(tmp_path):
     folder = SweepFolder(tmp_path / "s")
-    folder.add_runs([SweepRun(name, name, validate_config({}), Resources()) for name in "abc"])
+    folder.add_runs([SweepRun(name, name, validate_config({}), Resources()) for name in "abcd"])  # d has not begun
     for seed, (name, epochs) in enumerate({"a": 3, "b": 1, "c": 0}.items()):
         folder.run_dir(name).mkdir(exist_ok=True)
         contents(seed, epochs).write(folder.run_dir(name) / "record.h5")
