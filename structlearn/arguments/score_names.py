@@ -7,7 +7,7 @@ import re
 from typing import Final, Literal
 
 _SCORE: Final = re.compile(
-    r"(?P<loss>loss|error)"
+    r"(?P<loss>loss(?!less)|error)"
     r"|(?P<min>perplexity|(?<![a-z])(err|ppl|r?mse|mae|mape|nll|[wc]er|fid)(?![a-z]))"
     r"|(?P<max>accuracy|auroc|precision|recall|specificity|reward|bleu|pearson|spearman|cohen kappa"
     r"|(acc|(?<![a-z])(f1|auc|m?iou|r2|dice|mcc))(?![a-z]))"
@@ -19,12 +19,18 @@ _NEGATED_ERROR: Final = re.compile(
 """scikit-learn's negated errors. In other names, such as `neg_loss`, the word may also mean the negative samples."""
 _MINUS_SIGN: Final = re.compile(r"(^|(?<!top)[/_ (])1? ?-", re.IGNORECASE)
 """As in `-loss` and `val/1-acc`."""
-_REVERSING_WORD: Final = re.compile(r"\bneg|\b(minus|inv|inverse|inverted|reciprocal|complement|delta|d2)\b")
+_REVERSING_WORD: Final = re.compile(
+    r"\bneg|\b(minus|inv|inverse|inverted|reciprocal|complement|delta|d2|inaccuracy|imprecision|gloss)\b"
+)
 _DERIVED_VALUE: Final = re.compile(
     r"\b(change|cost|decrease|degradation|diff|difference|distance|drop|gain|gap|improvement|increase|penalty|pvalue"
-    r"|reduction|scale|std|stddev|stdev|threshold|var|variance|weight)\b"
+    r"|reduction|scale|std|stddev|stdev|threshold|var|variance|weight|forgetting|free|detection|correction|spread)\b"
 )
 """Words after a score that make it another quantity: `accuracy_drop` is no accuracy, but `variance_loss` is a loss."""
+_CONDITION: Final = re.compile(
+    r"\b(at|(time|steps|epochs|seconds|samples) (to|until)|std|stddev|(change|drop|gain) (in|of))\b"
+)
+"""Words before a score that make it only a part of the name: `fpr_at_95_recall`, `time_to_accuracy`."""
 
 
 def mode_by_name(name: str) -> Literal["min", "max"] | None:
@@ -40,8 +46,7 @@ def mode_by_name(name: str) -> Literal["min", "max"] | None:
     if not scores or _MINUS_SIGN.search(name) or _REVERSING_WORD.search(text):
         return None
     last = scores[-1]
-    # In `fpr_at_95_recall`, the recall is only a condition.
-    if " at " in text[: last.start()] or _DERIVED_VALUE.search(text, last.end()):
+    if _CONDITION.search(text[: last.start()]) or _DERIVED_VALUE.search(text, last.end()):
         return None
     if last["loss"]:  # also `dice_loss`
         return "max" if is_negated else "min"

@@ -74,7 +74,7 @@ def assert_equal(ours, theirs):
     assert ours.problems == theirs.problems == []
     for name, frame in vars(theirs).items():
         if isinstance(frame, pd.DataFrame):
-            assert len(frame)
+            assert len(frame) or name == "missing"  # only a sweep plans runs
             pd.testing.assert_frame_equal(getattr(ours, name), frame, check_exact=True)
     assert repr(ours.runs.to_dict()) == repr(theirs.runs.to_dict())  # 1 is not 1.0, and None is not NaN
 

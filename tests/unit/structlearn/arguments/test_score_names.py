@@ -13,7 +13,8 @@ NAMES = {
     "max": "val/acc top-1-acc top_1-acc val/mIoU recall_at_5 f1_macro reward valid_neg_mean_squared_error neg_log_loss "
     "neg_root_mean_squared_log_error neg_brier_score neg_mean_gamma_deviance val/negMSE negative-mae",
     None: "score grad_accum neg_loss negloss loss_neg neg_accuracy -loss val/1-acc one_minus_f1 inv_perplexity "
-    "accuracy_drop error_reduction loss_scale f1_std fpr_at_95_recall d2_absolute_error_score mse_f1 neg_mse_std",
+    "accuracy_drop error_reduction loss_scale f1_std fpr_at_95_recall d2_absolute_error_score mse_f1 neg_mse_std "
+    "inaccuracy time_to_accuracy drop_in_accuracy std_accuracy accuracy_forgetting error_free_rate gloss_score",
 }
 
 
