@@ -54,6 +54,11 @@ def implied_answer(name: str) -> str:
     return "best" if _VALIDATION_NAME.search(name) else "last"
 
 
+def has_diverged(last: Mapping[str, float | None], monitor: str) -> bool:
+    """Return whether the last value of a loss or of the monitor is not finite, which is None in `last`."""
+    return any(last[name] is None for name in last if name == monitor or name.lower().endswith("loss"))
+
+
 def dataset_name(name: str) -> str:
     """Return the name of a logged value's dataset, percent-encoded as in a URL: `val/acc` is `val%2Facc`."""
     return quote(name, safe="") if name.strip(".") else name.replace(".", "%2E")
@@ -105,7 +110,7 @@ class ScriptRecord:
         scored = [row["epoch"] for row in self.epochs if self._monitor in row] or [row["epoch"] for row in self.epochs]
         logged = {"epochs": _logged_names(self.epochs), "steps": _logged_names(self.steps)}
         last = _last_values(self.series())
-        diverged = any(last[name] is None for name in last if name == self._monitor or name.lower().endswith("loss"))
+        diverged = has_diverged(last, self._monitor)
         attributes = {
             "schema_version": SCHEMA_VERSION,
             "run_id": run_id,

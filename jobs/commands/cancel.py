@@ -22,7 +22,7 @@ from typing import Final, cast
 from structlearn.hpc.run_folder import process_state, read_status
 from structlearn.hpc.runtime.console import format_count, print_line, print_notice
 from structlearn.hpc.runtime.errors import RunError
-from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states
+from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states, query_schedulers
 from structlearn.jobs.clusters.run_watcher import SLURM_POLL_S
 from structlearn.jobs.commands.promote import submit_promoted
 from structlearn.jobs.commands.retry import in_submission_directory
@@ -125,7 +125,8 @@ def _cancel_trials(folder: SweepFolder, states: Collection[RunStatus]) -> int:
 def _halt_sweep(folder: SweepFolder, states: Mapping[str, RunStatus]) -> int:
     """Cancel a whole sweep whose jobs take further runs; return how many were pending or running. Raises RunError."""
     live = {run: state for run, state in states.items() if state.kind in {"pending", "running"}}
-    if not (live or folder.jobs_add_runs):  # such a job may be between two runs
+    has_jobs = folder.tuning_file.exists() and any(query_schedulers(folder))
+    if not (live or has_jobs or folder.search_file.exists()):  # a job may be between two runs
         return 0
     folder.halted_file.touch()  # else jobs would promote other runs in place of those that are cancelled
     _sync_halving_state(folder, ())

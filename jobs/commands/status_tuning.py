@@ -24,7 +24,7 @@ def summarize_study(study: Study, states: Sequence[RunStatus]) -> dict[str, Any]
     return {
         "tuning": count_states([state for state in states if state.stage == "tuning"]),
         "final": count_states([state for state in states if state.stage in {"final", ""}]),
-        "final_to_come": sum(max(0, cell.seeds - len(cell.final)) for cell in study.undecided),
+        "final_to_come": sum(cell.runs_to_come for cell in study.cells),
         "replaced": sum(state.stage == "replaced" for state in states),
         "cells": [_summarize_cell(cell, by_id) for cell in study.cells],
     }
@@ -46,6 +46,7 @@ def _summarize_cell(cell: Cell, states: Mapping[str, RunStatus]) -> dict[str, An
         "objective": cell.objective,
         "trials": len(cell.trials),
         "ended": ended,
+        "cancelled": sum(trial.state == "cancelled" for trial in cell.trials),
         "failed": failed,
         "decided": cell.decided,
         "winner": winner and {"values": winner.values, "score": winner.score, "runs": cell.final},
@@ -79,6 +80,8 @@ def _cell_progress(cell: Mapping[str, Any]) -> str:
     trials, winner = format_count(cell["trials"], "trial"), cell["winner"]
     if not cell["decided"]:
         return f"{cell['ended']:,} of {trials} ended"
+    if cell["cancelled"]:
+        trials = f"{format_count(cell['trials'] - cell['cancelled'], 'trial')} ({cell['cancelled']:,} more cancelled)"
     if not winner:
         return f"no winner among {trials}"
     values = make_labels([winner["values"]], complete=False)[0]

@@ -41,7 +41,13 @@ from structlearn.jobs.sweep.search.state import SearchState, end_search
 from structlearn.jobs.sweep.search.tpe import check_optuna_installed
 from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFolder
 from structlearn.jobs.sweep.tuning.cell import Cell
-from structlearn.jobs.sweep.tuning.planning import make_cells, plan_study, stand_in_runs
+from structlearn.jobs.sweep.tuning.planning import (
+    describe_dropped_runs,
+    keep_earlier_draws,
+    make_cells,
+    plan_study,
+    stand_in_runs,
+)
 from structlearn.jobs.sweep.tuning.state import Study
 from structlearn.jobs.sweep.tuning.winners import replace_earlier_winners
 
@@ -59,7 +65,7 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         ConfigError: the sweep file is invalid.
         RunError: the cluster rejects the jobs. Jobs that it accepted earlier are recorded.
     """
-    source = load_sweep_source(path, overrides)
+    source = keep_earlier_draws(load_sweep_source(path, overrides))
     search, expanded = _check_search(source, cluster) or (None, expand_sweep(source))
     expanded = prepare_for_cluster(expanded, cluster)
     folder, cells = SweepFolder(expanded.folder), make_cells(source, expanded)
@@ -132,6 +138,8 @@ def _add_winners(source: SweepSource, expanded: ExpandedSweep, cells: list[Cell]
         return None, expanded
     restarting = {state.id for state in query_run_states(folder) if _is_idle(state)}
     study, finals = plan_study(source, expanded, cells, restarting)
+    for sentence in describe_dropped_runs(study, expanded.runs):
+        print_notice(sentence)
     return study, replace(expanded, runs=(*expanded.runs, *finals))
 
 

@@ -7,7 +7,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, Self, cast
 
 from pydantic import Field
 
@@ -74,6 +74,11 @@ class SweepSource(NamedTuple):
     file: SweepFile
     draws: Sequence[dict[str, Any]]
     searches: Mapping[str, VariantSearch]
+
+    def with_kept_draws(self, draws: Mapping[str, Sequence[dict[str, Any]]]) -> Self:
+        """Return a copy in which variants, by name, also try these earlier draws."""
+        changed = {name: replace(self.searches[name], kept_draws=kept) for name, kept in draws.items()}
+        return self._replace(searches={**self.searches, **changed})
 
     def combinations(self) -> list[Combination]:
         """Return the values of each run. A variant with `tune` has only its trials here."""
@@ -248,6 +253,8 @@ def _expand_runs(source: SweepSource, combinations: Sequence[Combination], defau
     for combination in combinations:
         try:
             run = build_run(source, combination, defaults_version)
+            if run.variant and run.variant.stage == "tuning" and runs.get(run.id, run).variant != run.variant:
+                run = build_run(source, combination, defaults_version, salt=run.variant.name)  # their spaces overlap
             first = runs.setdefault(run.id, run)
             kind.check_duplicate(run, first)
             _check_same_variant(run, first)

@@ -19,10 +19,14 @@ def script_answer(run_dir: Path, name: str) -> str:
 
 
 def read_best_value(run_dir: Path, name: str, mode: str, *, default: float) -> float:
-    """Return the best finite value of a name, by epoch or else by step; `default` if the record has none."""
+    """Return the best finite value of a name, by epoch or else by step; `default` if the record has none.
+
+    Raises:
+        OSError, RuntimeError: the record cannot be read.
+    """
     from structlearn.hpc.script.script_record import dataset_name
 
-    with contextlib.suppress(OSError, KeyError, ValueError, RuntimeError), open_unlocked(run_dir / RECORD_FILE) as file:
+    with contextlib.suppress(KeyError, ValueError), open_unlocked(run_dir / RECORD_FILE) as file:
         for path in (f"epochs/{dataset_name(name)}", f"steps/{dataset_name(name)}"):
             values = list(filter(math.isfinite, file[path][()].tolist())) if path in file else []
             if values:

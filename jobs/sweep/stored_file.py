@@ -25,6 +25,7 @@ class StoredFile(NamedTuple):
         values: its values with the overrides, and with the site preset applied to `resources`.
         site: the path of that preset.
         directory: the directory that its relative paths refer to.
+        kept_draws: for tuned variants by name, the draws from earlier files that they try too.
     """
 
     script: bool
@@ -32,12 +33,16 @@ class StoredFile(NamedTuple):
     values: dict[str, Any]
     site: str | None
     directory: str
+    kept_draws: Mapping[str, Sequence[dict[str, Any]]]
 
     @classmethod
     def of(cls, source: SweepSource, resources: Resources) -> Self:
         """Return the stored form of a sweep file, whose jobs keep these resources even if the site preset changes."""
         values = source.values | source.sections | {"resources": asdict(resources) | {"site": None}}
-        return cls(isinstance(source.kind, ScriptKind), str(source.folder), values, resources.site, str(Path.cwd()))
+        kept = {name: search.kept_draws for name, search in source.searches.items() if search.kept_draws}
+        return cls(
+            isinstance(source.kind, ScriptKind), str(source.folder), values, resources.site, str(Path.cwd()), kept
+        )
 
     def in_directory(self) -> contextlib.AbstractContextManager[None]:
         """Change to the directory from which it was submitted."""
@@ -48,7 +53,8 @@ class StoredFile(NamedTuple):
         values, run_dir = self.values, Path(self.run_dir)
         if run_dir.resolve() != folder.resolve():  # it has been moved
             values, run_dir = values | {"run_dir": str(folder)}, folder
-        return parse_sweep(ScriptKind() if self.script else TrainingKind(), run_dir, values, draws)
+        source = parse_sweep(ScriptKind() if self.script else TrainingKind(), run_dir, values, draws)
+        return source.with_kept_draws(self.kept_draws)
 
 
 def encode_values(value: Any) -> Any:

@@ -216,7 +216,7 @@ def _read_entry(identifier: str, entry: dict[str, Any]) -> PlannedRun:
 
 
 def _write_entry(run: PlannedRun) -> dict[str, Any]:
-    entry = {"label": run.label, "resources": asdict(run.resources)}
+    entry = {"label": run.label, "resources": vars(run.resources)}
     if run.variant:
         entry["variant"] = run.variant.to_dict()
     return entry

@@ -170,7 +170,7 @@ def _random_search_problems(sweep: Sweep, searches: Mapping[str, VariantSearch])
             yield f"sweep: {key} is both in random and in {'grid' if key in sweep.grid else 'zip'}; remove one of them"
 
 
-def _tuning_problems(sweep: Sweep, searches: Mapping[str, VariantSearch], file_seed: Any) -> Iterator[str]:
+def _tuning_problems(sweep: Sweep, searches: Mapping[str, VariantSearch], values: Mapping[str, Any]) -> Iterator[str]:
     """Yield the conflicts between the variants' `tune` and the other keys of the `sweep` section."""
     if not any(search.tune for search in searches.values()):
         if sweep.tuning:
@@ -184,14 +184,17 @@ def _tuning_problems(sweep: Sweep, searches: Mapping[str, VariantSearch], file_s
     sets_seed = any("seed" in (sweep.variants[name] or {}) for name, search in searches.items() if search.tune)
     if sets_seed or "seed" in [*sweep.grid, *sweep.zip, *sweep.random, *own_keys]:
         yield "sweep: with tune, only sweep.seeds and sweep.tuning.seeds can vary the seed; remove the key seed"
-    seeds, reserved = [file_seed] if sweep.seeds is None else sweep.seed_values, (sweep.tuning or Tuning()).trial_seeds
+    if sweep.seeds is None and "command" in values and "seed" not in values:
+        yield "sweep.seeds: missing; give the number of seeds for each winner, which the script gets as {seed}"
+    seeds = [values.get("seed")] if sweep.seeds is None else sweep.seed_values
+    reserved = (sweep.tuning or Tuning()).trial_seeds
     if not seeds or any(seed in reserved for seed in seeds):
         yield f"sweep.seeds: winners need fresh seeds, and those of the trials start at {reserved[0]}; give lower ones"
 
 
 def check_sweep(sweep: Sweep, searches: Mapping[str, VariantSearch], values: Mapping[str, Any]) -> None:
     """Raise ConfigError for mistakes in the section `sweep`."""
-    problems = [*_random_search_problems(sweep, searches), *_tuning_problems(sweep, searches, values.get("seed"))]
+    problems = [*_random_search_problems(sweep, searches), *_tuning_problems(sweep, searches, values)]
     lengths = {key: len(column) for key, column in sweep.zip.items()}
     if len(set(lengths.values())) > 1:
         listing = ", ".join(f"{key} has {length}" for key, length in lengths.items())

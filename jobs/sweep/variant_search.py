@@ -3,7 +3,7 @@
 import itertools
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import prod
@@ -47,6 +47,7 @@ class VariantSearch:
         runs: the number of draws from `random`.
         trials: the number of draws from the distributions of `tune`.
         seed: the seed of both.
+        kept_draws: draws for `tune` from earlier bounds, which lie within the present ones.
     """
 
     where: str = ""
@@ -57,6 +58,7 @@ class VariantSearch:
     runs: int = 0
     trials: int = 0
     seed: int = 0
+    kept_draws: Sequence[dict[str, Any]] = ()
 
     @property
     def varied_keys(self) -> list[str]:
@@ -84,6 +86,7 @@ class VariantSearch:
     def candidates(self) -> list[dict[str, Any]]:
         """The values of each trial. Without `tune`, that is one empty setting."""
         draws = draw_distinct(self.tuned_distributions, self.trials, self.seed) if self.tuned_distributions else [{}]
+        draws += [draw for draw in self.kept_draws if draw not in draws]
         return [point | draw for draw, point in itertools.product(draws, grid_points(self.tuned_lists))]
 
     def columns(self) -> dict[str, list[Any]]:

@@ -3,9 +3,10 @@
 import json
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config.halving_rung import paused_epoch
@@ -43,21 +44,40 @@ class Objective:
                 return Result("failed")
             if not paused_epoch(status):
                 return Result("open")
-        if "logged" in status:  # a script
-            score = status["logged"].get(self.name)
-            if done and score is not None and script_answer(run_dir, self.name) == "best":
-                score = read_best_value(run_dir, self.name, self.mode, default=score)
-        else:
-            score = self._read_score(run_dir, 0 if done else epoch)
-        if score is None or not math.isfinite(score) or status.get("ended_by") == "diverged":
+        try:
+            score = self.read_score(run_dir, status)
+        except (OSError, RuntimeError):  # the next job reads it again
+            score = None
+        if score is None:
             return Result("failed", epoch)
         return Result("done" if done else "paused", epoch, self.signed(score))
+
+    def read_score(self, run_dir: Path, status: Mapping[str, Any]) -> float | None:
+        """Return the score of a run that is done or paused; None if it has diverged, or has no finite one.
+
+        Raises:
+            OSError, RuntimeError: its record cannot be read.
+        """
+        from structlearn.hpc.script.script_record import has_diverged  # loads h5py
+
+        done = status.get("state") == "done"
+        if "diverged" in {status.get("ended_by"), status.get("failed")}:
+            return None
+        if "logged" not in status:
+            score = self._read_epoch(run_dir, 0 if done else int(status.get("epoch", 0)))
+        elif has_diverged(status["logged"], self.name) or self.name not in status["logged"]:
+            return None
+        elif done and script_answer(run_dir, self.name) == "best":
+            score = read_best_value(run_dir, self.name, self.mode, default=status["logged"][self.name])
+        else:
+            score = status["logged"][self.name]
+        return score if math.isfinite(score) else None
 
     def signed(self, score: float) -> float:
         """Negate a score if higher values are better."""
         return score if self.mode == "min" else -score
 
-    def _read_score(self, run_dir: Path, epoch: int) -> float:
+    def _read_epoch(self, run_dir: Path, epoch: int) -> float:
         """Return the score after an epoch, or for 0 that of the selected model; NaN if the record has none."""
         try:
             with open_unlocked(run_dir / RECORD_FILE) as file:
@@ -67,7 +87,7 @@ class Objective:
                 names = (self.name, "valid_loss")
                 score, loss = (float(table[name][row]) if name in table else math.nan for name in names)
                 modes = json.loads(file.attrs.get("metrics", "{}"))
-        except (OSError, KeyError, ValueError, RuntimeError):
+        except (KeyError, ValueError):
             return math.nan
         if self.name == "valid_accuracy" and math.isnan(score) and math.isfinite(loss) and not self.mode:
             self.name, score = "valid_loss", loss  # custom data have turned out to be a regression

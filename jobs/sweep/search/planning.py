@@ -44,9 +44,10 @@ def new_search(source: SweepSource, resources: Resources) -> tuple[SearchState, 
     sweep, runs = source.file.sweep, source.file.sweep.runs or 0
     # Before any run is built, which takes far longer than counting them.
     _check_run_count(runs, len(source._replace(draws=source.draws[:1]).combinations()))
+    file = StoredFile.of(source, resources)
     search = SearchState(
-        SweepFolder(source.folder), *StoredFile.of(source, resources), sweep.random, sweep.seed or 0, runs,
-        Objective(""), halved=sweep.halving is not None,
+        SweepFolder(source.folder), file.script, file.run_dir, file.values, file.site, file.directory, sweep.random,
+        sweep.seed or 0, runs, Objective(""), halved=sweep.halving is not None,
     )  # fmt: skip
     sample, runs_per_setting, warnings = _check_random_settings(search)
     _check_run_count(runs, runs_per_setting)

@@ -110,7 +110,7 @@ class SearchState:
     @property
     def stored_file(self) -> StoredFile:
         """The sweep file, from which jobs make the runs of further settings."""
-        return StoredFile(self.script, self.run_dir, self.file, self.site, self.directory)
+        return StoredFile(self.script, self.run_dir, self.file, self.site, self.directory, kept_draws={})
 
     @property
     def drawn(self) -> int:

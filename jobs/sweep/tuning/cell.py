@@ -95,6 +95,11 @@ class Cell:
         return [run for trial in self.trials for run in trial.runs]
 
     @property
+    def runs_to_come(self) -> int:
+        """The number of final runs that do not exist yet. Those of an earlier winner count until it is replaced."""
+        return 0 if self.decided else max(0, self.seeds - len(self.final))
+
+    @property
     def is_due(self) -> bool:
         """Whether the trials have ended, but the winner has not been chosen."""
         return not self.decided and not any(trial.holds_cell for trial in self.trials)
@@ -129,14 +134,17 @@ class Cell:
             return "failed" if needs_manual_retry(attempts) else "open", math.nan
         if not self.objective:
             self.objective, self.mode = _validation_score(status.get("logged", {}))
-        if not self.objective or status.get("failed") == "diverged":
+        if not self.objective:
             return "diverged", math.nan
         objective = Objective(self.objective, self.mode)
-        score = objective.read_result(run_dir).score
+        try:
+            score = objective.read_score(run_dir, status)
+        except (OSError, RuntimeError):  # a file server's error must not decide the cell
+            return "open", math.nan
         if score is None:
             return "diverged", math.nan
         self.objective, self.mode = objective.name, objective.mode  # the record knows the task and the direction
-        return "done", objective.signed(score)
+        return "done", score
 
 
 def _mean_loss(trial: Trial, folder: SweepFolder) -> float:

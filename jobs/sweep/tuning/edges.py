@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 from structlearn.jobs.sweep.random_search import parse_distribution
@@ -23,26 +24,44 @@ def describe_edges(cell: Cell, winner: Trial, is_valid: Callable[[str, float], b
     """
     for key, space in cell.space.items():
         value = winner.values[key]
-        tried = sorted(
-            {trial.values[key] for trial in cell.trials if trial.is_finished and _is_number(trial.values[key])}
-        )
+        numeric = [trial for trial in cell.trials if _is_number(trial.values[key])]
+        tried = sorted({trial.values[key] for trial in numeric if trial.is_finished})
         if not _is_number(value) or value == 0 or len(tried) < 2:
             continue
         kind, bounds = parse_distribution(space) or ("choice", space)
         for side, outward in (("smallest", tried[::-1]), ("largest", tried)):
-            if kind == "choice":
-                further = [each for each in _continue_values(outward) if value == outward[-1] and is_valid(key, each)]
-                if further:
-                    listed = " and ".join(f"{each:g}" for each in further)
-                    yield f"{key}={value:g} is at the edge, as the {side} value that was tried; add {listed}"
+            if kind != "choice":
+                inner, outer = bounds if side == "largest" else bounds[::-1]
+                advice = _advise_range(kind, (inner, outer), value, outward[-1], partial(is_valid, key))
+            elif value == outward[-1]:
+                advice = _advise_list(outward, [trial.values[key] for trial in numeric], partial(is_valid, key))
+            else:
                 continue
-            inner, outer = bounds if side == "largest" else bounds[::-1]
-            if value != outward[-1] and _position(kind, inner, outer, value) < 1 - EDGE_FRACTION:
-                continue
-            wider = _widen(kind, inner, outer)
-            if outer not in {0, wider} and is_valid(key, wider):
-                low, high = sorted((inner, wider))
-                yield f"{key}={value:g} is at the edge, among the {side} draws; widen its range to [{low:g}, {high:g}]"
+            if advice:
+                place = f"as the {side} value that was tried" if value == outward[-1] else f"among the {side} draws"
+                yield f"{key}={value:g} is at the edge, {place}; {advice}"
+
+
+def _advise_list(outward: Sequence[float], listed: Sequence[float], is_valid: Callable[[float], bool]) -> str:
+    """Return what to try beyond the last of the finished values; empty if there is nothing."""
+    cancelled = [value for value in listed if (value - outward[-1]) * (outward[-1] - outward[0]) > 0]
+    if cancelled:
+        return f"the trial of {cancelled[0]:g} was cancelled"
+    further = [f"{value:g}" for value in _continue_values(outward) if is_valid(value)]
+    return f"add {' and '.join(further)}" if further else ""
+
+
+def _advise_range(
+    kind: str, bounds: tuple[float, float], value: float, outermost: float, is_valid: Callable[[float], bool]
+) -> str:
+    """Return what to do about a drawn winner toward the second bound; empty if it is not at that edge."""
+    inner, outer = bounds
+    if _position(kind, inner, outer, value) < 1 - EDGE_FRACTION:
+        return f"add draws toward {outer:g} with more sweep.tuning.trials" if value == outermost else ""
+    wider = _widen(kind, inner, outer)
+    if outer in {0, wider} or not is_valid(wider):
+        return ""
+    return f"widen its range to [{min(inner, wider):g}, {max(inner, wider):g}]"
 
 
 def _is_number(value: Any) -> bool:

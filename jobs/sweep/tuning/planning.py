@@ -3,8 +3,10 @@
 import json
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from typing import Any
 
 from structlearn.hpc.config.default_sets import latest_defaults_version
+from structlearn.hpc.runtime.console import format_count
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.combinations import final_combinations
 from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepSource
@@ -12,12 +14,30 @@ from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_labels import make_labels
 from structlearn.jobs.sweep.script_runs import ScriptRun
 from structlearn.jobs.sweep.search.objective import choose_objective
+from structlearn.jobs.sweep.search.tpe import find_parameters
 from structlearn.jobs.sweep.stored_file import StoredFile
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from structlearn.jobs.sweep.tuning.cell import Cell, Trial, is_test_score
 from structlearn.jobs.sweep.tuning.state import Study
-from structlearn.jobs.sweep.tuning.winners import WinnerChooser
+from structlearn.jobs.sweep.tuning.winners import WinnerChooser, find_replaced_runs
 from structlearn.jobs.sweep.variants import VARIANT_KEY
+
+
+def keep_earlier_draws(source: SweepSource) -> SweepSource:
+    """Let finished trials from other bounds compete if they lie within the new ones, which give other draws."""
+    study = Study.read(SweepFolder(source.folder)) if source.searches else None
+    if study is None:
+        return source
+    kept: dict[str, dict[str, dict[str, Any]]] = {}
+    for cell in study.cells:
+        space = source.searches[cell.variant].tuned_distributions if cell.variant in source.searches else {}
+        draws = list(study.files[cell.file].kept_draws.get(cell.variant, ()))
+        if any(cell.space.get(key) != space[key] for key in space):
+            draws += [{key: trial.values.get(key) for key in space} for trial in cell.trials if trial.is_finished]
+        for draw in draws:
+            if find_parameters(space, draw) is not None:
+                kept.setdefault(cell.variant, {})[repr(draw)] = draw
+    return source.with_kept_draws({name: list(draws.values()) for name, draws in kept.items()})
 
 
 def make_cells(source: SweepSource, expanded: ExpandedSweep) -> list[Cell]:
@@ -75,8 +95,7 @@ def stand_in_runs(cells: Sequence[Cell], runs: Sequence[Run]) -> list[Run]:
     by_id = {run.id: run for run in runs}
     stand_ins = []
     for cell in cells:
-        if not cell.decided:
-            stand_ins += [by_id[cell.trials[len(cell.trials) // 2].runs[0]]] * cell.seeds
+        stand_ins += [by_id[cell.trials[len(cell.trials) // 2].runs[0]]] * cell.runs_to_come
     return stand_ins
 
 
@@ -108,6 +127,8 @@ def plan_study(
             cell.read_trial(trial, folder, restarting)
         if cell.is_due:
             finals += chooser.decide(cell)
+        elif cell.winner is not None:
+            finals += [run for run in chooser.final_runs(cell, cell.winner) if run.id in cell.final]
     return study, finals
 
 
@@ -127,6 +148,11 @@ def _carry_over(earlier: Study, study: Study, source: SweepSource) -> None:
     untuned_variants = source.file.sweep.variants.keys() - {
         name for name, search in source.searches.items() if search.tune
     }
+    new_names = {}
+    for old in earlier.cells:
+        successors = [places[run][0] for run in old.trial_runs if run in places]
+        if successors and old.variant not in source.file.sweep.variants:
+            new_names[old.variant] = successors[0].variant
     for old in earlier.cells:
         if old.winner is not None and old.trials[old.winner].runs[0] in places:
             cell, winner = places[old.trials[old.winner].runs[0]]
@@ -136,4 +162,25 @@ def _carry_over(earlier: Study, study: Study, source: SweepSource) -> None:
             file = earlier.files[old.file]
             if file not in study.files:
                 study.files.append(file)
-            study.cells.append(replace(old, file=study.files.index(file)))
+            name = new_names.get(old.variant, old.variant)
+            label = name + old.label.removeprefix(old.variant)
+            study.cells.append(replace(old, variant=name, label=label, file=study.files.index(file)))
+
+
+def describe_dropped_runs(study: Study, runs: Sequence[Run]) -> list[str]:
+    """Return a sentence on the folder's runs that a submission of `runs` takes out of the tables, or of their cells."""
+    earlier = Study.read(study.folder) or Study(study.folder)
+    present = {run.id for run in runs} | {run for cell in study.cells for run in cell.trial_runs}
+    trials = [run for cell in earlier.cells for run in cell.trial_runs if run not in present]
+    finals = [run for run in find_replaced_runs(study) if run.id not in present]
+    sentences = []
+    if trials:
+        sentences.append(
+            f"not in this file, and so no longer competing: {format_count(len(trials), 'earlier trial run')}"
+        )
+    if finals:
+        sentences.append(
+            f"this file replaces {format_count(len(finals), 'final run')} in the tables, such as {finals[0].label}. "
+            f"Their folders stay; to show both settings, put what differs into sweep.grid"
+        )
+    return sentences

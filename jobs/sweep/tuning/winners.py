@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from structlearn.hpc.run_folder import process_state, read_status
+from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError
-from structlearn.jobs.sweep.attempts import CANCELLED, allow_restart, append_mark, has_given_up, read_attempts
+from structlearn.jobs.sweep.attempts import CANCELLED, allow_restart, append_mark
 from structlearn.jobs.sweep.combinations import Combination, final_combinations
 from structlearn.jobs.sweep.expansion import SweepSource, build_run
 from structlearn.jobs.sweep.run_kind import Run
@@ -56,14 +56,20 @@ class WinnerChooser:
         trial = cell.trials[winner]
         build = partial(build_run, self._source, defaults_version=cell.defaults_version)
         combination = self._combinations[trial.combination]
-        if build(combination).id != trial.runs[0] or trial.runs[0] not in self._trials:
+        assert combination.variant
+        name = combination.variant.name
+        # A trial that an earlier variant has too is salted with its variant's name, and so are its final runs.
+        salt = next((salt for salt in ("", name) if build(combination, salt=salt).id == trial.runs[0]), None)
+        listed = self._trials.get(trial.runs[0])
+        if salt is None or listed is None:
             raise ConfigError("the sweep's file does not give the winner's trial any more; submit the file again")
         runs = []
-        for final in final_combinations(combination, self._source.file.sweep):
-            run = build(final)
+        renamed = combination._replace(label=listed.label, variant=listed.variant)  # perhaps by a later file
+        for final in final_combinations(renamed, self._source.file.sweep):
+            run = build(final, salt=salt)
             if run.id in self._untuned:  # a variant has the winner's values fixed, and a run can be in only one row
-                run = build(final, salt="winner")
-            runs.append(run.with_resources(self._trials[trial.runs[0]].resources))
+                run = build(final, salt=name)
+            runs.append(run.with_resources(listed.resources))
         return runs
 
     def _is_valid(self, trial: Combination, defaults_version: int, key: str, value: float) -> bool:
@@ -82,9 +88,10 @@ def advance_study(study: Study, ended: str | None = None) -> bool:
     """
     _read_results(study, ended)
     due = [] if study.folder.halted_file.exists() else [cell for cell in study.cells if cell.is_due]
+    had_winners = any(cell.final for cell in due)
     for file in {cell.file for cell in due}:
         _decide_cells(study, file, [cell for cell in due if cell.file == file])
-    if due:
+    if had_winners:
         replace_earlier_winners(study)
     study.save()
     return any(cell.decided for cell in due)
@@ -124,9 +131,7 @@ def _decide_cells(study: Study, file: int, cells: list[Cell]) -> None:
                 continue
             for run in finals:
                 run_dir = folder.run_dir(run.id)
-                if read_status(run_dir).get("state") == "done" or process_state(run_dir):
-                    continue
-                if run.id in earlier and has_given_up(read_attempts(run_dir)):  # it waits for `retry --failed`
+                if run.id in earlier or read_status(run_dir).get("state") == "done":
                     continue
                 run.freeze()
                 allow_restart(run_dir)
@@ -135,18 +140,20 @@ def _decide_cells(study: Study, file: int, cells: list[Cell]) -> None:
     folder.add_runs(runs)
 
 
-def replace_earlier_winners(study: Study) -> None:
-    """Take the runs of tuned variants out of the tables, unless they are trials or those of a present winner.
-
-    Unfinished ones are cancelled and leave the sweep's list, so that `retry` does not train them.
-    """
-    folder, tuned = study.folder, {cell.variant for cell in study.cells}
+def find_replaced_runs(study: Study) -> list[PlannedRun]:
+    """Return the runs of tuned variants that tables would show, although they are not those of a present winner."""
+    tuned = {cell.variant for cell in study.cells}
     present = {run for cell in study.cells for run in cell.final}
-    replaced = [
-        run.id
-        for run in folder.runs().values()
+    return [
+        run
+        for run in study.folder.runs().values()
         if run.variant and run.variant.name in tuned and run.variant.stage in {"", "final"} and run.id not in present
     ]
+
+
+def replace_earlier_winners(study: Study) -> None:
+    """Take such runs out of the tables. Unfinished ones are cancelled and unlisted, so that `retry` skips them."""
+    folder, replaced = study.folder, [run.id for run in find_replaced_runs(study)]
     if not replaced:
         return
     unfinished = {run for run in replaced if read_status(folder.run_dir(run)).get("state") != "done"}

@@ -17,6 +17,7 @@ from structlearn.jobs.commands.rehearse import rehearse_sweep
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.attempts import CONFIG_ERROR_CODE, Attempt, append_attempt
 from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from structlearn.jobs.sweep.tuning import winners
 from structlearn.jobs.sweep.tuning.state import Study
 from tests.support.stepped_cluster import KilledError, SteppedCluster
@@ -172,7 +173,7 @@ def test_the_unfinished_runs_of_a_replaced_winner_never_train(lab):
 
 
 def test_the_cells_of_an_earlier_submission_still_get_their_winners(lab):
-    lab.send(grid={"data.batch_size": [10]})
+    lab.send(grid={"data.batch_size": [10, 100]}, name="old name")
     lab.send(grid={"data.batch_size": [100]})
     lab.finish()
     assert lab.runs() == [*seeds_of(0.1), *seeds_of(1)]
@@ -188,12 +189,54 @@ def test_a_winner_with_the_values_of_an_untuned_variant_keeps_its_own_row(lab, a
     assert lab.runs() == [*seeds_of(0.1), *seeds_of(0.1, "default")]
 
 
-def test_tuning_a_variant_replaces_its_untuned_runs(lab):
+def test_tuning_a_variant_replaces_its_untuned_runs_and_says_so(lab, capsys):
     lab.send(variants={"SGD": {"optimizer.lr": 0.5}})
     lab.finish()
     lab.send()
     lab.finish()
     assert (lab.runs(), lab.runs("replaced")) == (seeds_of(0.1), seeds_of(0.5))
+    assert "replaces 2 final runs" in capsys.readouterr().err
+
+
+def test_variants_whose_spaces_overlap_may_have_the_same_winner(lab):
+    lab.send(others={"wide": {"tune": {"optimizer.lr": [0.1, 3]}}})
+    lab.finish()
+    assert lab.runs() == [*seeds_of(0.1), *seeds_of(0.1, "wide")]
+
+
+def test_finished_draws_still_compete_within_wider_bounds(lab):
+    for high in (0.1, 1, 1):
+        lab.send(rates={"log_uniform": [0.001, high]}, tuning={"trials": 4})
+        lab.finish()
+    rates = [rate for _, rate, _ in lab.runs("tuning")]
+    assert len(rates) == len(Study.read(lab.folder).cells[0].trials) == 8
+    assert lab.runs() == seeds_of(min(rates, key=lambda rate: abs(math.log(rate / 0.1))))
+
+
+def test_a_record_that_cannot_be_read_for_a_while_decides_nothing(lab, monkeypatch):
+    def fail(_):
+        raise OSError("stale file handle")
+
+    lab.send()
+    with monkeypatch.context() as patch:
+        patch.setattr("structlearn.jobs.sweep.search.objective.open_unlocked", fail)
+        lab.finish()
+    lab.retry()
+    lab.finish()
+    assert lab.runs() == seeds_of(0.1)
+
+
+def test_a_script_is_judged_by_its_validation_score_and_loses_if_it_has_diverged(lab):
+    def train(run_dir, _):
+        rate = yaml_io.load_yaml(run_dir / "config.yaml")["optimizer"]["lr"]
+        logged = {"test/acc": 1 - rate, "loss": None if rate == 1 else rate, "val/acc": rate}
+        h5py.File(run_dir / "record.h5", "w").close()
+        (run_dir / "status.json").write_text(json.dumps({"state": "done", "logged": logged}))
+
+    lab._train = train
+    lab.send("--command", "echo {data} {optimizer} {seed}")
+    lab.finish()
+    assert lab.runs() == seeds_of(0.1)
 
 
 def test_cancelling_the_sweep_chooses_no_winner_from_a_part_of_the_trials(lab):
@@ -214,7 +257,7 @@ def test_retry_continues_if_the_last_job_could_not_create_the_runs_of_the_winner
 
     lab.send()
     with monkeypatch.context() as patch:
-        patch.setattr(winners, "build_run" if isinstance(error, ConfigError) else "replace_earlier_winners", fail)
+        patch.setattr(*((winners, "build_run") if isinstance(error, ConfigError) else (SweepFolder, "add_runs")), fail)
         lab.finish()
     assert lab.runs() == []
     assert "structlearn retry" in lab.status(capsys)
