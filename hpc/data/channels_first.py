@@ -78,7 +78,7 @@ def choose_channels(shape: Sequence[int], setting: MoveChannels, trained: Mappin
 
 def _moves_for_model(shape: Sequence[int], setting: MoveChannels, trained: Mapping[str, Any]) -> bool:
     """Return whether a finished model needs the channels moved. New images need not be stored as its own were."""
-    wanted = tuple(trained["input_shape"])
+    wanted = tuple(trained.get("input_shape", ()))
     if setting is False or len(shape) < 2 or len(wanted) < 3:
         return False
     moved = channels_first_shape(shape)

@@ -73,4 +73,11 @@ def record_lines_of_forked_process():
         return
     recorder.start()
     recorder.switch_context(case)
-    atexit.register(recorder.save)
+    atexit.register(_save_lines, recorder)
+
+
+def _save_lines(recorder):
+    from coverage import CoverageException
+
+    with contextlib.suppress(CoverageException):  # a test may have limited the size of this process's files
+        recorder.save()
