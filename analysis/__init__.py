@@ -3,7 +3,7 @@
 Data flows one way. `records/` finds and validates record files, and `load` turns them into data frames. `grouping`
 collects the runs of a *setting*: those that differ only in the seed. `tables`, `compare/` and `plots/` summarize the
 settings, and `report` writes the page with the parts in `html_report/`. `exports/` converts records for other tools.
-`paper/` makes one table and one figure for LaTeX.
+`paper/` makes tables and figures for LaTeX, and `study_sections` puts those of a tuned study into the report.
 ``python -m structlearn.analysis runs --out report`` writes the report.
 
 Example:

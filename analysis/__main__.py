@@ -21,6 +21,7 @@ _REPEATABLE_FLAGS = {
     "--baseline": ("KEY=VALUE", "compare with the best such setting"),
     "--figure": ("NAME", f"draw only these: {', '.join(FIGURE_NAMES)}"),
     "--panel": ("NAME", f"panels of the learning curves: {', '.join(PANEL_NAMES)}"),
+    "--reach": ("VALUE", "show the time to this score; also NAME=VALUE, or one for each data set"),
     "--export": ("FORMAT", "also write the runs for tensorboard or wandb, or as csv"),
 }
 
@@ -39,6 +40,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     repeated = parser.add_argument_group("options that may be repeated")
     for flag, (metavar, text) in _REPEATABLE_FLAGS.items():
         repeated.add_argument(flag, action="append", default=[], metavar=metavar, help=text)
+    parser.add_argument("--x", metavar="COST", help="draw curves against seconds, samples or bytes_sent")
     parser.add_argument("--width", type=float, metavar="CM", help="the width of figures; 8.5 for a column")
     parser.add_argument("--options", type=Path, metavar="FILE", help="a YAML file with any of these options")
     given = vars(parser.parse_args(arguments))

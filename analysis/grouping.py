@@ -6,6 +6,7 @@ import json
 import math
 import re
 from collections import Counter
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -13,6 +14,7 @@ import pandas as pd
 
 from structlearn.analysis.records.discovery import natural_sort_key
 from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.records.sweep_files import STAGE, TUNED_KEYS, TUNING
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -21,6 +23,8 @@ SEED_COLUMN = "config.seed"
 ARRANGED_COLUMN = "arranged"
 """Marker column of runs whose labels and order are final, so that they stay the same in any subset of the frame."""
 NO_VARIANT = "no variant"
+TUNED = "tuned"
+"""What stands for the value of a tuned key, which may be another on each data set."""
 OUTCOMES = ("done", "paused", "running", "stopped", "failed", "diverged", "at chance")
 MODEL_AND_DATA_COLUMNS = ("config.model.name", "config.data.name")
 _METHOD_NAME = re.compile(r"config\.(pruning|sparsity|exchange|(regularizers|penalties)\.\d+)\.name")
@@ -104,15 +108,48 @@ def varies_within(runs: pd.DataFrame, name: str, within: Sequence[str]) -> bool:
     return len(set(row_identities(runs, [*within, name]))) > max(1, len(set(row_identities(runs, within))))
 
 
+def is_trial(runs: pd.DataFrame) -> pd.Series[bool]:
+    """Return a mask of the runs that have tried values for a variant's `tune`."""
+    return runs[STAGE].isin([TUNING]) if STAGE in runs else pd.Series(False, index=runs.index)
+
+
+def final_runs(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the runs that are results: no trials, and `TUNED` for tuned values. Trials alone stay as they are."""
+    trials = is_trial(runs)
+    if STAGE not in runs or trials.all():
+        return runs
+    return hide_tuned_values(runs[~trials])
+
+
+def hide_tuned_values(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the runs with `TUNED` for each value that tuning has chosen."""
+    if TUNED_KEYS not in runs or ARRANGED_COLUMN in runs:
+        return runs
+    hidden = runs.copy()
+    for keys in runs[TUNED_KEYS].unique():
+        columns = [f"config.{key}" for key in str(keys).splitlines() if f"config.{key}" in runs]
+        hidden.loc[runs[TUNED_KEYS] == keys, columns] = TUNED
+    return hidden
+
+
 def group_runs(runs: pd.DataFrame, groups: Sequence[str] | None = None) -> pd.DataFrame:
     """Return the runs sorted by setting and seed, with the added columns `group`, `seed` and `label`.
 
-    Runs of one `group` differ only in the seed. Each `label` is unique.
+    Runs of one `group` differ only in the seed. Each `label` is unique. Trials are left out, unless all runs are
+    trials.
 
     Args:
         runs: `Records.runs`.
         groups: The name of each run's setting; by default its `distinguishing_columns` with their values.
     """
+    trials = is_trial(runs)
+    if groups and not trials.all():
+        groups = list(compress(groups, ~trials))
+    return group_all_runs(final_runs(runs), groups)
+
+
+def group_all_runs(runs: pd.DataFrame, groups: Sequence[str] | None = None) -> pd.DataFrame:
+    """Like `group_runs`, but with trials and tuned values, for tables that average nothing."""
     if ARRANGED_COLUMN in runs:
         return runs.reset_index(drop=True)
     chosen = distinguishing_columns(runs)

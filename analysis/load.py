@@ -18,7 +18,13 @@ import pandas as pd
 
 from structlearn.analysis.logged_values import add_logged_values
 from structlearn.analysis.records.config_columns import config_columns
-from structlearn.analysis.records.discovery import expand_path, is_collection, iter_prefetched, scan_runs
+from structlearn.analysis.records.discovery import (
+    expand_path,
+    is_collection,
+    iter_prefetched,
+    read_study_files,
+    scan_runs,
+)
 from structlearn.analysis.records.record_schema import (
     COMMUNICATION,
     LOGGED,
@@ -37,12 +43,14 @@ from structlearn.analysis.records.record_schema import (
     RecordError,
 )
 from structlearn.analysis.records.run_summary import exchange_used, summarize_run
+from structlearn.analysis.records.sweep_files import FINAL, REPLACED, STAGE, TUNED_KEYS, TUNING, Study, parse_study
+from structlearn.analysis.tuned_keys import find_tuned_keys
 from structlearn.arguments.exchange_labels import NO_EXCHANGE
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
-    from structlearn.analysis.records.discovery import RunLocation
+    from structlearn.analysis.records.discovery import PlannedRun, RunLocation
     from structlearn.analysis.records.reader import Columns, RunRecord
 
 _FRAME_DTYPES: dict[str, dict[str, str]] = {
@@ -89,6 +97,8 @@ class Records:
             an ordered categorical, by which the runs are sorted. `exchange_used` has the exchange with its frequency
             and compression, `run_warnings` a line for each warning, and `run_notes` one for each note on what the run
             has found, left out or assumed at its start.
+            If a sweep has `tune`, `stage` is `tuning` for a trial and `final` for any other run, and `tuned_keys` has a
+            line for each differing key that was tuned for the run, or follows from such a key.
             The run of a script has the last value of each name that it has logged, and in `logged` their directions.
             If its `monitor_answer` is `best`, the report shows its best epoch instead, which
             `structlearn.analysis.script_scores.select_best_scores(records)` puts into these columns.
@@ -118,7 +128,9 @@ class Records:
         smoothness: One row for each step in which the loss was followed along the gradient.
         sizes: One row for each size of a run with `pruning.sizes`: the size, and the epoch of its selected model.
         missing: One row for each run that is in no other frame: it is among the `problems`, or its sweep lists it and
-            it has not begun. `label` is its label in the sweep, or else its name.
+            it has not begun. `label` is its label in the sweep, or else its name. With `tune`, it also has a `stage`.
+        study: The sweeps' tuned `cells` with their trials and winners, and their `published` values. `replaced` names
+            the runs of earlier winners, which are in no frame unless they are loaded alone.
     """
 
     name: str
@@ -146,6 +158,7 @@ class Records:
     )
     sizes: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "sizes", _FRAME_DTYPES["sizes"]))
     missing: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "missing", {"label": "object"}))
+    study: Study = field(default_factory=Study)
 
 
 def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> Records:
@@ -169,12 +182,17 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
     problems: list[RecordError] = []
     scans = [scan_runs(path) for path in sources]
     locations = _distinct_locations([location for scan in scans for location in scan.locations], len(sources))
+    planned = {
+        _relative_folder(folder / RECORD_FILE, root): run for scan in scans for folder, run in scan.planned.items()
+    }
     seen: dict[str, RunRecord] = {}
     for location in iter_prefetched(locations):
         name = _relative_folder(location.file, root)
         try:
             run = _read_once(location, seen)
         except RecordError as error:
+            if len(locations) > 1 and name in planned and planned[name].stage == REPLACED:
+                continue
             if strict or len(locations) == 1:
                 raise
             problems.append(error)
@@ -183,26 +201,51 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
     if not found:
         raise RecordError(
             root,
-            f"{len(locations)} runs, none of which can be read; the first: {problems[0]}",
+            f"{len(locations)} runs, none of which can be read; the first: {problems[0]}"
+            if problems
+            else "only unreadable runs of replaced winners",
             "at least one readable record",
             "see the reason",
         )
-    planned = {folder: label for scan in scans for folder, label in scan.planned.items()}
-    return replace(_build_records(root, found, problems), missing=_missing_runs(root, found, problems, planned))
+    sweeps = dict.fromkeys(folder.parent for scan in scans for folder in scan.planned)
+    study = _read_study(root, sweeps, found)
+    missing = _missing_runs(root, found, problems, planned)
+    for name in study.replaced:
+        del found[name]
+    records = replace(_build_records(root, found, problems), missing=missing, study=study)
+    if study.cells:
+        records.runs[TUNED_KEYS] = find_tuned_keys(records.runs, study.cells)
+    return records
+
+
+def _read_study(root: Path, sweeps: Iterable[Path], found: dict[str, RunRecord]) -> Study:
+    """Return `Records.study`, given the folders or collected files of the sweeps."""
+    replaced = [name for name, run in found.items() if run.attributes[STAGE] == REPLACED]
+    if len(replaced) == len(found):  # they were asked for
+        replaced = []
+    files = {}
+    for sweep in sweeps:
+        prefix = "".join(f"{part}/" for part in sweep.parts[len(root.parts) :])
+        files[prefix] = read_study_files(sweep)
+    return parse_study(files, replaced)
 
 
 def _missing_runs(
-    root: Path, found: dict[str, RunRecord], problems: Sequence[RecordError], planned: dict[Path, str]
+    root: Path, found: dict[str, RunRecord], problems: Sequence[RecordError], planned: dict[str, PlannedRun]
 ) -> pd.DataFrame:
     """Return the frame `Records.missing`."""
-    labels = {_relative_folder(folder / RECORD_FILE, root): label for folder, label in planned.items()}
+    labels = {name: run.label for name, run in planned.items() if run.stage != REPLACED}
     for problem in problems:
         name = _relative_folder(problem.path, root)
         labels.setdefault(name, name)
     # A sweep names a run's folder by its id. So a run that was read from another source, or by a link, is there.
     ids = {run.attributes["run_id"] for run in found.values()}
     rows = [(name, label) for name, label in labels.items() if name not in found and Path(name).name not in ids]
-    return pd.DataFrame(rows, columns=["run", "label"], dtype="object")
+    missing = pd.DataFrame(rows, columns=["run", "label"], dtype="object")
+    trials = {name for name, run in planned.items() if run.stage == TUNING}
+    if trials:
+        missing[STAGE] = [TUNING if name in trials else FINAL for name in missing["run"]]
+    return missing
 
 
 def _distinct_locations(locations: list[RunLocation], sources: int) -> list[RunLocation]:
@@ -272,6 +315,8 @@ def _optional_columns(runs: Sequence[RunRecord]) -> dict[str, Any]:
     variants = [run.variant[1] if run.variant else "" for run in runs]
     if any(variants):
         columns[VARIANT] = pd.Categorical(variants, list(dict.fromkeys(variants)), ordered=True)
+    if any(run.attributes[STAGE] in {TUNING, FINAL} for run in runs):
+        columns[STAGE] = [TUNING if run.attributes[STAGE] == TUNING else FINAL for run in runs]
     exchanges = [exchange_used(run) for run in runs]
     if set(exchanges) - {None, NO_EXCHANGE}:
         columns[COMMUNICATION] = exchanges

@@ -22,6 +22,7 @@ from structlearn.analysis.records.record_schema import (
     WARNINGS,
 )
 from structlearn.analysis.records.run_summary import best_epoch
+from structlearn.analysis.records.sweep_files import STAGE, TUNED_KEYS
 from structlearn.arguments.score_names import mode_by_name
 
 if TYPE_CHECKING:
@@ -62,6 +63,8 @@ def add_logged_values(found: dict[str, RunRecord], rows: list[dict[str, Any]]) -
     names = list({name: None for run in scripts for name in run.logged_last})
     taken = {*KNOWN_COLUMNS, *(key for row in rows for key in row), "arranged", "label", "score", LOGGED, MONITOR}
     taken |= {VARIANT, WARNINGS}
+    if any(run.attributes.get(STAGE) for run in found.values()):
+        taken |= {STAGE, TUNED_KEYS}
     taken |= {key for run in scripts for key in flatten_config(run.config)}  # in tables, a key is its column's heading
     columns = {name: _column_name(name, taken, scripts) for name in names}
     default = min(filter(implied_mode, names), key=_monitor_order, default="")
@@ -101,6 +104,12 @@ def _column_name(name: str, taken: Collection[str], scripts: list[RunRecord]) ->
         return f"{name.removesuffix('_std')} std"
     is_taken = name in taken or name.startswith("config.") or REPORT_TEXT_COLUMNS.fullmatch(name)
     return f"logged_{name}" if is_taken and name not in _STANDARD else name
+
+
+def logged_column(columns: Collection[str], name: str) -> str:
+    """Return which of a frame's columns has the values that were logged or recorded under a name."""
+    renamed = (f"{name} (%)", f"logged_{name}", re.sub(r"_std$", " std", name))
+    return next((column for column in renamed if column in columns), name)
 
 
 def _monitor_order(name: str) -> tuple[bool, bool, bool, bool]:

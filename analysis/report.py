@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,8 +11,14 @@ from typing import TYPE_CHECKING, Any
 import jinja2
 
 from structlearn.analysis import exports, tables
+from structlearn.analysis.grouping import is_trial
 from structlearn.analysis.html_report.figure_sections import ReportData, build_sections, curves_caption
-from structlearn.analysis.html_report.page_content import best_rows_and_note, make_page_table, template_context
+from structlearn.analysis.html_report.page_content import (
+    best_rows_and_note,
+    make_page_table,
+    template_context,
+    text_page_table,
+)
 from structlearn.analysis.html_report.provenance import (
     PROVENANCE_FILE,
     ReportFolder,
@@ -23,15 +30,18 @@ from structlearn.analysis.html_report.run_selection import arrange_records, sele
 from structlearn.analysis.load import load
 from structlearn.analysis.records.discovery import expand_path
 from structlearn.analysis.records.record_schema import LOGGED, RecordError
+from structlearn.analysis.script_scores import select_best_scores
+from structlearn.analysis.study_sections import build_study_sections
 from structlearn.analysis.style import save
 from structlearn.analysis.table_writers import csv_text, write_table
-from structlearn.analysis.what_ran import describe_irregular_runs
+from structlearn.analysis.what_ran import describe_irregular_runs, name_adamw
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from structlearn.analysis.html_report.figure_sections import Section
     from structlearn.analysis.html_report.report_options import OptionValues, ReportOptions
+    from structlearn.analysis.load import Records
     from structlearn.analysis.setting_labels import SettingLabels
 
 __all__ = ["OutputError", "curves_caption", "report", "write_report"]
@@ -66,6 +76,8 @@ def report(
     width: float | None = None,
     export: OptionValues = (),
     metric: str = "",
+    x: str = "",
+    reach: str | float | Sequence[str | float] = (),
     options: Path | str | None = None,
 ) -> Path:
     """Write `index.html`, and beside it the tables, the figures and their provenance.
@@ -88,6 +100,9 @@ def report(
         export: Formats to write the chosen runs in, each to a folder of its name: tensorboard, wandb, csv.
         metric: The validation score that ranks the settings: `valid_f1`, or with a direction `valid_NAME=min`; by
             default the runs' monitor. For scripts, `NAME=last` compares last values, and `NAME=best` best epochs.
+        x: What the curves are drawn against, and what `reach` counts: `seconds`, `samples` or `bytes_sent`.
+        reach: A score to which the time is shown: a value of the one that ranks the settings, or `NAME=VALUE`. Give
+            one, or one for each data set.
         options: A YAML file with any of the keywords above. Arguments take precedence.
 
     Returns:
@@ -101,7 +116,7 @@ def report(
     """
     chosen = read_options(
         options, strict=strict, with_failed=with_failed, only=only, label=label, order=order, baseline=baseline,
-        figure=figure, panel=panel, width=width, export=export, metric=metric,
+        figure=figure, panel=panel, width=width, export=export, metric=metric, x=x, reach=reach,
     )  # fmt: skip
     return write_report(source, out, chosen)["report"][0]
 
@@ -121,15 +136,19 @@ def write_report(
     loaded = load(source, strict=options.strict)
     loaded = replace(loaded, problems=[_relative_to_source(problem, source) for problem in loaded.problems])
     study = ReportData(*arrange_records(loaded, options), options)
-    found = build_sections(study)
+    compare, listed = _compares_runs(loaded, study), _with_trials(loaded, study)
+    ready, study_notes = build_study_sections(loaded, study)
+    found = build_sections(study, ready, compare=compare)
     out = expand_path(out)
     page, before = out / "index.html", ReportFolder.read(out)
-    context = template_context(study.records, study.names)
+    context = template_context(study.records, study.names, listed, compare=compare) | {"study_notes": study_notes}
     try:
         out.mkdir(parents=True, exist_ok=True)
         exported = [exports.write(select_records(loaded, options.only), kind, out) for kind in options.export]
-        _write_tables(study, out, only_scripts=context["only_scripts"])
-        write_provenance(study.records, out / PROVENANCE_FILE)
+        if compare:
+            _write_settings(study, out)
+        _write_tables(study, listed, out, only_scripts=context["only_scripts"])
+        write_provenance(listed, out / PROVENANCE_FILE)
         shown = [_write_section(section, study.names, out, name) for name, section in found.items()]
         text = _render_page(**context, sections=shown, only=options.only, loaded=len(loaded.runs))
         page.write_text(text, encoding="utf-8", newline="\n")
@@ -137,9 +156,25 @@ def write_report(
         raise OutputError(out, error) from error
     figures = [out / f"{name}.png" for name, section in found.items() if section.draw]
     messages = [*_first_messages(context["warnings"], "warning"), *_first_messages(context["notes"], "note")]
+    messages += [f"note: {note}" for note in study_notes]
     for line in filter(None, (context["summary"], *messages, describe_replacement(before, ReportFolder.read(out)))):
         notify("".join(each if each.isprintable() else " " for each in line))
     return {"report": [page], "figure": figures, "export": exported}
+
+
+def _compares_runs(loaded: Records, study: ReportData) -> bool:
+    """Return whether the arranged runs are to be compared. Trials are, if they were picked by folder, name or stage."""
+    if not is_trial(study.records.runs).any() or not loaded.study.cells:
+        return True
+    return any(re.match(r"\s*(stage|run|run_id)\s*!?=", condition) for condition in study.options.only)
+
+
+def _with_trials(loaded: Records, study: ReportData) -> Records:
+    """Return the selected runs of both stages, with their tuned values, for the lists of single runs."""
+    if not is_trial(loaded.runs).any():
+        return study.records
+    listed = select_best_scores(select_records(loaded, study.options.only))
+    return replace(listed, runs=name_adamw(listed.runs))
 
 
 def _first_messages(texts: Sequence[str], kind: str) -> list[str]:
@@ -157,16 +192,20 @@ def _relative_to_source(problem: RecordError, source: Path | str | Sequence[Path
     return RecordError(problem.path.relative_to(first), problem.got, problem.allowed, problem.advice)
 
 
-def _write_tables(study: ReportData, out: Path, *, only_scripts: bool) -> None:
-    """Write each table in its three formats, and the epochs of all runs as csv for the user's own figures."""
+def _write_settings(study: ReportData, out: Path) -> None:
     records, runs = study.records, study.records.runs
     bold, note = best_rows_and_note(runs, study.tasks)
     note = " ".join([note, *describe_irregular_runs(records, runs)])
     if study.options.only:
         note += f" Only runs with {' and '.join(study.options.only)}."
     write_table(tables.settings_table(runs), out, "settings", names=study.names, bold=bold, note=note)
+
+
+def _write_tables(study: ReportData, listed: Records, out: Path, *, only_scripts: bool) -> None:
+    """Write each table in its three formats, and the epochs of all runs as csv for the user's own figures."""
+    records, runs = study.records, study.records.runs
     frames = {
-        "runs": tables.run_table(runs),
+        "runs": tables.run_table(listed.runs),
         "config_shared": tables.shared_table(runs),
         "config_differing": tables.differing_table(runs),
     }
@@ -178,12 +217,12 @@ def _write_tables(study: ReportData, out: Path, *, only_scripts: bool) -> None:
         }
     for name, frame in frames.items():
         write_table(frame, out, name, names=study.names)
-    text = csv_text(records.epochs)
+    text = csv_text(listed.epochs)
     (out / "epochs.csv").write_text(text, encoding="utf-8", newline="\n")
     if LOGGED in runs:
-        (out / "steps.csv").write_text(csv_text(records.steps), encoding="utf-8", newline="\n")
-    if len(records.structure):
-        text = csv_text(records.structure)
+        (out / "steps.csv").write_text(csv_text(listed.steps), encoding="utf-8", newline="\n")
+    if len(listed.structure):
+        text = csv_text(listed.structure)
         (out / "widths.csv").write_text(text, encoding="utf-8", newline="\n")
 
 
@@ -196,14 +235,25 @@ def _write_section(section: Section, names: SettingLabels, out: Path, name: str)
         "repeats": section.repeats,
         "data": "",
         "table": None,
+        "files": [],
+        "leads": section.text is not None,
     }
     if section.draw:
         figure = section.draw()
         png, _ = save(figure, out, name)
         shown["data"] = base64.b64encode(png.read_bytes()).decode("ascii")
+        shown["files"] += ["pdf", "png"]
         shown["pixels"] = round(_PIXELS_PER_INCH * figure.get_figwidth())
-    if section.numbers is not None and section.shown is not None:
-        note = f"{section.title}. {section.caption}"
+    if section.numbers is None:
+        return shown
+    note = f"{section.title}. {section.caption}"
+    if section.text is not None:
+        section.text.write(section.numbers, out, name, note)
+        shown["table"] = text_page_table(section.text, name)
+    elif section.shown is None:
+        (out / f"{name}.csv").write_text(csv_text(section.numbers), encoding="utf-8", newline="\n")
+        shown["files"].append("csv")
+    else:
         write_table(section.numbers, out, name, shown=section.shown, names=names, note=note)
         shown["table"] = make_page_table(section.shown, name, names=names)
     return shown

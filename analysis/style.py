@@ -19,6 +19,7 @@ PAGE_WIDTH: Final = 7.0  # inches: the text width of a two-column page
 
 # Okabe and Ito's colors without the yellow, which is lost on white; safe for color blindness.
 PALETTE: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000", "#8C6D31")
+_FURTHER_COLORS: Final = ("#332288", "#882255", "#999933", "#EE3377", "#117733", "#AA4499", "#44AA99", "#661100")
 GREY: Final = "#8A8A8A"
 _DASHES: Final = ("-", (0, (5, 1.5)), (0, (1, 1.2)), (0, (5, 1.5, 1, 1.5)))
 _MARKERS: Final = ("o", "s", "^", "D", "v", "P", "X", "*")
@@ -71,6 +72,14 @@ class LineStyle:
 def line_style(place: int) -> LineStyle:
     """Return the line style for an index. The first eight differ in both color and marker."""
     return LineStyle(PALETTE[place % len(PALETTE)], _DASHES[place % len(_DASHES)], _MARKERS[place % len(_MARKERS)])
+
+
+def variant_style(place: int, line: int = 0) -> LineStyle:
+    """Return the style of one of a variant's lines, which share a color. Sixteen variants differ in color."""
+    colors = (*PALETTE, *_FURTHER_COLORS)
+    shape = place + place // len(PALETTE) + line
+    dash = _DASHES[(shape + line // len(_MARKERS)) % len(_DASHES)]
+    return LineStyle(colors[place % len(colors)], dash, _MARKERS[shape % len(_MARKERS)])
 
 
 def figure_style() -> AbstractContextManager[None]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import pandas as pd
@@ -21,6 +22,25 @@ _FORMULA_START: Final = re.compile(r"(?![-+](?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?
 
 `hpc/trained/prediction_files.py` has the same pattern, because neither package may import the other.
 """
+
+
+@dataclass(frozen=True)
+class TextTable:
+    """Cells of text under their headings, whether each column holds numbers, and the (row, column) of bold cells."""
+
+    cells: pd.DataFrame
+    numeric: dict[str, bool]
+    bold: Collection[tuple[int, int]] = ()
+
+    def write(self, numbers: pd.DataFrame, out_dir: Path, name: str, note: str) -> None:
+        """Write the three files of `write_table`."""
+        texts = {
+            "csv": csv_text(numbers),
+            "md": _to_markdown(self.cells, self.numeric, self.bold, note, markup=False),
+            "tex": _to_tex(self.cells, self.numeric, self.bold, note, _TEX_ESCAPES | _TEX_SYMBOLS),
+        }
+        for ending, text in texts.items():
+            (out_dir / f"{name}.{ending}").write_text(text, encoding="utf-8", newline="\n")
 
 
 def write_table(
@@ -52,10 +72,11 @@ def write_table(
     columns = [formatting.column_format(str(column), names) for column in shown.columns]
     numeric = {column.heading: column.write is not None for column in columns}
     cells = formatting.format_frame(shown, names)
+    strong = {(row, column) for row in bold for column in range(cells.shape[1])}
     texts = {
         "csv": csv_text(frame),
-        "md": _to_markdown(cells, numeric, bold, note, markup=names is None),
-        "tex": _to_tex(cells, numeric, bold, note, _TEX_ESCAPES if names is None else _TEX_ESCAPES | _TEX_SYMBOLS),
+        "md": _to_markdown(cells, numeric, strong, note, markup=names is None),
+        "tex": _to_tex(cells, numeric, strong, note, _TEX_ESCAPES if names is None else _TEX_ESCAPES | _TEX_SYMBOLS),
     }
     out_dir.mkdir(parents=True, exist_ok=True)
     paths = []
@@ -82,7 +103,7 @@ def _escape_formula(value: Any) -> Any:
 
 
 def _to_markdown(
-    shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str, *, markup: bool
+    shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[tuple[int, int]], note: str, *, markup: bool
 ) -> str:
     """Return a table as markdown. With `markup`, emphasis, code, links and formulas in its cells keep their meaning."""
 
@@ -96,8 +117,8 @@ def _to_markdown(
     heads = [str(name) for name in shown.columns]
     rule = ["---:" if numeric[head] else ":---" for head in heads]
     rows = [[escape(str(value)) for value in row] for row in shown.to_numpy()]
-    for index in bold:
-        rows[index] = [f"**{cell}**" for cell in rows[index]]
+    for row, column in bold:
+        rows[row][column] = f"**{rows[row][column]}**"
     lines = [line(cells) for cells in [[escape(head) for head in heads], rule, *rows]]
     return "\n".join([*lines, "", escape(note)] if note else lines) + "\n"
 
@@ -134,18 +155,19 @@ def tex_row(cells: list[str]) -> str:
 
 
 def _to_tex(
-    shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[int], note: str, signs: dict[str, str]
+    shown: pd.DataFrame, numeric: dict[str, bool], bold: Collection[tuple[int, int]], note: str, signs: dict[str, str]
 ) -> str:
     """Return a table as TeX, with the rules of the package booktabs."""
 
     def escape(text: str) -> str:
         return escape_tex(text, signs)
 
-    def line(cells: list[str], strong: bool = False) -> str:
-        return tex_row([rf"\textbf{{{escape(cell)}}}" if strong else escape(cell) for cell in cells])
+    def line(cells: list[str], row: int | None = None) -> str:
+        texts = enumerate(map(escape, cells))
+        return tex_row([rf"\textbf{{{text}}}" if (row, column) in bold else text for column, text in texts])
 
     heads = [str(name) for name in shown.columns]
     align = "".join("r" if numeric[head] else "l" for head in heads)
-    rows = [line([str(value) for value in row], index in bold) for index, row in enumerate(shown.to_numpy())]
+    rows = [line([str(value) for value in row], index) for index, row in enumerate(shown.to_numpy())]
     parts = [rf"\begin{{tabular}}{{{align}}}", r"\toprule", line(heads), r"\midrule", *rows]
     return "\n".join([*parts, r"\bottomrule", r"\end{tabular}", *([f"% {escape(note)}"] if note else [])]) + "\n"

@@ -12,8 +12,11 @@ from structlearn.analysis.grouping import (
     SEED_COLUMN,
     column_title,
     differing_columns,
+    final_runs,
+    group_all_runs,
     group_runs,
     is_averaged,
+    is_trial,
     loss_identities,
     positions_by_value,
     run_outcomes,
@@ -24,6 +27,7 @@ from structlearn.analysis.grouping import (
 )
 from structlearn.analysis.metric_columns import ACCURACIES, Ranking, metric_columns, monitored
 from structlearn.analysis.records.record_schema import LOGGED, PHASES
+from structlearn.analysis.records.sweep_files import STAGE
 from structlearn.analysis.seed_statistics import mean_and_std
 from structlearn.analysis.what_ran import fact_columns
 
@@ -41,9 +45,10 @@ _RANKING = "ranking"
 
 def run_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per run: the settings that differ, how it ended, and its results."""
-    frame = group_runs(runs)
+    frame = group_all_runs(runs)
     chosen = varied_columns(runs)
     first = ["run", *(name for name in chosen if name != "world_size"), "world_size", "seed"]
+    first += [STAGE] if is_trial(runs).any() else []
     first += ["chosen_exchange"] if "chosen_exchange" in frame else []
     late = (frame["test_epoch"] < frame["epochs"]).any()
     last = ["best_epoch", "seconds", "samples_per_second", *_size_columns(frame)]
@@ -66,7 +71,11 @@ def run_table(runs: pd.DataFrame) -> pd.DataFrame:
 
 
 def group_table(runs: pd.DataFrame) -> pd.DataFrame:
-    """Return one row per setting: mean and sample standard deviation over its finished runs, and the excluded runs."""
+    """Return one row per setting: mean and sample standard deviation over its finished runs, and the excluded runs.
+
+    The trials of a sweep with `tune` are left out. If all runs are trials, it shows them, with a column `stage`.
+    """
+    runs = final_runs(runs)
     frame = group_runs(runs)
     chosen, means = (
         varied_columns(runs),
@@ -74,6 +83,8 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
     )
     averaged, ended = is_averaged(frame).to_numpy(), run_outcomes(frame).to_numpy()
     names = {name: frame[name].to_numpy() for name in chosen or ["group"]}
+    if is_trial(frame).any():
+        names[STAGE] = frame[STAGE].to_numpy()
     numbers = {name: frame[name].to_numpy(dtype="float64") for name in means}
     seeds = frame["seed"].map(value_text).to_numpy()
     rows = []
@@ -98,6 +109,7 @@ def group_table(runs: pd.DataFrame) -> pd.DataFrame:
 
 def settings_table(runs: pd.DataFrame) -> pd.DataFrame:
     """Return the `group_table`, and after its keys what else differs: ranks, exchange, and a variant's optimizer."""
+    runs = final_runs(runs)
     table, settings = group_table(runs), group_runs(runs).groupby("group", sort=False)
     for name in fact_columns(runs):
         if name not in table:
@@ -181,13 +193,13 @@ def rank_settings(settings: pd.DataFrame) -> np.ndarray:
 
 def exchange_table(exchange: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row for each run and rank, in the order of the runs' table."""
-    order = {run: index for index, run in enumerate(group_runs(runs)["run"])}
+    order = {run: index for index, run in enumerate(group_all_runs(runs)["run"])}
     return exchange.sort_values(["run", "rank"], key=lambda part: part.map(order) if part.name == "run" else part)
 
 
 def exchange_choices(runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row for each run in which `exchange.name: auto` has chosen: what, and why."""
-    frame = group_runs(runs).reindex(columns=["run", "chosen_exchange", "exchange_reason"], fill_value="")
+    frame = group_all_runs(runs).reindex(columns=["run", "chosen_exchange", "exchange_reason"], fill_value="")
     return frame[frame["chosen_exchange"] != ""].reset_index(drop=True)
 
 
@@ -195,14 +207,14 @@ def exchange_sums(exchange: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per run: the sums over its ranks, and the longest time that any rank was blocked."""
     sums = exchange.groupby("run")[["sent", "received", "skipped", "bytes_sent", "mass"]].sum()
     sums["seconds_blocked"] = exchange.groupby("run")["seconds_blocked"].max()
-    frame = group_runs(runs)[["run", "world_size"]]
+    frame = group_all_runs(runs)[["run", "world_size"]]
     return frame.merge(sums, left_on="run", right_index=True).reset_index(drop=True)
 
 
 def profile_table(profile: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return one row per run: seconds in each phase, over all epochs, on rank 0."""
     sums = profile.groupby("run")[list(PHASES)].sum()
-    frame = group_runs(runs)[["run"]].merge(sums, left_on="run", right_index=True)
+    frame = group_all_runs(runs)[["run"]].merge(sums, left_on="run", right_index=True)
     return frame.assign(total=frame[list(PHASES)].sum(axis=1)).reset_index(drop=True)
 
 

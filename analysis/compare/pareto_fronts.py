@@ -9,15 +9,18 @@ import numpy as np
 
 from structlearn.analysis import formatting
 from structlearn.analysis.grouping import is_averaged, value_text
+from structlearn.analysis.metric_columns import ACCURACIES
 from structlearn.analysis.plots.drawing import draw_legend, metric_name, metric_title
-from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, LegendStyles
+from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, LegendStyles, line_styles
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
 from structlearn.analysis.plots.pareto import draw_points, draw_staircase, format_cost_axis, front
+from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.seed_statistics import summarize_by_setting
 from structlearn.analysis.style import GREY, PAGE_WIDTH, LineStyle, figure_style, line_style
 
 if TYPE_CHECKING:
     import pandas as pd
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
     from structlearn.analysis.compare.comparable_runs import ComparableRuns
@@ -48,7 +51,7 @@ def front_figure(
     *,
     models: pd.DataFrame | None = None,
 ) -> Figure:
-    """Plot validation and test score against a cost. With many settings, each method gets its own front.
+    """Plot validation and test score against a cost. Each variant, or with many settings each method, has a front.
 
     Args:
         task: The runs.
@@ -60,11 +63,10 @@ def front_figure(
         models: See `front_table`.
     """
     table = front_table(task, cost, models=models)
-    methods = _method_labels(task.runs if models is None else models, table, names)
+    settings = (task.runs if models is None else models).drop_duplicates("group").set_index("group").loc[table["group"]]
+    methods = _method_labels(settings, names)
     if methods:
-        table["entry"] = methods
-        for _, rows in table.groupby("entry"):
-            table.loc[rows.index, "front"] = front(rows[cost], rows[task.chosen_by], high=task.high)
+        table = with_own_fronts(table, methods, task, cost)
     elif len(table) <= MAX_DISTINCT_STYLES:
         table["entry"] = table["group"]
     else:
@@ -72,10 +74,11 @@ def front_figure(
         # Of a long front, some settings along it are named.
         named = np.linspace(0, table["front"].sum() - 1, MAX_DISTINCT_STYLES - 1).round()
         table["entry"] = table["group"].where(np.isin(np.arange(len(table)), named), "")
-    looks = {
-        entry: line_style(index) if methods else replace(line_style(index), dash="none")
-        for index, entry in enumerate(filter(None, table["entry"].unique()))
-    }
+    if methods:
+        looks = line_styles(settings.assign(group=methods))
+    else:
+        entries = filter(None, table["entry"].unique())
+        looks = {entry: replace(line_style(index), dash="none") for index, entry in enumerate(entries)}
     measures, scale = list(dict.fromkeys([task.chosen_by, task.tested])), 100 if task.in_percent else 1
     far = _is_far_worse(table, task)
     note = f"filled: {'each' if methods else 'the'} Pareto front, by {metric_name(task.chosen_by)}"
@@ -88,34 +91,50 @@ def front_figure(
         cells = [axes for row in add_panel_grid(figure, len(measures), 2 if width > 5 else 1, 2.2) for axes in row]
         for axes, measure in zip(cells, measures, strict=True):
             for entry, rows in table.groupby("entry"):
-                entry_style, best = looks.get(entry, LineStyle(GREY)), rows[rows["front"]]
-                draw_points(axes, rows[cost], scale * rows[measure], rows["front"], entry_style)
-                spread = scale * best[f"{measure}_std"].fillna(0), best[f"{cost}_std"].fillna(0)
-                axes.errorbar(
-                    best[cost], scale * best[measure], *spread, "none", ecolor=entry_style.colour, elinewidth=0.7
-                )
-                if methods:
-                    draw_staircase(axes, best[cost], scale * best[measure], entry_style)
+                draw_settings(axes, rows, cost, measure, looks.get(str(entry), LineStyle(GREY)), line=bool(methods))
             if not methods:
                 best = table[table["front"]]
                 draw_staircase(axes, best[cost], scale * best[measure], LineStyle(GREY))
             axes.set_ylabel(metric_title(measure))
             format_cost_axis(axes, axis)
+        if (table["entry"] == "").any():
+            looks["other settings"] = LineStyle(GREY, "none", "o")
         draw_legend(figure, None, LegendStyles({}, list(looks.items())), cells)
         return figure
 
 
-def _method_labels(runs: pd.DataFrame, table: pd.DataFrame, names: SettingLabels) -> list[str]:
-    """Return the method of each setting; empty if there are few settings or too many methods."""
-    first = runs.drop_duplicates("group").set_index("group").loc[table["group"]]
+def with_own_fronts(table: pd.DataFrame, entries: list[str], task: ComparableRuns, cost: str) -> pd.DataFrame:
+    """Return a `front_table` with each row's legend `entry`, and a front for each of these."""
+    table = table.assign(entry=entries)
+    for _, rows in table.groupby("entry"):
+        table.loc[rows.index, "front"] = front(rows[cost], rows[task.chosen_by], high=task.high)
+    return table
+
+
+def draw_settings(axes: Axes, rows: pd.DataFrame, cost: str, measure: str, style: LineStyle, *, line: bool) -> None:
+    """Draw rows of a `front_table`. Those on the front get error bars and, with `line`, a staircase."""
+    best, scale = rows[rows["front"]], 100 if measure in ACCURACIES else 1
+    draw_points(axes, rows[cost], scale * rows[measure], rows["front"], style)
+    spread = scale * best[f"{measure}_std"].fillna(0), best[f"{cost}_std"].fillna(0)
+    axes.errorbar(best[cost], scale * best[measure], *spread, "none", ecolor=style.colour, elinewidth=0.7)
+    if line:
+        draw_staircase(axes, best[cost], scale * best[measure], style)
+
+
+def _method_labels(settings: pd.DataFrame, names: SettingLabels) -> list[str]:
+    """Return each setting's variant, or else its method; empty if there are few settings or too many methods."""
+    variants = [names.value(VARIANT, name) for name in settings.get(VARIANT, ())]
+    if len(set(variants)) > 1:
+        return variants
+    if len(settings) <= MAX_DISTINCT_STYLES:
+        return []
     for name in names.keys:
-        if (count := first[name].map(value_text).nunique()) > 1:
-            return (
-                [names.phrase(name, value) for value in first[name].tolist()]
-                if count <= MAX_DISTINCT_STYLES < len(table)
-                else []
-            )
-    return []
+        count = settings[name].map(value_text).nunique()
+        if count > MAX_DISTINCT_STYLES:
+            break
+        if count > 1:
+            return [names.phrase(name, value) for value in settings[name].tolist()]
+    return variants
 
 
 def _is_far_worse(table: pd.DataFrame, task: ComparableRuns) -> pd.Series[bool]:

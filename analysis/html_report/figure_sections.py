@@ -14,23 +14,25 @@ from structlearn.analysis.compare.pareto_fronts import front_figure, front_table
 from structlearn.analysis.compare.run_sizes import split_by_size
 from structlearn.analysis.compare.rung_scores import format_rung_table, rung_table
 from structlearn.analysis.compare.search_results import SearchResults, collect_search_results, effect_figure
+from structlearn.analysis.compare.training_costs import COST_NEEDS, COST_TITLES, against_cost
 from structlearn.analysis.html_report.page_content import describe_unranked
 from structlearn.analysis.html_report.report_options import FIGURE_NAMES, OptionError, unknown_value_error
 from structlearn.analysis.html_report.run_selection import match_conditions
 from structlearn.analysis.metric_columns import logged_modes, metric_columns
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.plots.layer_widths import MAX_PANELS, layer_widths
-from structlearn.analysis.plots.learning_curves import learning_curves, measured, step_curves
+from structlearn.analysis.plots.learning_curves import cost_curves, learning_curves, measured, step_curves
 from structlearn.analysis.plots.mean_curves import curve_notes
 from structlearn.analysis.plots.smoothness_bands import MAX_BANDS, smoothness_figure
 from structlearn.analysis.plots.sparsity_levels import MAX_LINES, level_figure, level_table
 from structlearn.analysis.plots.time_profile import folds, time_profile
+from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.style import PAGE_WIDTH
 from structlearn.analysis.tables import rmse_replaces_loss
 from structlearn.analysis.what_ran import describe_loss
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
     import pandas as pd
     from matplotlib.figure import Figure
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
     from structlearn.analysis.html_report.report_options import ReportOptions
     from structlearn.analysis.load import Records
     from structlearn.analysis.setting_labels import SettingLabels
+    from structlearn.analysis.table_writers import TextTable
 
 _MAX_FIGURES_PER_KIND: Final = 8  # figures of one kind; further data sets and devices have only their tables
 _MAX_METRIC_PANELS: Final = 12  # in the learning curves, unless --panel chooses
@@ -54,6 +57,7 @@ class Section:
         numbers: The table as written to its CSV file.
         shown: The table formatted for display.
         repeats: The title of a section that shows nearly the same. The page folds this one below it.
+        text: A table that is formatted already, in place of `shown`.
     """
 
     title: str
@@ -62,6 +66,7 @@ class Section:
     numbers: pd.DataFrame | None = None
     shown: pd.DataFrame | None = None
     repeats: str = ""
+    text: TextTable | None = None
 
 
 @dataclass(frozen=True)
@@ -88,8 +93,15 @@ class ReportData:
         return self.options.width / 2.54 if self.options.width else PAGE_WIDTH
 
 
-def build_sections(study: ReportData) -> dict[str, Section]:
+def build_sections(
+    study: ReportData, ready: Mapping[str, list[Section]] | None = None, *, compare: bool = True
+) -> dict[str, Section]:
     """Return the sections in order, keyed by their file names. Figures that were not requested are not drawn.
+
+    Args:
+        study: The runs.
+        ready: Sections on a study as a whole, by kind. They come first.
+        compare: Whether the runs are results. Otherwise, there are no further sections.
 
     Raises:
         OptionError: If a requested figure, panel or baseline is not available for these runs.
@@ -102,17 +114,16 @@ def build_sections(study: ReportData) -> dict[str, Section]:
             raise unknown_value_error(
                 "--panel: nothing to draw for these runs", panel, known or ["none, before the first epoch"]
             )
-    found = {}
-    for kind in dict.fromkeys([*options.figure, "rungs", *FIGURE_NAMES, "noise"]):
-        make, needs = _SECTION_BUILDERS[kind]
-        made = [_with_score_notes(section, kind, task) for task in study.tasks for section in make(study, task)]
+    found, ready = {}, ready or {}
+    for kind in dict.fromkeys([*options.figure, *ready, "rungs", *FIGURE_NAMES, "noise"]):
+        if kind not in _SECTION_BUILDERS:
+            made, needs = list(ready.get(kind, ())), "a finished trial of a variant with tune"
+        elif compare:
+            made, needs = _sections_of_kind(study, kind), _SECTION_BUILDERS[kind][1]
+        else:
+            made, needs = [], "a final run, and there are only trials so far"
         if kind in options.figure and not any(section.draw for section in made):
             raise OptionError(f"--figure {kind}: nothing to draw; it needs {needs}")
-        if kind == "differences" and options.baseline and all(section.numbers is None for section in made):
-            raise OptionError(
-                "--baseline: no other setting has finished with the same seed and data, or it matches several "
-                "settings without a score to choose by; choose another"
-            )
         if any(section.draw for section in made[_MAX_FIGURES_PER_KIND:]):
             note = f"Only {_MAX_FIGURES_PER_KIND} of {len(made)} such figures are drawn; --only chooses others."
             made[0] = replace(made[0], caption=f"{made[0].caption} {note}")
@@ -121,6 +132,20 @@ def build_sections(study: ReportData) -> dict[str, Section]:
             if wanted or section.numbers is not None:
                 found[kind if index == 1 else f"{kind}_{index}"] = section if wanted else replace(section, draw=None)
     return found
+
+
+def _sections_of_kind(study: ReportData, kind: str) -> list[Section]:
+    """Return a kind of section for each task. Raises OptionError if `--x` or `--baseline` leaves nothing to show."""
+    options, make = study.options, _SECTION_BUILDERS[kind][0]
+    made = [_with_score_notes(section, kind, task) for task in study.tasks for section in make(study, task)]
+    if kind == "learning_curves" and options.x and made and not any(section.draw for section in made):
+        raise OptionError(f"--x {options.x}: nothing to draw; it needs {COST_NEEDS[options.x]}")
+    if kind == "differences" and options.baseline and all(section.numbers is None for section in made):
+        raise OptionError(
+            "--baseline: no other setting has finished with the same seed and data, or it matches several "
+            "settings without a score to choose by; choose another"
+        )
+    return made
 
 
 def _with_score_notes(section: Section, kind: str, task: ComparableRuns) -> Section:
@@ -272,10 +297,17 @@ def _curve_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section
         if panels := [name for name in asked or known if name in known and (asked or name not in surplus)]:
             title, ranked = f"{task.name}: learning curves{suffix}", list(task.ranked.index)
             names = _labels_in_color_order(study, task)
-            draw = partial(
-                plot, rows, task.runs, names=names, panels=panels, ranked=ranked, title=title, width=study.width
-            )
-            notes = curve_notes(rows if unit == "epoch" else rows.rename(columns={"step": "epoch"}), task.runs, panels)
+            points = rows if unit == "epoch" else rows.rename(columns={"step": "epoch"})
+            draw, runs, notes = partial(plot, rows, task.runs), task.runs, list[str]()
+            if study.options.x:
+                points, notes = against_cost(study.records, runs, rows, study.options.x)
+                if points.empty:
+                    yield Section(title, " ".join(notes))
+                    continue
+                runs = runs[runs["run"].isin(points["run"])]
+                draw = partial(cost_curves, points, runs, axis=COST_TITLES[study.options.x])
+            draw = partial(draw, names=names, panels=panels, ranked=ranked, title=title, width=study.width)
+            notes += curve_notes(points, runs, panels)
             if not asked and len(panels) < len(known):
                 notes.append(f"--panel also draws {', '.join(name for name in known if name not in panels)}.")
             yield Section(title, " ".join([curves_caption(task.runs, unit), *notes]), draw)
@@ -286,7 +318,9 @@ def _labels_in_color_order(study: ReportData, task: ComparableRuns) -> SettingLa
     names, shares = study.names, study.searches[task.name].effects.set_index("key")["share"].dropna()
     if set(study.options.order) - {"best"}:
         return names
-    keys = sorted(names.keys, key=lambda key: (not grouping.names_a_method(key), -shares.get(names.key(key), 0)))
+    keys = sorted(
+        names.keys, key=lambda key: (key != VARIANT, not grouping.names_a_method(key), -shares.get(names.key(key), 0))
+    )
     return replace(names, keys=keys)
 
 
@@ -337,8 +371,9 @@ def _sparsity_sections(study: ReportData, task: ComparableRuns) -> Iterator[Sect
         f" of a sparse run; the mean over {formatting.describe_seeds(table['seeds'])}. Runs that failed to learn count."
     )
     heading = title + (f"; the first {MAX_LINES} of {lines} settings" if lines > MAX_LINES else "")
+    variants = task.runs.filter(["group", VARIANT]).drop_duplicates("group")
     draw = (
-        partial(level_figure, table, tested, heading, study.width)
+        partial(level_figure, table.merge(variants, how="left"), tested, heading, study.width)
         if table["kept"].min() < table["kept"].max()
         else None
     )
@@ -346,7 +381,7 @@ def _sparsity_sections(study: ReportData, task: ComparableRuns) -> Iterator[Sect
 
 
 def _smoothness_sections(study: ReportData, task: ComparableRuns) -> Iterator[Section]:
-    if len(rows := task.runs[["run", "group"]].merge(_rows_of_task(study.records.smoothness, task))):
+    if len(rows := task.runs.filter(["run", "group", VARIANT]).merge(_rows_of_task(study.records.smoothness, task))):
         title, count = f"{task.name}: smoothness along the gradient", rows["group"].nunique()
         caption = (
             "The loss of a step's batch, and the distance of its gradient from the step's own, after a step along that"

@@ -15,6 +15,7 @@ from structlearn.analysis.grouping import (
     group_runs,
     is_averaged,
     is_paused_at_rung,
+    is_trial,
     loss_identities,
     run_outcomes,
 )
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 
     from structlearn.analysis.compare.comparable_runs import ComparableRuns
     from structlearn.analysis.load import Records
+    from structlearn.analysis.table_writers import TextTable
 
 _MAX_UNFOLDED_ROWS = 24  # tables with more rows are folded
 _PREVIEW_ROWS = 10  # rows of a folded table that are shown above it
@@ -107,6 +109,16 @@ def make_page_table(
         for row, cells in enumerate(shown.to_numpy())
     ]
     return PageTable(name, heads, rows, caption)
+
+
+def text_page_table(table: TextTable, name: str) -> PageTable:
+    """Return a table that is formatted already."""
+    heads = [PageCell(heading, "number" if table.numeric[heading] else "") for heading in table.cells.columns]
+    rows = []
+    for row, texts in enumerate(table.cells.to_numpy()):
+        kinds = [f"{head.kind} best" if (row, column) in table.bold else head.kind for column, head in enumerate(heads)]
+        rows.append(list(map(PageCell, texts, kinds)))
+    return PageTable(name, heads, rows)
 
 
 def _css_class(name: str, names: SettingLabels | None) -> str:
@@ -207,22 +219,39 @@ def _differing_settings(runs: pd.DataFrame) -> pd.DataFrame:
     )
 
 
-def template_context(records: Records, names: SettingLabels | None = None) -> dict[str, Any]:
-    """Return everything that the template needs, except the sections with figures."""
+def template_context(
+    records: Records, names: SettingLabels | None = None, listed: Records | None = None, *, compare: bool = True
+) -> dict[str, Any]:
+    """Return everything that the template needs, except the sections with figures.
+
+    Args:
+        records: The runs that are compared.
+        names: Display labels.
+        listed: The runs of the list and the provenance, which include the trials; by default the same.
+        compare: Whether to rank the settings. Trials are ranked only on request.
+    """
+    listed = listed or records
     runs, names = group_runs(records.runs), names or SettingLabels()
-    found = split_by_task(runs, names)
+    trials = int(is_trial(listed.runs).sum())
+    if compare:
+        summary, settings = summary_line(records, names), _settings_tables(runs, split_by_task(runs, names), names)
+    else:
+        summary, settings = f"There is no final run yet, only trials: {_count_outcomes(runs)}.", {"settings": None}
+    if 0 < trials < len(listed.runs):
+        summary += f" Further runs that were trials of the tuning, and enter no result: {trials}."
+    elif trials and compare:
+        summary += " These are trials of a tuning, not its final runs."
+    every_run = tables.run_table(listed.runs).drop(columns=_surplus_metrics(listed.runs))
     exchange = tables.exchange_table(records.exchange, runs)
     has_sent = exchange["run"].map(exchange.groupby("run")["sent"].sum()) > 0
     exchange = exchange[has_sent]
     return {
         "name": records.name,
-        "summary": summary_line(records, names),
+        "summary": summary,
         "warnings": describe_warnings(runs),
         "notes": describe_notes(runs),
-        "runs": make_page_table(
-            _merge_state_columns(tables.run_table(runs).drop(columns=_surplus_metrics(runs))), "runs", names=names
-        ),
-        **_settings_tables(runs, found, names),
+        "runs": make_page_table(_merge_state_columns(every_run), "runs", names=names),
+        **settings,
         "failed": sorted(set(runs["failed"]) - {""}),
         "all_averaged": bool(runs.loc[runs["failed"] != "", "averaged"].all()),
         "only_scripts": LOGGED in runs and bool((runs[LOGGED] != "").all()),
@@ -232,12 +261,12 @@ def template_context(records: Records, names: SettingLabels | None = None) -> di
         "profile": make_page_table(tables.profile_table(records.profile, runs), "profile"),
         "shared": group_shared_settings(tables.shared_table(runs)),
         "differing": make_page_table(_differing_settings(runs), "config_differing"),
-        "errors": runs.loc[runs["error"] != "", ["run", "error"]].to_numpy().tolist(),
+        "errors": listed.runs.loc[listed.runs["error"] != "", ["run", "error"]].to_numpy().tolist(),
         "problems": [(str(p.path), p.got, p.allowed, p.advice) for p in records.problems],
         "tools": ", ".join(f"{name} {version}" for name, version in tool_versions().items()),
         "sources": [
             {"run": run, "run_id": run_id, "sha256": sha, "writers": format_writer_versions(versions)}
-            for run, run_id, sha, versions in records.sources[["run", "run_id", "sha256", "versions"]].itertuples(
+            for run, run_id, sha, versions in listed.sources[["run", "run_id", "sha256", "versions"]].itertuples(
                 index=False
             )
         ],
@@ -271,12 +300,11 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
     """Return the line below the title: the number of runs, model and data, how the runs ended, and the best result."""
     runs, names = group_runs(records.runs), names or SettingLabels()
     many = runs["group"].nunique()
-    states = run_outcomes(runs).value_counts()
-    ended = ", ".join(f"{states[state]} {state}" for state in OUTCOMES if state in states)
+    ended = _count_outcomes(runs) if len(runs) > 1 else run_outcomes(runs).iloc[0]
     text = f"{len(runs)} run{'s' * (len(runs) != 1)}"
     if many > 1 or len(runs) > 1:
         text += f" of {many} setting{'s' * (many != 1)}"
-    text += f"{_describe_model_and_data(runs, names)}: {ended if len(runs) > 1 else states.index[0]}."
+    text += f"{_describe_model_and_data(runs, names)}: {ended}."
     text = " ".join([text, *describe_irregular_runs(records, runs)])
     found = split_by_task(runs, names)
     scored = [task for task in found if len(task.ranked)]
@@ -290,6 +318,11 @@ def summary_line(records: Records, names: SettingLabels | None = None) -> str:
         sentences.append(describe_loss(runs))
     text = " ".join(filter(None, sentences))
     return text + describe_compared_scores(runs) if scored else text
+
+
+def _count_outcomes(runs: pd.DataFrame) -> str:
+    states = run_outcomes(runs).value_counts()
+    return ", ".join(f"{states[state]} {state}" for state in OUTCOMES if state in states)
 
 
 def _describe_model_and_data(runs: pd.DataFrame, names: SettingLabels) -> str:

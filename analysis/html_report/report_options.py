@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import yaml
 
+from structlearn.analysis.compare.training_costs import COST_TITLES
 from structlearn.analysis.exports import KINDS
 from structlearn.analysis.records.discovery import expand_path
 
@@ -21,8 +22,8 @@ OptionValues = str | Sequence[str] | Mapping[str, Any]
 """One or more command-line values. `{KEY: VALUE}` stands for `KEY=VALUE`, and `{KEY: [A, B]}` for `KEY=A,B`."""
 
 FIGURE_NAMES: Final = (
-    "differences", "effects", "pareto_size", "pareto_flops", "pareto_time", "pareto_batch",
-    "sparsity", "learning_curves", "layer_widths", "smoothness", "time_profile",
+    "tuned_values", "expected_best", "differences", "effects", "pareto_size", "pareto_flops", "pareto_time",
+    "pareto_batch", "sparsity", "learning_curves", "layer_widths", "smoothness", "time_profile",
 )  # fmt: skip
 PANEL_NAMES: Final = ("train_loss", "valid_loss", "test_loss", "valid_accuracy", "test_accuracy", "parameters")
 _MAX_FILE_BYTES: Final = 64_000
@@ -50,6 +51,8 @@ class ReportOptions:
     with_failed: bool = False
     strict: bool = False
     metric: str = ""
+    x: str = ""
+    reach: Sequence[str] = ()
 
 
 def read_options(file: Path | str | None = None, **given: Any) -> ReportOptions:
@@ -89,10 +92,19 @@ def _validate_option(name: str, value: Any, prefix: str = "") -> Any:
         if not isinstance(value, str):
             raise OptionError(f"{prefix}metric: got {value}; give one name, such as valid_f1")
         return value.strip()
+    if name == "x":
+        if value not in ("", *COST_TITLES):
+            raise unknown_value_error(f"{prefix}x", str(value), COST_TITLES)
+        return value
     if name in ("with_failed", "strict"):
         if isinstance(value, str | list | dict) and str(value).lower() not in _BOOLEAN_WORDS:
             raise unknown_value_error(name, str(value), ["true", "false"])
         return _BOOLEAN_WORDS.get(str(value).lower(), bool(value))
+    return _parse_words(name, value, prefix)
+
+
+def _parse_words(name: str, value: Any, prefix: str) -> list[str]:
+    """Return the values of an option that may be repeated."""
     allowed = {"figure": FIGURE_NAMES, "panel": PANEL_NAMES, "export": tuple(KINDS)}.get(name)
     if allowed is None:
         return _as_arguments(value)

@@ -23,6 +23,7 @@ from structlearn.analysis.metric_columns import logged_modes, metric_columns, me
 from structlearn.analysis.records.record_schema import LOGGED, METRICS, MONITOR, MONITOR_ANSWER, VARIANT
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.analysis.setting_labels import SettingLabels
+from structlearn.analysis.style import PALETTE
 from structlearn.analysis.what_ran import loss_headings, name_adamw
 from structlearn.arguments.spellings import ALIASES, KeyAlias, released_value, value_aliases
 
@@ -41,7 +42,11 @@ def select_records(records: Records, conditions: Sequence[str]) -> Records:
     """Return the records of the runs that meet all conditions. Raises OptionError."""
     if not conditions:
         return records
-    runs = records.runs[match_conditions(select_best_scores(records).runs, conditions, "--only")]
+    return _keep_runs(records, records.runs[match_conditions(select_best_scores(records).runs, conditions, "--only")])
+
+
+def _keep_runs(records: Records, runs: pd.DataFrame) -> Records:
+    """Return the records of some of their runs."""
     absent = [name for name in grouping.setting_columns(runs) if all(map(grouping.is_missing, runs[name]))]
     frames: dict[str, Any] = {
         name: frame[frame["run"].isin(runs["run"])].reset_index(drop=True)
@@ -107,19 +112,32 @@ def arrange_records(records: Records, options: ReportOptions) -> tuple[Records, 
     """Return the selected records, with runs labeled and sorted for all tables and figures, and the labels.
 
     Labels and order may name values that `only` excludes, so that one options file serves several selections.
+    Trials are left out, unless nothing else is selected.
 
     Raises:
         OptionError: If an option names a key or value that no run has.
     """
     if options.with_failed:
         records = replace(records, runs=records.runs.assign(averaged=records.runs["state"] == "done"))
-    all_runs = name_adamw(records.runs)
-    names, positions = parse_labels(all_runs, options.label), _parse_order(all_runs, options.order)
-    records = select_records(records, options.only)
+    selected = select_records(records, options.only)
+    runs = selected.runs
+    if VARIANT in runs and len(runs[VARIANT].astype("category").cat.categories) > len(PALETTE):
+        # A variant's place among the categories is its color. Of many, the selected ones get the best colors.
+        runs = runs.assign(**{VARIANT: runs[VARIANT].astype("category").cat.remove_unused_categories()})
+    finals = grouping.final_runs(runs)
+    selected = _keep_runs(selected, finals) if len(finals) < len(runs) else replace(selected, runs=finals)
     if options.metric:
-        records = replace(records, runs=_rank_by(records.runs, options.metric))
-    records = select_best_scores(records)
-    runs = name_adamw(records.runs)
+        selected = replace(selected, runs=_rank_by(selected.runs, options.metric))
+    runs, names = arrange_runs(select_best_scores(selected).runs, records.runs, options)
+    return replace(selected, runs=runs, missing=records.missing[~grouping.is_trial(records.missing)]), names
+
+
+def arrange_runs(
+    runs: pd.DataFrame, all_runs: pd.DataFrame, options: ReportOptions
+) -> tuple[pd.DataFrame, SettingLabels]:
+    """Label and sort some of `all_runs`; return them and the labels. Raises OptionError."""
+    runs, all_runs = name_adamw(runs), name_adamw(all_runs)
+    names, positions = parse_labels(all_runs, options.label), _parse_order(all_runs, options.order)
     apart = grouping.differing_columns(runs)
     keys = list(dict.fromkeys([*(key for key in positions if key in apart), *grouping.varied_columns(runs)]))
     names = replace(names, keys=keys, headings={**loss_headings(runs), **names.headings})
@@ -130,7 +148,7 @@ def arrange_records(records: Records, options: ReportOptions) -> tuple[Records, 
         ranking = tables.rank_settings(tables.group_table(runs))
         rows["best"] = np.argsort(ranking)[pd.factorize(runs["group"])[0]]
     runs = runs.loc[rows.sort_values(list(positions), kind="stable").index].reset_index(drop=True)
-    return replace(records, runs=runs), names
+    return runs, names
 
 
 def _rank_by(runs: pd.DataFrame, metric: str) -> pd.DataFrame:

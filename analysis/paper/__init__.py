@@ -35,7 +35,12 @@ __all__ = ["curves", "figure", "table"]
 
 
 def table(
-    source: Source, out: Path | str | None = None, *, score: str | Sequence[str] = (), **selection: Any
+    source: Source,
+    out: Path | str | None = None,
+    *,
+    score: str | Sequence[str] = (),
+    reach: str | float | Sequence[str | float] = (),
+    **selection: Any,
 ) -> pd.DataFrame:
     """Return a table of mean ± standard deviation as text, and write it for LaTeX with the best values in bold.
 
@@ -43,16 +48,19 @@ def table(
         source: What `load` takes, or its result.
         out: A `.tex` file for the table with its caption. A `.csv` file beside it gets the numbers.
         score: Columns of `Records.runs`, such as `test_accuracy` or `flops`. By default the test score and, if
-            they differ, the parameters.
+            they differ, the parameters. Published values stand beside them.
+        reach: Adds the time until a score is first reached: a value of the score that ranks the settings, or
+            `NAME=VALUE`. Give one, or one for each column.
         **selection: `rows`, the keys whose values are the rows, by default all that vary; `columns`, a key whose
-            values are the columns; and `only`, `label`, `order`, `metric` and `with_failed` as for `report`. If
+            values are the columns; and `only`, `label`, `order`, `metric`, `x` and `with_failed` as for `report`. If
             several settings fall into one cell, it shows the best by validation; it is an error if none has a score.
+            The trials of a sweep with `tune` are in no cell.
 
     Raises:
         RecordError: If there is nothing to read.
         OptionError: If an option asks for what the runs do not have.
     """
-    comparison = load_comparison(source, **selection)
+    comparison = load_comparison(source, reach=reach, **selection)
     built = build_table(comparison, score)
     if out is not None:
         built.write(_output_file(out, ".tex"))
@@ -70,7 +78,7 @@ def figure(
         out: A `.pdf` file for the figure. A `.tex` file beside it includes it, with a caption.
         curve: The score to draw, such as `train_loss`; by default the one that ranks the settings.
         width: In centimeters; by default 8.5, a column of a two-column page.
-        **selection: As for `table`.
+        **selection: As for `table`. `x` puts `seconds`, `samples` or `bytes_sent` on the horizontal axis.
 
     Raises:
         RecordError: If there is nothing to read.
@@ -87,7 +95,8 @@ def figure(
 def curves(source: Source, *, curve: str = "", **selection: Any) -> pd.DataFrame:
     """Return the points that `figure` draws with the same arguments, for a figure of your own.
 
-    The columns are `setting`, `panel`, `epoch` or `step`, `mean`, `std` and `seeds`. Accuracies are fractions.
+    The columns are `setting`, `panel`, `epoch` or `step` or the name given as `x`, `mean`, `std` and `seeds`.
+    Accuracies are fractions.
     """
     comparison = load_comparison(source, **selection)
     frame, notes = curve_frame(comparison, curve)

@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING
 
 from structlearn.analysis import grouping
 from structlearn.analysis.compare.comparable_runs import USER_FILE_DATASETS, ComparableRuns, split_by_task
+from structlearn.analysis.compare.training_costs import total_bytes_sent
 from structlearn.analysis.html_report.report_options import OptionError, read_options
 from structlearn.analysis.html_report.run_selection import arrange_records, label_runs, resolve_column
 from structlearn.analysis.load import Records, load
+from structlearn.analysis.paper.tuning_notes import describe_edges, describe_tuning, select_cells
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.what_ran import (
@@ -20,12 +22,14 @@ from structlearn.analysis.what_ran import (
     describe_warnings,
     list_names,
     loss_headings,
+    name_adamw,
 )
 
 if TYPE_CHECKING:
     import pandas as pd
 
-    from structlearn.analysis.html_report.report_options import OptionValues
+    from structlearn.analysis.html_report.report_options import OptionValues, ReportOptions
+    from structlearn.analysis.records.sweep_files import TunedCell
     from structlearn.analysis.setting_labels import SettingLabels
 
 Source = Records | Path | str | Sequence[Path | str]
@@ -46,6 +50,10 @@ class Comparison:
         row_keys: The columns of `runs` that the rows' labels name.
         notes: Sentences for a caption, on how settings were chosen and what is left out.
         warnings: What the author should know, including these notes.
+        loaded: All records, with the trials.
+        options: The options that have selected and labeled the runs.
+        column_key: The key of `--columns`, if any.
+        cells: The selected cells of a sweep with `tune`.
     """
 
     records: Records
@@ -55,6 +63,10 @@ class Comparison:
     row_keys: list[str]
     notes: list[str]
     warnings: list[str]
+    loaded: Records
+    options: ReportOptions
+    column_key: str
+    cells: list[TunedCell]
 
     @property
     def rows(self) -> list[str]:
@@ -100,27 +112,56 @@ def load_comparison(
     order: OptionValues = (),
     metric: str = "",
     with_failed: bool = False,
+    x: str = "",
+    reach: str | float | Sequence[str | float] = (),
 ) -> Comparison:
     """Load and arrange runs; `paper.table` describes the arguments. Raises RecordError and OptionError."""
-    options = read_options(only=only, label=label, order=order, metric=metric, with_failed=with_failed)
+    options = read_options(
+        only=only, label=label, order=order, metric=metric, with_failed=with_failed, x=x, reach=reach
+    )
     loaded = source if isinstance(source, Records) else load(source)
-    records, names = arrange_records(loaded, options)
+    return compare_records(loaded, *arrange_records(loaded, options), options, split_words(rows), columns)
+
+
+def compare_records(
+    loaded: Records,
+    records: Records,
+    names: SettingLabels,
+    options: ReportOptions,
+    rows: Sequence[str] = (),
+    columns: str = "",
+) -> Comparison:
+    """Put the result of `arrange_records` into rows and columns. Raises OptionError."""
+    cells = select_cells(loaded, options.only)
+    tuning = describe_tuning(loaded, cells)
+    if grouping.is_trial(records.runs).all():
+        remedy = "select final runs with --only" if options.only else "structlearn status says what the sweep waits for"
+        problem = (
+            f"there is no final run, only trials ({_count_outcomes(records.runs)}), which enter no table; {remedy}, "
+            f"and structlearn report shows the trials."
+        )
+        raise OptionError(" ".join([problem, *tuning]))
     if not grouping.is_averaged(records.runs).any():
         raise OptionError(
-            f"no run has finished and learned ({_count_outcomes(records.runs)}); wait for the runs, or give "
-            f"--with-failed for those that are done"
+            f"no {'final run' if cells else 'run'} has finished and learned ({_count_outcomes(records.runs)}); wait "
+            f"for the runs, or give --with-failed for those that are done"
         )
-    runs, tasks = _assign_columns(records.runs, names, columns)
-    row_keys = _row_keys(runs, names, split_words(rows))
+    runs, tasks = assign_columns(records.runs, names, columns, loaded.runs)
+    runs["bytes_sent"] = runs["run"].map(total_bytes_sent(records))
+    for word in rows:
+        _reveal_key(runs, word, "--rows", loaded.runs)
+    row_keys = find_row_keys(runs, names, rows)
     runs[ROW] = label_runs(runs, names, row_keys)
     shown, notes = _keep_best_settings(runs, tasks)
     for (row, column), cell in shown[~grouping.is_averaged(shown)].groupby([ROW, COLUMN], sort=False):
         notes.append(f"Runs left out of {cell_name(str(row), str(column))}: {_count_outcomes(cell)}.")
-    if count := _count_deselected(loaded.runs, shown):
+    if count := _count_deselected(loaded.runs[~grouping.is_trial(loaded.runs)], shown):
         notes.append(f"Runs of these settings left out by the selection {' and '.join(options.only)}: {count}.")
     notes += describe_irregular_runs(records, shown)
-    warnings = [*notes, *map(str, records.problems), *describe_warnings(shown), *describe_notes(shown)]
-    return Comparison(records, names, shown, tasks, row_keys, notes, warnings)
+    notes += tuning
+    warnings = [*notes, *describe_edges(cells), *map(str, records.problems)]
+    warnings += [*describe_warnings(shown), *describe_notes(shown)]
+    return Comparison(records, names, shown, tasks, row_keys, notes, warnings, loaded, options, columns, cells)
 
 
 def cell_name(row: str, column: str) -> str:
@@ -128,20 +169,31 @@ def cell_name(row: str, column: str) -> str:
     return f"{row} with {column}" if column else row
 
 
-def split_words(given: str | Sequence[str]) -> list[str]:
-    """Return the distinct items of an option that may be repeated, or list them with commas."""
+def split_words(given: str | Sequence[str], *, distinct: bool = True) -> list[str]:
+    """Return the items of an option that may be repeated, or list them with commas."""
     text = given if isinstance(given, str) else ",".join(given)
-    return list(dict.fromkeys(word.strip() for word in text.split(",") if word.strip()))
+    words = [word.strip() for word in text.split(",") if word.strip()]
+    return list(dict.fromkeys(words)) if distinct else words
 
 
-def _assign_columns(
-    runs: pd.DataFrame, names: SettingLabels, key: str
+def _reveal_key(runs: pd.DataFrame, key: str, flag: str, loaded: pd.DataFrame) -> str:
+    """Return the column that an option names, and put back into it the values that tuning has chosen."""
+    column = resolve_column(runs[grouping.setting_columns(runs)], key, flag)
+    if runs[column].isin([grouping.TUNED]).any():
+        chosen = name_adamw(loaded)[column].mask(grouping.is_trial(loaded), grouping.TUNED)
+        runs[column] = chosen.set_axis(loaded["run"].tolist()).loc[runs["run"]].to_numpy()
+    return column
+
+
+def assign_columns(
+    runs: pd.DataFrame, names: SettingLabels, key: str, loaded: pd.DataFrame
 ) -> tuple[pd.DataFrame, dict[str, ComparableRuns]]:
     """Give each data set and each value of `key` a column, so that the scores in a column can be compared."""
     tasks = split_by_task(runs, names)
     runs = runs.assign(**{COLUMN: ""})
     if key:
-        runs[COLUMN] = label_runs(runs, names, [resolve_column(runs[grouping.setting_columns(runs)], key, "--columns")])
+        column = _reveal_key(runs, key, "--columns", loaded)
+        runs[COLUMN] = label_runs(runs, names, [column])
     mixes_tasks = sum(runs.loc[task.runs.index, COLUMN].nunique() for task in tasks) > runs[COLUMN].nunique()
     task_of: dict[str, ComparableRuns] = {}
     for task in tasks:
@@ -153,7 +205,7 @@ def _assign_columns(
     return runs, task_of
 
 
-def _row_keys(runs: pd.DataFrame, names: SettingLabels, given: Sequence[str]) -> list[str]:
+def find_row_keys(runs: pd.DataFrame, names: SettingLabels, given: Sequence[str]) -> list[str]:
     """Return the given keys, or all that differ within a column."""
     if not given:
         keys = [key for key in names.keys if grouping.varies_within(runs, key, [COLUMN])]
@@ -167,13 +219,14 @@ def _row_keys(runs: pd.DataFrame, names: SettingLabels, given: Sequence[str]) ->
 
 def _keep_best_settings(runs: pd.DataFrame, tasks: dict[str, ComparableRuns]) -> tuple[pd.DataFrame, list[str]]:
     """Return the runs of the best setting in each cell, and notes on the choices. Raises OptionError."""
-    kept: list[str] = []
+    is_contested = runs.groupby([ROW, COLUMN])["group"].transform("nunique") > 1
+    kept: list[str] = runs.loc[~is_contested, "group"].tolist()
     choices: dict[str, list[str]] = {}
     omissions = []
-    for (row, column), cell in runs.groupby([ROW, COLUMN], sort=False):
+    for (row, column), cell in runs[is_contested].groupby([ROW, COLUMN], sort=False):
         task, settings = tasks[str(column)], list(cell["group"].unique())
         finished = list(cell.loc[grouping.is_averaged(cell), "group"].unique())
-        if len(settings) == 1 or not finished:  # there is no choice, and unfinished runs count as left out
+        if not finished:  # there is no choice, and unfinished runs count as left out
             kept += settings
             continue
         name, measure = cell_name(str(row), str(column)), _name_selection_score(task)

@@ -8,15 +8,24 @@ from typing import TYPE_CHECKING, Final
 
 import pandas as pd
 
+from structlearn.analysis.compare.training_costs import COST_NEEDS, COST_TITLES, against_cost
 from structlearn.analysis.formatting import describe_spread
 from structlearn.analysis.html_report.report_options import OptionError, read_options, unknown_value_error
 from structlearn.analysis.paper.comparison import COLUMN, ROW, cell_name
 from structlearn.analysis.paper.latex_floats import capitalize_first, write_float
 from structlearn.analysis.plots import drawing
 from structlearn.analysis.plots.learning_curves import measured
-from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, LegendStyles, curve_notes, curves_by_setting
+from structlearn.analysis.plots.mean_curves import (
+    MAX_DISTINCT_STYLES,
+    LegendStyles,
+    curve_notes,
+    curves_by_setting,
+    line_styles,
+)
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
-from structlearn.analysis.style import figure_style, line_style, render_figure
+from structlearn.analysis.plots.pareto import format_spent_axis
+from structlearn.analysis.style import figure_style, render_figure
+from structlearn.analysis.table_writers import csv_text
 from structlearn.analysis.what_ran import describe_loss
 
 if TYPE_CHECKING:
@@ -41,14 +50,15 @@ class NoCurveError(OptionError):
 
 @dataclass(frozen=True)
 class CurveFigure:
-    """A figure, its caption, and what its author should know."""
+    """A figure, its caption, what its author should know, and perhaps its numbers."""
 
     figure: Figure
     caption: str
     warnings: list[str]
+    numbers: pd.DataFrame | None = None
 
     def write(self, file: Path) -> list[Path]:
-        """Write the PDF and, beside it, the float that includes it; return both paths. Raises OptionError."""
+        """Write the PDF and, beside it, its float and its numbers; return the paths. Raises OptionError."""
         included = f"{file.parent.name}/{file.name}" if file.is_absolute() else file.as_posix()
         if re.search(r'[%#{}\\^"]', included) or not included.isprintable():
             raise OptionError(f'--out: LaTeX cannot include {included!r}; give a path without % # {{ }} \\ ^ and "')
@@ -56,7 +66,10 @@ class CurveFigure:
         wide = self.figure.get_figwidth() > _WIDE_INCHES
         write_float(file.with_suffix(".tex"), "figure", body, self.caption, wide=wide)
         file.write_bytes(render_figure(self.figure, "pdf"))
-        return [file.with_suffix(".tex"), file]
+        if self.numbers is None:
+            return [file.with_suffix(".tex"), file]
+        file.with_suffix(".csv").write_text(csv_text(self.numbers), encoding="utf-8", newline="\n")
+        return [file.with_suffix(".tex"), file, file.with_suffix(".csv")]
 
 
 @dataclass(frozen=True)
@@ -74,16 +87,26 @@ class _Panel:
         return drawing.needs_log_scale(self.points[[self.score]])
 
 
+def figure_inches(width_cm: float | None) -> float:
+    """Return a figure's width in inches, by default that of a column. Raises OptionError."""
+    return (read_options(width=width_cm).width or COLUMN_WIDTH_CM) / 2.54
+
+
+def make_panels(width: float, count: int) -> tuple[Figure, list[Axes]]:
+    """Return a figure with a panel for each column of the table."""
+    figure = make_figure(width, 0)
+    grid = add_panel_grid(figure, count, 3 if width > _WIDE_INCHES else 1, 2.0 if count == 1 else 1.6)
+    return figure, [axes for row in grid for axes in row]
+
+
 def build_figure(comparison: Comparison, score: str, width_cm: float | None) -> CurveFigure:
     """Draw a score, or by default the one that ranks the settings. Raises OptionError."""
-    width = (read_options(width=width_cm).width or COLUMN_WIDTH_CM) / 2.54
+    width = figure_inches(width_cm)
     panels, notes = _find_panels(comparison, score)
     drawn = {row for panel in panels for row in panel.runs["group"]}
-    styles = {row: _row_style(position) for position, row in enumerate(comparison.rows) if row in drawn}
+    styles = {row: style for row, style in line_styles(comparison.runs, ROW).items() if row in drawn}
     with figure_style():
-        figure = make_figure(width, 0)
-        grid = add_panel_grid(figure, len(panels), 3 if width > _WIDE_INCHES else 1, 2.0 if len(panels) == 1 else 1.6)
-        cells = [axes for row in grid for axes in row]
+        figure, cells = make_panels(width, len(panels))
         for axes, panel in zip(cells, panels, strict=True):
             _draw_panel(axes, panel, styles)
         if len({(comparison.tasks[panel.label].name, panel.score, panel.is_logarithmic) for panel in panels}) == 1:
@@ -98,7 +121,7 @@ def build_figure(comparison: Comparison, score: str, width_cm: float | None) -> 
     if any(panel.score in drawing.LOSS_TITLES for panel in panels):
         sentences.append(describe_loss(comparison.finished))
     caption = " ".join(filter(None, [*sentences, *comparison.notes, *notes]))
-    if len(styles) > MAX_DISTINCT_STYLES:
+    if len(styles) > max(MAX_DISTINCT_STYLES, len({style.colour for style in styles.values()})):
         notes.append(f"the figure's {len(styles)} lines share colors; choose fewer with --rows, --columns or --only")
     return CurveFigure(figure, caption, notes)
 
@@ -119,6 +142,7 @@ def curve_frame(comparison: Comparison, score: str) -> tuple[pd.DataFrame, list[
 def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list[str]]:
     """Return a panel for each column that has the score, and notes on what the curves leave out."""
     panels, notes, known = [], [], list[str]()
+    cost, lacks_cost = comparison.options.x, False
     for label, task in comparison.tasks.items():
         runs = comparison.finished[comparison.finished[COLUMN] == label]
         candidates = _candidate_panels(comparison, label, runs.assign(group=runs[ROW]))
@@ -129,20 +153,30 @@ def _find_panels(comparison: Comparison, score: str) -> tuple[list[_Panel], list
         if panel is None:
             notes.append(f"There is no curve for {label}.")
             continue
-        panels.append(panel)
         named = runs.assign(group=[cell_name(row, label) for row in runs[ROW]])
+        if cost:
+            points, left_out = against_cost(comparison.records, named, panel.points, cost)
+            notes += left_out
+            if points[panel.score].isna().all():
+                lacks_cost = True
+                continue
+            has_cost = runs["run"].isin(points["run"])
+            panel, named = replace(panel, runs=panel.runs[has_cost], points=points, unit=cost), named[has_cost]
+        panels.append(panel)
         notes += curve_notes(panel.points, named, [panel.score])
+    if lacks_cost and not panels:
+        raise OptionError(f"--x {cost}: nothing to draw; it needs {COST_NEEDS[cost]}")
     if score and not panels:
         raise unknown_value_error("--curve", score, known or ["none, as the runs have no curves"])
     if not panels:
         raise NoCurveError("there is no figure, because no finished run has logged values with an epoch or a step")
-    return panels, notes
+    return panels, list(dict.fromkeys(notes))
 
 
 def _candidate_panels(comparison: Comparison, label: str, runs: pd.DataFrame) -> dict[str, _Panel]:
     """Return a panel for each score that these runs have a curve of."""
     epochs, steps = comparison.records.epochs, comparison.records.steps
-    tables = [("epoch", epochs), ("step", steps.rename(columns={"step": "epoch"}))]
+    tables = [("epoch", epochs), ("step", steps.assign(epoch=steps["step"]))]
     if "config.steps" in runs and runs["config.steps"].notna().any() and "config.command" not in runs:
         tables[0] = ("step", epochs.assign(epoch=epochs["step"]))  # their epochs are only evaluations
     panels: dict[str, _Panel] = {}
@@ -153,11 +187,6 @@ def _candidate_panels(comparison: Comparison, label: str, runs: pd.DataFrame) ->
     return panels
 
 
-def _row_style(position: int) -> LineStyle:
-    """Return a line's style. When the colors repeat, they come with other dashes and markers."""
-    return replace(line_style(position + position // MAX_DISTINCT_STYLES), colour=line_style(position).colour)
-
-
 def _draw_panel(axes: Axes, panel: _Panel, styles: dict[str, LineStyle]) -> None:
     for row, _, curves in curves_by_setting(panel.points, panel.runs, panel.score, log=panel.is_logarithmic):
         for curve in curves:
@@ -166,6 +195,8 @@ def _draw_panel(axes: Axes, panel: _Panel, styles: dict[str, LineStyle]) -> None
             axes.lines[-1].set_markevery((list(styles).index(row) * spacing // len(styles), spacing))  # staggered
     drawing.format_epoch_axes(axes, panel.points, [panel.score])
     axes.set_xlabel(panel.unit)
+    if panel.unit in COST_TITLES:
+        format_spent_axis(axes, panel.points, COST_TITLES[panel.unit])
     axes.set_ylabel(drawing.escape_math(drawing.metric_title(panel.score)))
     axes.set_title(drawing.escape_math(panel.label), loc="left")
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 import re
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -13,26 +12,29 @@ import numpy as np
 import pandas as pd
 
 from structlearn.analysis import formatting, grouping
+from structlearn.analysis.compare.training_costs import describe_estimate
 from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
 from structlearn.analysis.metric_columns import logged_modes, metric_columns, metric_modes
 from structlearn.analysis.paper.comparison import COLUMN, ROW, cell_name, split_words
-from structlearn.analysis.paper.latex_floats import capitalize_first, write_float
+from structlearn.analysis.paper.latex_floats import capitalize_first
+from structlearn.analysis.paper.published_values import PlacedValues, place_published, source_marks
+from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
+from structlearn.analysis.paper.time_to_score import Goal, parse_goals, spent_until
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import COMMUNICATION, VARIANT
 from structlearn.analysis.script_scores import describe_compared_scores
 from structlearn.analysis.seed_statistics import summarize_by_setting
-from structlearn.analysis.table_writers import csv_text, escape_tex, tex_row
-from structlearn.analysis.what_ran import OPTIMIZER_COLUMN, describe_loss, loss_headings
+from structlearn.analysis.what_ran import OPTIMIZER_COLUMN, describe_loss, list_names, loss_headings
 from structlearn.arguments.exchange_labels import NO_EXCHANGE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from pathlib import Path
 
     from structlearn.analysis.paper.comparison import Comparison
 
 _SIZES: Final = ("parameters", "flops")
-_COSTS: Final = (*_SIZES, "seconds", "inference_ms", "inference_batch_ms")
+_COUNTS: Final = (*_SIZES, "bytes_sent", "samples")
+_COSTS: Final = (*_SIZES, "bytes_sent", "seconds", "inference_ms", "inference_batch_ms")
 _LOSSES: Final = ("train_loss", "valid_loss", "test_loss")
 _GROUP_OPTIMIZER: Final = re.compile(r"config\.optimizer\.groups\.\d+\.name")
 _HEADINGS: Final = {
@@ -43,102 +45,141 @@ _HEADINGS: Final = {
     "valid_r2": "valid R²",
 }
 _MAX_DECIMALS: Final = 6
-_COLUMN_CHARS: Final = 50
-_PAGE_CHARS: Final = 104
-"""The characters of a 9-point font that fit into a column of 8 cm, and into two; a gap counts as two."""
-
-
-@dataclass(frozen=True)
-class TableColumn:
-    """A column as text. Neighbors with the same `block` share it as an upper heading; `bold` has row positions."""
-
-    block: str
-    heading: str
-    cells: list[str]
-    bold: list[int] = field(default_factory=list)
-    is_score: bool = False
-
-
-@dataclass(frozen=True)
-class ScoreTable:
-    """The columns of a table, the first with the rows' labels; their `numbers` in long form; and the caption."""
-
-    columns: list[TableColumn]
-    numbers: pd.DataFrame
-    caption: str
-
-    @property
-    def warnings(self) -> list[str]:
-        """A warning if it will not fit a page."""
-        if self._width() <= _PAGE_CHARS:
-            return []
-        return ["the table is probably wider than a page; choose fewer with --score or --only, or shorten with --label"]
-
-    def as_text(self) -> pd.DataFrame:
-        """Return the cells under their headings."""
-        headings = [f"{column.block}: {column.heading}" if column.block else column.heading for column in self.columns]
-        return pd.DataFrame([column.cells for column in self.columns], index=headings).T
-
-    def write(self, file: Path) -> list[Path]:
-        """Write the float and, beside it, the numbers as CSV; return both paths."""
-        body = [r"\small", r"\setlength{\tabcolsep}{4pt}", rf"\begin{{tabular}}{{l{'r' * (len(self.columns) - 1)}}}"]
-        body += [r"\toprule", *self._block_headings()]
-        body += [tex_row([escape_tex(column.heading) for column in self.columns]), r"\midrule"]
-        for row in range(len(self.columns[0].cells)):
-            body.append(tex_row([_tex_cell(column, row) for column in self.columns]))
-        body += [r"\bottomrule", r"\end{tabular}"]
-        write_float(file, "table", body, self.caption, wide=self._width() > _COLUMN_CHARS)
-        file.with_suffix(".csv").write_text(csv_text(self.numbers), encoding="utf-8", newline="\n")
-        return [file, file.with_suffix(".csv")]
-
-    def _width(self) -> int:
-        width = 0
-        for block, columns in itertools.groupby(self.columns, lambda column: column.block):
-            below = sum(2 + max(map(len, [column.heading, *column.cells])) for column in columns)
-            width += max(below, 2 + len(block))
-        return width
-
-    def _block_headings(self) -> list[str]:
-        headings, rules, first = [], [], 1
-        for block, columns in itertools.groupby(self.columns, lambda column: column.block):
-            count = len(list(columns))
-            headings.append(rf"\multicolumn{{{count}}}{{c}}{{{escape_tex(block)}}}")
-            if block:
-                rules.append(rf"\cmidrule(lr){{{first}-{first + count - 1}}}")
-            first += count
-        return [tex_row(headings), " ".join(rules)] if rules else []
 
 
 def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTable:
     """Return the table of these scores, or of the default ones. Raises OptionError."""
-    asked, rows = _check_scores(comparison, split_words(scores)), comparison.rows
+    asked, goals = _check_scores(comparison, split_words(scores)), parse_goals(comparison)
+    placed, notes = place_published(comparison)
+    scores_of = {block: asked or _default_scores(comparison, block, placed) for block in comparison.tasks}
+    notes += _describe_unshown_scores(placed, scores_of)
+    placed = [values for values in placed if values.published.scores.keys() & scores_of[values.column]]
+    rows, marks = _table_rows(comparison, placed), source_marks(placed)
     columns, numbers, gaps = [], [], []
-    for block in comparison.tasks:
+    for block, block_scores in scores_of.items():
         runs = comparison.finished[comparison.finished[COLUMN] == block]
-        for score in asked or _default_scores(comparison, block):
-            summary = summarize_by_setting(runs[score], runs[ROW]).reindex(rows)
-            columns.append(_score_column(comparison, block, score, summary, _direction(runs, score)))
-            numbers.append(summary.assign(setting=rows, column=block, score=score))
+        for score in block_scores:
+            summary = _summarize_rows(runs[score], runs, rows).assign(column=block, score=score)
+            heading, factor = _heading_and_factor(comparison, block, score, comparison.finished[score])
+            cells, bold = _format_means(summary, factor, _direction(runs, score), is_count=score in _COUNTS)
+            columns.append(TableColumn(block, capitalize_first(heading), cells, bold, is_score=True))
+            beside = [values for values in placed if values.column == block and score in values.published.scores]
+            if beside:
+                published = _published_numbers(beside, score)
+                columns.append(TableColumn(block, "Published", _published_cells(published, rows, factor, marks)))
+                summary = summary.merge(published, on="setting", how="left")
+            numbers.append(summary)
             for row, count in runs.loc[runs[score].isna(), ROW].value_counts(sort=False).items():
                 gaps.append(f"Runs of {cell_name(str(row), block)} without {metric_name(score)}: {count}.")
+        if goals:
+            column, summary, unreached = _goal_column(comparison, block, goals[block], rows)
+            columns.append(column)
+            numbers.append(summary)
+            notes += unreached
     title = "Results"
     if len(comparison.tasks) > 1 and len({column.heading for column in columns}) == 1:
         title = columns[0].heading  # said once in the caption, not above each column
         columns = [replace(column, block="", heading=column.block) for column in columns]
     sentences = [f"{title}{comparison.subject}: {formatting.describe_spread(comparison.seeds)}."]
+    if comparison.cells:
+        sentences.append("Tuned values were chosen by validation, with other seeds than these.")
     if any(column.bold for column in columns):
         sentences.append("The best mean of a column is bold.")
     long = pd.concat(numbers, ignore_index=True).rename(columns={"count": "seeds"})
-    if long["score"].isin(_LOSSES).any():
-        sentences.append(describe_loss(comparison.finished))
+    sentences += _describe_columns(comparison, set(long["score"]), marks, goals)
     sentences += [describe_compared_scores(comparison.runs), *_describe_what_ran(comparison), *comparison.notes, *gaps]
-    long = long[["setting", "column", "score", "mean", "std", "seeds"]]
-    return ScoreTable([*_label_columns(comparison), *columns], long, " ".join(sentences))
+    long = long[list(dict.fromkeys(["setting", "column", "score", "mean", "std", "seeds", *long.columns]))]
+    return ScoreTable([*_label_columns(comparison, rows), *columns], long, " ".join([*sentences, *notes]), notes)
+
+
+def _describe_columns(
+    comparison: Comparison, scores: set[str], marks: dict[str, str], goals: dict[str, Goal]
+) -> list[str]:
+    """Return the sentences that say what a heading cannot."""
+    sentences = []
+    if marks:
+        sources = "; ".join(f"{source.removesuffix('.')}{mark}" for source, mark in marks.items())
+        sentences.append(f"Published values stand to the right of ours, and are from {sources}.")
+    if goals:
+        reached = " or ".join(dict.fromkeys(map(str, goals.values())))
+        sentences.append(f"The cost to {reached} is that until the first evaluation which is at least as good.")
+        sentences += describe_estimate(comparison.records, comparison.options.x)
+    if scores.intersection(_LOSSES):
+        sentences.append(describe_loss(comparison.finished))
+    if "bytes_sent" in scores:
+        sentences.append("The data sent are those of all ranks.")
+    return sentences
+
+
+def _table_rows(comparison: Comparison, placed: Sequence[PlacedValues]) -> list[str]:
+    """Return the rows that have runs, then the variants without a final run, then what only others have run."""
+    waiting = []
+    if VARIANT in comparison.row_keys:
+        shown = set(comparison.runs[VARIANT])
+        waiting = [
+            comparison.names.value(VARIANT, cell.variant) for cell in comparison.cells if cell.variant not in shown
+        ]
+    return list(dict.fromkeys([*comparison.rows, *waiting, *(values.row for values in placed)]))
+
+
+def _summarize_rows(values: pd.Series[float], runs: pd.DataFrame, rows: list[str]) -> pd.DataFrame:
+    return summarize_by_setting(values, runs[ROW]).reindex(rows).assign(setting=rows)
+
+
+def _describe_unshown_scores(placed: Sequence[PlacedValues], scores_of: dict[str, list[str]]) -> list[str]:
+    scores = [score for values in placed for score in values.published.scores if score not in scores_of[values.column]]
+    if not scores:
+        return []
+    return [f"Published scores that are not shown, because the table has no such column: {list_names(scores)}."]
+
+
+def _published_numbers(placed: Sequence[PlacedValues], score: str) -> pd.DataFrame:
+    rows = []
+    for values in placed:
+        published = values.published
+        rows.append((values.row, published.scores[score], published.spreads.get(score, math.nan), published.source))
+    return pd.DataFrame(rows, columns=["setting", "published", "published_spread", "source"]).drop_duplicates()
+
+
+def _published_cells(published: pd.DataFrame, rows: list[str], factor: float, marks: dict[str, str]) -> list[str]:
+    """Format published values in our unit, but with their own digits. A cell may have several sources."""
+    texts: dict[str, list[str]] = {}
+    for row, value, spread, source in published.itertuples(index=False):
+        text = f"{factor * value:,.7g}".replace("-", "−")
+        if math.isfinite(spread):
+            text += f" ± {factor * spread:,.7g}"
+        texts.setdefault(row, []).append(text + marks[source])
+    return ["; ".join(texts.get(row, [formatting.MISSING])) for row in rows]
+
+
+def _goal_column(
+    comparison: Comparison, block: str, goal: Goal, rows: list[str]
+) -> tuple[TableColumn, pd.DataFrame, list[str]]:
+    """Return the column of `--reach`, its numbers, and sentences on the runs that are not in its means."""
+    runs = comparison.runs[(comparison.runs[COLUMN] == block) & (comparison.runs["state"] == "done")]
+    cost = comparison.options.x or "seconds"
+    direction = "min" if goal.score in _LOSSES else _direction(runs, goal.score)
+    # A run that failed to learn has not reached the goal, whatever it touched on its way.
+    costs = spent_until(comparison, block, goal, cost, direction).reindex(runs.index, fill_value=math.inf)
+    finite = costs.where(np.isfinite(costs))
+    summary = _summarize_rows(finite, runs, rows).assign(column=block, score=f"{cost} to {goal.score}={goal.value:g}")
+    summary["never"] = (costs == math.inf).groupby(runs[ROW]).sum().reindex(rows, fill_value=0)
+    heading, factor = _heading_and_factor(comparison, block, cost, finite)
+    cells, bold = _format_means(summary, factor, "min", is_count=cost in _COUNTS, rivals=summary["never"] == 0)
+    for position, (reached, never) in enumerate(zip(summary["count"], summary["never"], strict=True)):
+        if never:
+            cells[position] = f"{cells[position]} ({reached:.0f} of {reached + never:.0f})" if reached else "never"
+    notes = []
+    reasons = {f"that never reached {goal}": costs == math.inf, f"that have no known cost to {goal}": costs.isna()}
+    for reason, applies in reasons.items():
+        names = [cell_name(row, block) for row in runs.loc[applies, ROW]]
+        if names:
+            notes.append(f"Runs {reason}, and are in no mean of its cost: {len(names)} ({list_names(names)}).")
+    return TableColumn(block, f"{capitalize_first(heading)} to {goal.text}", cells, bold), summary, notes
 
 
 def _check_scores(comparison: Comparison, scores: list[str]) -> list[str]:
-    runs = comparison.finished
-    known = [str(name) for name in runs.select_dtypes("number").dropna(axis="columns", how="all")]
+    runs, known = comparison.finished, _known_scores(comparison)
     usual = ("test_accuracy", "test_loss", *metric_columns(runs), "valid_accuracy", "valid_loss", *_COSTS)
     for score in scores:
         if score not in known:
@@ -148,14 +189,24 @@ def _check_scores(comparison: Comparison, scores: list[str]) -> list[str]:
     return scores
 
 
-def _default_scores(comparison: Comparison, block: str) -> list[str]:
+def _default_scores(comparison: Comparison, block: str, placed: Sequence[PlacedValues]) -> list[str]:
     task = comparison.tasks[block]
     scores = [task.tested]
     if task.score_name == "loss" and "test_rmse" in metric_columns(task.runs):
         scores = ["test_rmse"]
     if len(comparison.tasks) == 1 and grouping.differs(comparison.finished["parameters"]):
         scores.append("parameters")
-    return scores
+    if comparison.options.x == "bytes_sent" or (comparison.cells and comparison.finished["bytes_sent"].any()):
+        scores.append("bytes_sent")
+    known = _known_scores(comparison)
+    for values in placed:
+        if values.column == block:
+            scores += [score for score in values.published.scores if score in known]
+    return list(dict.fromkeys(scores))
+
+
+def _known_scores(comparison: Comparison) -> list[str]:
+    return [str(name) for name in comparison.finished.select_dtypes("number").dropna(axis="columns", how="all")]
 
 
 def _direction(runs: pd.DataFrame, score: str) -> str:
@@ -170,34 +221,43 @@ def _direction(runs: pd.DataFrame, score: str) -> str:
     return "max" if score == "samples_per_second" else modes.get(score.partition("_")[2], "")
 
 
-def _score_column(comparison: Comparison, block: str, score: str, summary: pd.DataFrame, direction: str) -> TableColumn:
-    """Format the `mean` and `std` of each row. Means that look equal are all bold, unless no row is worse."""
-    heading, factor = _heading_and_factor(comparison, block, score)
+def _format_means(
+    summary: pd.DataFrame, factor: float, direction: str, *, is_count: bool, rivals: pd.Series[bool] | None = None
+) -> tuple[list[str], list[int]]:
+    """Format the `mean` and `std` of each row, and return the bold rows, which are the best of the `rivals`.
+
+    Means that look equal are all bold, unless no row is worse.
+    """
     means, spreads = factor * summary["mean"].to_numpy(), factor * summary["std"].to_numpy()
-    style = _number_style(means, spreads, is_count=score in _SIZES)
+    style = _number_style(means, spreads, is_count=is_count)
     cells = []
     for mean, spread in zip(means, spreads, strict=True):
         text = formatting.MISSING if math.isnan(mean) else format(mean, style).replace("-", "−")
-        if math.isfinite(spread) and (spread or score not in _SIZES):
+        if math.isfinite(spread) and (spread or not is_count):
             text += f" ± {spread:{style}}"
         cells.append(text)
     shown = pd.Series([float(format(mean, style).replace(",", "")) for mean in means])
+    if rivals is not None:
+        shown = shown.where(rivals.to_numpy())
     bold = []
     if direction and grouping.differs(shown.dropna()):
         bold = np.flatnonzero(shown == shown.agg(direction)).tolist()
-    return TableColumn(block, capitalize_first(heading), cells, bold, is_score=True)
+    return cells, bold
 
 
-def _heading_and_factor(comparison: Comparison, block: str, score: str) -> tuple[str, float]:
+def _heading_and_factor(comparison: Comparison, block: str, score: str, values: pd.Series[float]) -> tuple[str, float]:
     """Return a score's heading with its unit, and the factor that converts to that unit."""
     column = formatting.column_format(score, comparison.names)
     headings = _HEADINGS | loss_headings(comparison.tasks[block].runs)
     if score in headings:
         return headings[score], 1
-    if score in _SIZES:
+    if score in _COUNTS:
+        suffix = "B" if score == "bytes_sent" else ""
         for unit, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
-            if comparison.finished[score].median() >= unit:
-                return f"{column.heading} ({letter})", 1 / unit
+            if values[values > 0].median() >= unit:
+                return f"{column.heading} ({letter}{suffix})", 1 / unit
+        if suffix:
+            return f"{column.heading} ({suffix})", 1
     return column.heading, 100 if column.write is formatting.format_percent else 1
 
 
@@ -217,23 +277,14 @@ def _decimals_for(values: np.ndarray, digits: int) -> int:
     return max(0, digits - 1 - math.floor(math.log10(typical)))
 
 
-def _tex_cell(column: TableColumn, row: int) -> str:
-    text = escape_tex(column.cells[row])
-    spread = max((cell.partition(" ± ")[2] for cell in column.cells), key=len)
-    if column.is_score and spread and "±" not in column.cells[row]:
-        text += rf"\phantom{{ $\pm$ {spread}}}"  # aligns the means
-    text = text.replace(r" $\pm$ ", r"\,$\pm$\,")
-    return rf"\textbf{{{text}}}" if row in column.bold else text
-
-
-def _label_columns(comparison: Comparison) -> list[TableColumn]:
+def _label_columns(comparison: Comparison, rows: list[str]) -> list[TableColumn]:
     """Return the rows' labels, and their ranks if these differ."""
-    columns = [TableColumn("", "Setting", comparison.rows)]
+    columns = [TableColumn("", "Setting", rows)]
     if VARIANT in comparison.row_keys:
-        columns = [TableColumn("", comparison.names.headings.get(VARIANT, "Method"), comparison.rows)]
+        columns = [TableColumn("", comparison.names.headings.get(VARIANT, "Method"), rows)]
     if _has_rank_column(comparison):
-        ranks = comparison.runs.drop_duplicates(ROW)["world_size"]
-        columns.append(TableColumn("", "Ranks", list(map(str, ranks))))
+        ranks = dict(zip(comparison.runs[ROW], comparison.runs["world_size"], strict=True))
+        columns.append(TableColumn("", "Ranks", [str(ranks.get(row, formatting.MISSING)) for row in rows]))
     return columns
 
 

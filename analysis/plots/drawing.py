@@ -139,7 +139,7 @@ def escape_math(text: str) -> str:
 
 def abbreviate_number(value: float) -> str:
     """Abbreviate a large number, as in 1.2M."""
-    for unit, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+    for unit, letter in ((1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k")):
         if abs(value) >= unit:
             return f"{value / unit:.3g}{letter}"
     return f"{value:.3g}"

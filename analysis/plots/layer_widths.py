@@ -10,7 +10,7 @@ from matplotlib import colormaps
 from matplotlib.cm import ScalarMappable
 from matplotlib.colors import ListedColormap, Normalize, to_hex
 
-from structlearn.analysis.grouping import group_runs
+from structlearn.analysis.grouping import final_runs, group_runs
 from structlearn.analysis.plots.drawing import (
     CHARS_PER_INCH,
     LINE_HEIGHT,
@@ -47,6 +47,7 @@ def layer_widths(structure: pd.DataFrame, runs: pd.DataFrame, *, title: str = ""
         title: The text above the panels.
         width: Figure width in inches.
     """
+    runs = final_runs(runs)
     drawn = group_runs(runs[runs["run"].isin(structure["run"])])
     settings = [(str(group), members) for group, members in islice(drawn.groupby("group", sort=False), MAX_PANELS)]
     columns = min(3 if width > 5 else 2, len(settings))

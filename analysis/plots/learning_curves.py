@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from structlearn.analysis.formatting import describe_seeds, describe_spread
-from structlearn.analysis.grouping import group_runs, has_failed, is_averaged, is_paused_at_rung, rung_epochs
+from structlearn.analysis.grouping import (
+    final_runs,
+    group_runs,
+    has_failed,
+    is_averaged,
+    is_paused_at_rung,
+    rung_epochs,
+)
 from structlearn.analysis.metric_columns import logged_modes
 from structlearn.analysis.plots.drawing import (
     ACCURACY_TITLES,
@@ -22,6 +29,7 @@ from structlearn.analysis.plots.drawing import (
 )
 from structlearn.analysis.plots.mean_curves import MAX_DISTINCT_STYLES, assign_styles, curves_by_setting, setting_curves
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure, placeholder_figure
+from structlearn.analysis.plots.pareto import format_spent_axis
 from structlearn.analysis.plots.time_profile import BARS, folds, time_profile
 from structlearn.analysis.records.record_schema import OPTIONAL_COLUMNS, STRENGTH_COLUMNS
 from structlearn.analysis.style import PAGE_WIDTH, LineStyle, figure_style, line_style
@@ -74,6 +82,16 @@ def step_curves(steps: pd.DataFrame, runs: pd.DataFrame, **options: Any) -> Figu
     return figure
 
 
+def cost_curves(points: pd.DataFrame, runs: pd.DataFrame, *, axis: str, **options: Any) -> Figure:
+    """Plot `learning_curves` of points whose `epoch` is what the run had spent by then, which `axis` names."""
+    figure = learning_curves(points, runs, rung_axis=False, **options)
+    with figure_style():
+        for axes in figure.axes:
+            if axes.get_xlabel() == "epoch":
+                format_spent_axis(axes, points, axis)
+    return figure
+
+
 def learning_curves(
     epochs: pd.DataFrame,
     runs: pd.DataFrame,
@@ -102,6 +120,10 @@ def learning_curves(
         width: Figure width in inches.
         rung_axis: Whether to put the rungs of halving on a logarithmic axis, if runs are paused.
     """
+    finals = final_runs(runs)
+    if len(finals) < len(runs):
+        epochs = epochs[epochs["run"].isin(finals["run"])]
+    runs = finals
     drawn = group_runs(runs[runs["run"].isin(epochs["run"])])
     metrics = list(panels or measured(epochs, runs))
     with figure_style():

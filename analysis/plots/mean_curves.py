@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -20,9 +21,9 @@ from structlearn.analysis.grouping import (
     sorted_unique,
     value_text,
 )
-from structlearn.analysis.records.record_schema import STRENGTH_COLUMNS
+from structlearn.analysis.records.record_schema import STRENGTH_COLUMNS, VARIANT
 from structlearn.analysis.seed_statistics import mean_and_std
-from structlearn.analysis.style import GREY, LineStyle, line_style
+from structlearn.analysis.style import GREY, LineStyle, line_style, variant_style
 from structlearn.analysis.what_ran import list_names
 
 if TYPE_CHECKING:
@@ -156,6 +157,24 @@ def _mean_curve(epoch: np.ndarray, values: np.ndarray, runs: Sequence[np.ndarray
     )
 
 
+def line_styles(rows: pd.DataFrame, column: str = "group") -> dict[str, LineStyle]:
+    """Return a style for each value of a column, in the color of its variant, which is the same in all figures.
+
+    Lines get colors of their own if the rows have no variants, if a line mixes them, or if all are of the same one.
+    """
+    labels = list(rows[column].unique())
+    if VARIANT in rows:
+        places = rows[VARIANT].astype("category").cat.codes.tolist()
+        lines = list(dict.fromkeys(zip(rows[column], places, strict=True)))
+        if len(lines) == len(labels) and (len(set(places)) > 1 or len(labels) == 1):
+            styles, earlier = {}, Counter[int]()
+            for label, place in lines:
+                styles[label] = variant_style(place, earlier[place])
+                earlier[place] += 1
+            return styles
+    return {label: variant_style(place) for place, label in enumerate(labels)}
+
+
 def assign_styles(runs: pd.DataFrame, names: SettingLabels | None = None) -> LegendStyles:
     """Assign line styles that distinguish the settings of `runs`, which comes from `group_runs`.
 
@@ -163,7 +182,7 @@ def assign_styles(runs: pd.DataFrame, names: SettingLabels | None = None) -> Leg
     """
     groups = list(dict.fromkeys(runs["group"]))
     if len(groups) <= MAX_DISTINCT_STYLES:
-        styles = {group: line_style(index) for index, group in enumerate(groups)}
+        styles = line_styles(runs)
         counts = {group: len(averaged_runs(runs[runs["group"] == group])) for group in groups}
         count_in_heading = names is not None and len(set(counts.values())) == 1  # the heading already gives n
         return LegendStyles(
@@ -174,7 +193,7 @@ def assign_styles(runs: pd.DataFrame, names: SettingLabels | None = None) -> Leg
     candidates = {name: sorted_unique(first[name]) for name in (names.keys if names else distinguishing_columns(runs))}
     candidates = {name: values for name, values in candidates.items() if len(values) > 1}
     for name, values in candidates.items():
-        if len(values) <= MAX_DISTINCT_STYLES:
+        if len(values) <= MAX_DISTINCT_STYLES or name == VARIANT:
             return _styles_by_category(first, name, names)
         if all(map(is_number, values)):
             return _styles_by_number(first, name, values, names.key(name) if names else column_title(name))
@@ -186,10 +205,13 @@ def _styles_by_category(first: pd.DataFrame, name: str, names: SettingLabels | N
     texts = [names.value(name, value) if names else value_text(value) for value in first[name].tolist()]
     distinct = list(dict.fromkeys(texts))
     other = LineStyle(GREY, "-")
-    if len(distinct) > 2 * MAX_DISTINCT_STYLES:
+    if name == VARIANT:
+        named, by_text = distinct, line_styles(first.assign(group=texts))
+    elif len(distinct) > 2 * MAX_DISTINCT_STYLES:
         return LegendStyles(dict.fromkeys(first["group"], other), [])
-    named = distinct if len(distinct) <= MAX_DISTINCT_STYLES else distinct[: MAX_DISTINCT_STYLES - 1]
-    by_text = {text: line_style(index) for index, text in enumerate(named)}
+    else:
+        named = distinct if len(distinct) <= MAX_DISTINCT_STYLES else distinct[: MAX_DISTINCT_STYLES - 1]
+        by_text = {text: line_style(index) for index, text in enumerate(named)}
     styles = {group: by_text.get(text, other) for group, text in zip(first["group"], texts, strict=True)}
     legend = [*by_text.items(), *([("other", other)] if named != distinct else [])]
     return LegendStyles(styles, legend, heading=names.key(name) if names else column_title(name))

@@ -10,6 +10,7 @@ from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormat
 from structlearn.analysis.plots.drawing import abbreviate_number, escape_math
 
 if TYPE_CHECKING:
+    import pandas as pd
     from matplotlib.axes import Axes
     from numpy.typing import ArrayLike
 
@@ -71,10 +72,22 @@ def draw_staircase(axes: Axes, cost: ArrayLike, score: ArrayLike, own: LineStyle
     axes.step(*steps, where="post", color=own.colour, linestyle=own.dash, marker=own.marker, label=escape_math(label))
 
 
+def format_spent_axis(axes: Axes, points: pd.DataFrame, label: str) -> None:
+    """Label the x axis of curves whose `epoch` is a cost. It is logarithmic if the runs' totals span a wide range."""
+    totals = points.groupby("run")["epoch"].max()
+    _format_x_axis(axes, label, log=points["epoch"].min() > 0 and totals.max() > _LOG_SCALE_RATIO * totals.min())
+    axes.autoscale(axis="x")
+
+
 def format_cost_axis(axes: Axes, label: str) -> None:
     """Label the x axis with abbreviated numbers, on a logarithmic scale if the data span a wide range."""
     low, high = axes.dataLim.intervalx
-    if low > 0 and high > _LOG_SCALE_RATIO * low:
+    _format_x_axis(axes, label, log=low > 0 and high > _LOG_SCALE_RATIO * low)
+
+
+def _format_x_axis(axes: Axes, label: str, *, log: bool) -> None:
+    low, high = axes.dataLim.intervalx
+    if log:
         axes.set_xscale("log")
         axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if high < 50 * low else (1,), numticks=7))
         axes.xaxis.set_minor_formatter(NullFormatter())

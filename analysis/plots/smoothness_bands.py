@@ -8,9 +8,9 @@ import numpy as np
 from matplotlib.ticker import LogFormatter
 
 from structlearn.analysis.plots.drawing import draw_legend
-from structlearn.analysis.plots.mean_curves import LegendStyles
+from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
-from structlearn.analysis.style import PAGE_WIDTH, figure_style, line_style
+from structlearn.analysis.style import PAGE_WIDTH, figure_style
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -40,7 +40,7 @@ def smoothness_figure(rows: pd.DataFrame, title: str = "", width: float = PAGE_W
         title: The text above the panels.
         width: In inches.
     """
-    looks = {group: line_style(index) for index, group in enumerate(rows["group"].unique()[:MAX_BANDS])}
+    looks = dict(list(line_styles(rows).items())[:MAX_BANDS])
     columns = list(dict.fromkeys(name for names in _PANEL_COLUMNS.values() for name in names))
     values = rows[columns].where(np.isfinite(rows[columns]) & (rows[columns] > 0))
     medians = values.groupby([rows["group"], rows["step"]]).median()

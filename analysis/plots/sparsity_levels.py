@@ -9,9 +9,9 @@ from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from structlearn.analysis.metric_columns import counterpart_on_test, metric_columns, monitored
 from structlearn.analysis.plots.drawing import ACCURACY_TITLES, draw_legend, metric_title
-from structlearn.analysis.plots.mean_curves import LegendStyles
+from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
 from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
-from structlearn.analysis.style import PAGE_WIDTH, figure_style, line_style
+from structlearn.analysis.style import PAGE_WIDTH, figure_style
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -89,7 +89,7 @@ def level_figure(table: pd.DataFrame, measure: str, title: str = "", width: floa
         title: The text above the panels.
         width: Figure width in inches.
     """
-    looks = {line: line_style(index) for index, line in enumerate(table["line"].unique()[:MAX_LINES])}
+    looks = dict(list(line_styles(table, "line").items())[:MAX_LINES])
     panels = {measure: metric_title(measure), "step": "step of the lowest validation loss"}
     with figure_style():
         figure = make_figure(width, 0, title, "mean over the seeds; bars from the lowest to the highest")

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from structlearn.analysis.formatting import format_duration
-from structlearn.analysis.grouping import ARRANGED_COLUMN, compact_labels, group_runs, is_averaged
+from structlearn.analysis.grouping import ARRANGED_COLUMN, compact_labels, final_runs, group_runs, is_averaged
 from structlearn.analysis.plots.drawing import CHARS_PER_INCH, LINE_HEIGHT, escape_math, wrap_label
 from structlearn.analysis.plots.panel_layout import make_figure, placeholder_figure
 from structlearn.analysis.records.record_schema import PHASES
@@ -64,6 +64,7 @@ def _phase_seconds(profile: pd.DataFrame, runs: pd.DataFrame) -> tuple[pd.DataFr
 
     Phases that never happened are left out.
     """
+    runs = final_runs(runs)
     frame = group_runs(runs[runs["run"].isin(profile["run"])])
     sums = profile.groupby("run")[list(PHASES)].sum().reindex(frame["run"])
     labels, heading = frame["label"].tolist(), ""

@@ -10,6 +10,7 @@ import numpy as np
 import pandas as pd
 
 from structlearn._compat.record_settings import NEWER, upgrade_settings
+from structlearn.arguments.spellings import key_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -29,6 +30,16 @@ def config_columns(configs: Sequence[dict[str, Any]], added_keys: Iterable[str] 
     rows = [list((absent | config).values()) for config in flat]
     # Objects, so that an integer stays an integer, and a null differs from a missing key.
     return pd.DataFrame(rows, columns=[f"config.{key}" for key in absent], dtype="object")
+
+
+def column_of_key(runs: pd.DataFrame, key: str) -> str:
+    """Return the name that a dotted key of a sweep's file has among the columns of `Records.runs`."""
+    if f"config.{key}" in runs:
+        return f"config.{key}"
+    if key == "resources.ranks":
+        return "world_size"
+    section, dot, last = key.rpartition(".")
+    return f"config.{section}{dot}{key_aliases(section).get(last, last)}"
 
 
 def flatten_config(config: object, prefix: str = "") -> dict[str, Any]:

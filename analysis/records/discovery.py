@@ -29,6 +29,7 @@ from structlearn.analysis.records.record_schema import (
     RecordError,
 )
 from structlearn.analysis.records.storage import PackedRecord, read_packed_copy, to_python_value, unpack_entries
+from structlearn.analysis.records.sweep_files import PUBLISHED_FILE, STAGE, TUNING_FILE, one_line
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -135,11 +136,18 @@ class PackedLocation:
             return _add_sibling_files(run, lambda name: bytes(self.files.get(name, b"")))
 
 
+class PlannedRun(NamedTuple):
+    """A run as its sweep lists it. The stage is empty in a sweep without `tune`."""
+
+    label: str
+    stage: str
+
+
 class FoundRuns(NamedTuple):
-    """The runs at a path that have begun, and the label of each run that a sweep there lists, by its folder."""
+    """The runs at a path that have begun, and each run that a sweep there lists, by its folder."""
 
     locations: list[RunLocation]
-    planned: dict[Path, str]
+    planned: dict[Path, PlannedRun]
 
 
 def expand_path(path: Path | str) -> Path:
@@ -167,7 +175,7 @@ def scan_runs(path: Path) -> FoundRuns:
             return FoundRuns(_collected_locations(path), _read_plan(path))
         return FoundRuns([FolderLocation(path)], {})
     folders: list[Path] = []
-    planned: dict[Path, str] = {}
+    planned: dict[Path, PlannedRun] = {}
     for folder, files in _walk_folders(path):
         # A run that ended before its first record has left its config and status: it must be reported.
         if RECORD_FILE in files or {STATUS_FILE, "config.yaml"}.issubset(files):
@@ -186,16 +194,37 @@ def scan_runs(path: Path) -> FoundRuns:
     )
 
 
-def _read_plan(sweep: Path) -> dict[Path, str]:
-    """Return the label of each run that a sweep's folder or collected file lists, by the run's folder."""
+def read_study_files(sweep: Path) -> dict[str, bytes]:
+    """Return a sweep's files on tuning and published values, if it has them. An unreadable one is empty."""
+    files = {}
+    for name in (TUNING_FILE, PUBLISHED_FILE):
+        try:
+            files[name] = _read_sweep_file(sweep, name)
+        except FileNotFoundError:
+            continue
+        except (OSError, RuntimeError, LookupError, ValueError, TypeError):
+            files[name] = b""
+    return files
+
+
+def _read_sweep_file(sweep: Path, name: str) -> bytes:
+    """Return one of a sweep's own files, from its folder or its collected file."""
+    if not sweep.is_file():
+        return (sweep / SWEEP_DIR / name).read_bytes()
+    with open_collection(sweep) as handle:
+        if name not in handle[SWEEP_DIR]:
+            raise FileNotFoundError(name)
+        return _read_collected_text(handle[SWEEP_DIR], name)
+
+
+def _read_plan(sweep: Path) -> dict[Path, PlannedRun]:
+    """Return each run that a sweep's folder or collected file lists, by the run's folder."""
     file = sweep / SWEEP_DIR / PLAN_FILE
     try:
-        if sweep.is_file():
-            with open_collection(sweep) as handle:
-                content = _read_collected_text(handle[SWEEP_DIR], PLAN_FILE)
-        else:
-            content = file.read_bytes()
-        return {sweep / run: _one_line(entry["label"]) for run, entry in json.loads(content)["runs"].items()}
+        return {
+            sweep / run: PlannedRun(one_line(entry["label"]), str((entry.get("variant") or {}).get(STAGE) or ""))
+            for run, entry in json.loads(_read_sweep_file(sweep, PLAN_FILE))["runs"].items()
+        }
     except (OSError, RuntimeError, LookupError, ValueError, TypeError, AttributeError):  # the records may be whole
         logging.getLogger(__name__).warning("%s cannot be read, so runs that have not begun are not named", file)
         return {}
@@ -262,11 +291,13 @@ def _add_sibling_files(run: RunRecord, text: Callable[[str], bytes]) -> RunRecor
     """Add what the files beside the record say. A finished record overrides the status."""
     status = ("done", "") if run.attributes["state"] == "done" else parse_status(text(STATUS_FILE))
     messages = _parse_json_object(text(WARNINGS_FILE))
+    variant = text(VARIANT_FILE)
     return replace(
         run,
+        attributes=run.attributes | {STAGE: str(_parse_json_object(variant).get(STAGE) or "")},
         status=status,
         inference=_parse_json_object(text(INFERENCE_FILE)),
-        variant=parse_variant(text(VARIANT_FILE)),
+        variant=parse_variant(variant),
         warnings=(*_lines(messages.get("attempt")), *_lines(messages.get("run"))),
         notes=_lines(messages.get("notes")),
     )
@@ -275,16 +306,12 @@ def _add_sibling_files(run: RunRecord, text: Callable[[str], bytes]) -> RunRecor
 def parse_variant(content: bytes) -> tuple[int, str] | None:
     """Return the position and the name in a run's variant file; None if it has none."""
     values = _parse_json_object(content)
-    position, name = values.get("position"), _one_line(values.get("name", ""))
+    position, name = values.get("position"), one_line(values.get("name", ""))
     return (position, name) if isinstance(position, int) and name else None
 
 
 def _lines(texts: object) -> tuple[str, ...]:
-    return tuple(map(_one_line, texts)) if isinstance(texts, list) else ()
-
-
-def _one_line(text: object) -> str:
-    return "".join(filter(str.isprintable, " ".join(str(text).split())))
+    return tuple(map(one_line, texts)) if isinstance(texts, list) else ()
 
 
 def _parse_json_object(text: bytes) -> dict[str, Any]:

@@ -61,8 +61,15 @@ _Metric = Annotated[
     str | None,
     typer.Option(metavar="NAME", help="Rank settings by this, such as valid_f1; default: the monitor."),
 ]
+_Cost = Annotated[
+    str | None,
+    typer.Option("--x", metavar="COST", help="Draw curves against seconds, samples or bytes_sent; default: epochs."),
+]
+_Reach = Annotated[
+    _Strings, _repeatable_option("VALUE", "Show the time to this score; also NAME=VALUE, or one for each data set.")
+]
 _FIGURES = (
-    "differences, effects, pareto_size, pareto_flops, pareto_time, pareto_batch, "
+    "tuned_values, expected_best, differences, effects, pareto_size, pareto_flops, pareto_time, pareto_batch, "
     "sparsity, learning_curves, layer_widths, smoothness, time_profile"
 )
 _PANELS = "train_loss, valid_loss, test_loss, valid_accuracy, test_accuracy, parameters"
@@ -85,6 +92,8 @@ def report(
         _Strings, _repeatable_option("FORMAT", "Also write the runs for tensorboard or wandb, or as csv.")
     ] = None,
     metric: _Metric = None,
+    x: _Cost = None,
+    reach: _Reach = None,
     width: Annotated[float | None, typer.Option(metavar="CM", help="The width of figures; 8.5 for a column.")] = None,
     options: Annotated[Path | None, typer.Option(metavar="FILE", help="A YAML file with any of these options.")] = None,
 ) -> None:
@@ -100,7 +109,7 @@ def report(
     try:
         report_options = read_options(
             options, strict=strict, with_failed=with_failed, only=only, label=label, order=order, baseline=baseline,
-            figure=figure, panel=panel, width=width, export=export, metric=metric,
+            figure=figure, panel=panel, width=width, export=export, metric=metric, x=x, reach=reach,
         )  # fmt: skip
         # Standard output has only paths, which scripts read.
         written = write_report(source, out, report_options, lambda line: print_line(line, sys.stderr))
@@ -116,58 +125,52 @@ def report(
 def paper(
     source: _Sources,
     *,
-    out: Annotated[Path, typer.Option(help="Folder for the table and the figure.")] = Path("paper"),
+    out: Annotated[Path, typer.Option(help="Folder for the tables and figures.")] = Path("paper"),
     rows: Annotated[_Strings, _repeatable_option("KEY", "A row for each value; default: for each setting.")] = None,
     columns: Annotated[str | None, typer.Option(metavar="KEY", help="A column and a panel for each value.")] = None,
     score: Annotated[
         _Strings,
         _repeatable_option(
             "NAME",
-            "The table's scores, such as test_loss, flops or seconds; default: the test score and any differing size.",
+            "The table's scores, such as flops, seconds or bytes_sent; default: the test score and any differing size.",
         ),
     ] = None,
     curve: Annotated[
         str | None, typer.Option(metavar="NAME", help="The figure's score; default: the one that ranks settings.")
     ] = None,
-    width: Annotated[float | None, typer.Option(metavar="CM", help="The figure's width; default: 8.5.")] = None,
+    x: _Cost = None,
+    reach: _Reach = None,
+    width: Annotated[float | None, typer.Option(metavar="CM", help="The figures' width; default: 8.5.")] = None,
     only: _Only = None,
     label: _Label = None,
     order: _Order = None,
     metric: _Metric = None,
     with_failed: _WithFailed = False,
 ) -> None:
-    """Write a table and a figure for a LaTeX paper from the records of runs."""
+    """Write tables and figures for a LaTeX paper from the records of runs."""
     try:
         from structlearn.analysis.paper.comparison import load_comparison
     except ModuleNotFoundError as error:
         raise RunError(f"paper: {error.name} is not installed; pip install 'structlearn[analysis]'") from None
     from structlearn.analysis import RecordError
     from structlearn.analysis.html_report.report_options import OptionError
-    from structlearn.analysis.paper.curve_figure import NoCurveError, build_figure
-    from structlearn.analysis.paper.score_table import build_table
+    from structlearn.analysis.paper.all_files import write_paper
     from structlearn.analysis.report import OutputError
 
     try:
         comparison = load_comparison(
             source, rows=rows or (), columns=columns or "", only=only or (), label=label or (), order=order or (),
-            metric=metric or "", with_failed=with_failed,
+            metric=metric or "", with_failed=with_failed, x=x or "", reach=reach or (),
         )  # fmt: skip
-        table = build_table(comparison, score or ())
-        try:
-            figure = build_figure(comparison, curve or "", width)
-            written, notes = figure.write(out / "figure.pdf"), figure.warnings
-        except NoCurveError as error:
-            written, notes = [], [str(error)]
-        written = [*table.write(out / "table.tex"), *written]
+        written, lines = write_paper(comparison, out, scores=score or (), curve=curve or "", width_cm=width)
     except OptionError as error:
         raise ConfigError(str(error)) from None
     except RecordError as error:
         raise RunError(str(error)) from None
     except OSError as error:
         raise RunError(str(OutputError(out, error))) from None
-    print_line(table.as_text().to_string(index=False), sys.stderr)
-    for note in (*comparison.warnings, *table.warnings, *notes):
-        print_line(f"note: {note}", sys.stderr)
+    for line in lines:
+        print_line(line, sys.stderr)
     for path in written:
         typer.echo(f"{path.stem}: {path}")
 

@@ -1,0 +1,53 @@
+"""Write all that `structlearn paper` makes of a comparison."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from structlearn.analysis.paper.comparison import split_words
+from structlearn.analysis.paper.curve_figure import CurveFigure, NoCurveError, build_figure, figure_inches
+from structlearn.analysis.paper.score_table import build_table
+from structlearn.analysis.paper.size_figure import build_size_figure
+from structlearn.analysis.paper.tuned_methods import arrange_methods
+from structlearn.analysis.paper.tuning_figures import build_tuning_figures
+from structlearn.analysis.paper.tuning_notes import describe_tuning
+from structlearn.analysis.paper.tuning_table import build_tuning_table
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from structlearn.analysis.paper.comparison import Comparison
+
+_PAGE_WIDTH_CM: Final = 17
+
+
+def write_paper(
+    comparison: Comparison, out: Path, *, scores: Sequence[str] = (), curve: str = "", width_cm: float | None = None
+) -> tuple[list[Path], list[str]]:
+    """Write the tables and figures; return their paths, and tables and notes for a terminal. Raises OptionError."""
+    tables, figures, notes = {"table": build_table(comparison, scores)}, {}, list(comparison.warnings)
+    try:
+        figures["figure"] = build_figure(comparison, curve, width_cm)
+    except NoCurveError as error:
+        notes.append(str(error))
+    sizes = [score for score in split_words(scores) if score in {"parameters", "flops"}]
+    by_size = build_size_figure(comparison, sizes[0] if sizes else "parameters", width_cm)
+    if by_size:
+        figures["size"] = by_size
+    study = arrange_methods(comparison.loaded, comparison.options, comparison.column_key)
+    if study:
+        tables["tuning"] = build_tuning_table(study)
+        for kind, parts in build_tuning_figures(study).items():
+            for number, part in enumerate(parts, 1):
+                width = figure_inches(width_cm or (_PAGE_WIDTH_CM if part.panels > 2 else None))
+                caption = " ".join([part.caption, *describe_tuning(study.loaded, study.cells)])
+                name = kind if number == 1 else f"{kind}_{number}"
+                figures[name] = CurveFigure(part.draw(width), caption, [], part.numbers)
+    # Figures come first, because they refuse a path that LaTeX cannot include.
+    drawn = [path for name, figure in figures.items() for path in figure.write(out / f"{name}.pdf")]
+    written = [path for name, table in tables.items() for path in table.write(out / f"{name}.tex")]
+    notes += [warning for table in tables.values() for warning in table.warnings]
+    notes += [warning for figure in figures.values() for warning in figure.warnings]
+    text = "\n\n".join(table.as_text().to_string(index=False) for table in tables.values())
+    return [*written, *drawn], [text, *(f"note: {note}" for note in dict.fromkeys(notes))]

@@ -1,0 +1,90 @@
+"""What runs had spent when they first reached a score: the option `--reach`."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from structlearn.analysis.compare.training_costs import COST_NEEDS, spent
+from structlearn.analysis.html_report.report_options import OptionError, unknown_value_error
+from structlearn.analysis.metric_columns import ACCURACIES
+from structlearn.analysis.paper.comparison import COLUMN, split_words
+from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.plots.learning_curves import measured
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+    from structlearn.analysis.paper.comparison import Comparison
+
+
+@dataclass(frozen=True)
+class Goal:
+    """A value that a curve is to reach."""
+
+    score: str
+    value: float
+
+    @property
+    def text(self) -> str:
+        """The value as a table shows it."""
+        return f"{100 * self.value:g} %" if self.score in ACCURACIES else f"{self.value:g}"
+
+    def __str__(self) -> str:
+        return f"a {metric_name(self.score)} of {self.text}"
+
+
+def parse_goals(comparison: Comparison) -> dict[str, Goal]:
+    """Return the goal of each column; none without `--reach`. Raises OptionError."""
+    words, tasks = split_words(comparison.options.reach, distinct=False), comparison.tasks
+    if len(words) == 1:
+        words *= len(tasks)
+    if words and len(words) != len(tasks):
+        several = f", or one for each of {'; '.join(tasks)}" if len(tasks) > 1 else ""
+        raise OptionError(f"--reach: got {len(words)} values; give one{several}")
+    goals = {}
+    for word, (column, task) in zip(words, tasks.items(), strict=False):
+        name, _, text = word.rpartition("=")
+        score = name.strip() or task.chosen_by
+        try:
+            value = float(text.removesuffix("%"))
+        except ValueError:
+            value = math.nan
+        if text.endswith("%") and not score.endswith("(%)"):
+            value /= 100
+        if not math.isfinite(value):
+            raise OptionError(f"--reach: got {word!r}; give a value or NAME=VALUE, such as 0.95 or train_loss=0.1")
+        if score in ACCURACIES and not 0 <= value <= 1:
+            raise OptionError(f"--reach: got {word!r}; an accuracy lies between 0 and 1, so write 0.95 or 95%")
+        goals[column] = Goal(score, value)
+    return goals
+
+
+def spent_until(comparison: Comparison, column: str, goal: Goal, cost: str, direction: str) -> pd.Series[float]:
+    """Return the cost of a goal for each finished run of a column: infinite if it never got there, NaN if unknown.
+
+    Raises:
+        OptionError: If no run has such a curve or such a cost, or if the score's direction is unknown.
+    """
+    records, runs = comparison.records, comparison.finished[comparison.finished[COLUMN] == column]
+    epochs = records.epochs
+    if goal.score in {"valid_task_loss", "test_task_loss"}:  # runs without a custom loss have it as their loss
+        epochs = epochs.assign(**{goal.score: epochs[goal.score].fillna(epochs[goal.score.replace("task_", "")])})
+    known = [*measured(epochs, records.runs), *measured(records.steps, records.runs)]
+    tables = [table for table in (epochs, records.steps) if goal.score in table and table[goal.score].notna().any()]
+    if not tables:
+        raise unknown_value_error("--reach: no such curve", goal.score, known or ["none, as the runs have no curves"])
+    if not direction and len(runs):
+        raise OptionError(
+            f"--reach: it is unknown whether a lower or a higher {goal.score} is better; give --metric "
+            f"{goal.score}=min or {goal.score}=max, or another score"
+        )
+    points = tables[0]
+    costs, scores = spent(records, points, cost), points[goal.score]
+    if costs.isna().all():
+        raise OptionError(f"--reach: the {cost} of the runs are unknown; that needs {COST_NEEDS[cost]}")
+    gains = scores - goal.value if direction == "max" else goal.value - scores
+    reached = gains >= -1e-7 * abs(goal.value)  # scores may have been computed in single precision
+    first = costs.where(reached, math.inf)[scores.notna() & costs.notna()].groupby(points["run"]).min()
+    return runs["run"].map(first).astype("float64")

@@ -1,0 +1,329 @@
+"""The figures of a study's tuning: the score against each tuned value, and the expected best against the trials."""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import numpy as np
+import pandas as pd
+from matplotlib.ticker import MaxNLocator, NullFormatter
+
+from structlearn.analysis.compare.expected_best import expected_best
+from structlearn.analysis.grouping import is_number
+from structlearn.analysis.logged_values import logged_column
+from structlearn.analysis.metric_columns import ACCURACIES
+from structlearn.analysis.paper.comparison import ROW, cell_name
+from structlearn.analysis.paper.latex_floats import capitalize_first
+from structlearn.analysis.plots import drawing
+from structlearn.analysis.plots.mean_curves import LegendStyles, line_styles
+from structlearn.analysis.plots.panel_layout import add_panel_grid, make_figure
+from structlearn.analysis.records.record_schema import VARIANT
+from structlearn.analysis.style import figure_style, variant_style
+from structlearn.analysis.what_ran import describe_loss, list_names
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+    from structlearn.analysis.paper.tuned_methods import TunedMethods
+    from structlearn.analysis.records.sweep_files import Trial, TunedCell
+    from structlearn.analysis.style import LineStyle
+
+_MAX_PANELS: Final = 12  # of a figure; further panels make further figures
+_MAX_LEGEND_ENTRIES: Final = 16  # with more lines, the legend names their variants
+_MAX_TICKS: Final = 6
+_FAR_WORSE: Final = 6  # a score is off its panel if it trails the good scores by this many times their range
+
+
+class TuningFigure(NamedTuple):
+    """A function that draws a figure at a width in inches; its caption, its numbers, and how many panels it has."""
+
+    draw: Callable[[float], Figure]
+    caption: str
+    numbers: pd.DataFrame
+    panels: int
+
+
+@dataclass(frozen=True)
+class _Panel:
+    """The cells and the untuned scores of one column, by their rows. `score` is the objective's column of the runs."""
+
+    column: str
+    score: str
+    high: bool
+    cells: list[tuple[str, TunedCell]]
+    untuned: dict[str, float]
+    key: str = ""
+
+    @property
+    def scale(self) -> int:
+        return 100 if self.score in ACCURACIES else 1
+
+
+def build_tuning_figures(study: TunedMethods) -> dict[str, list[TuningFigure]]:
+    """Return the figures by their kind. There are none before a trial has ended."""
+    by_key, scored = [], []
+    for panel in _find_panels(study):
+        for key in dict.fromkeys(key for _, cell in panel.cells for key in cell.space):
+            cells = [(row, cell) for row, cell in panel.cells if key in cell.space]
+            by_key.append(replace(panel, key=key, cells=cells))
+        cells = [(row, cell) for row, cell in panel.cells if cell.count("done")]
+        if cells:
+            scored.append(replace(panel, cells=cells))
+    return {
+        "tuned_values": [_value_figure(study, panels) for panels in _split_panels(by_key)],
+        "expected_best": [_expected_figure(study, panels) for panels in _split_panels(scored)],
+    }
+
+
+def _find_panels(study: TunedMethods) -> list[_Panel]:
+    """Return a panel for each column and objective."""
+    found: dict[tuple[str, str, bool], list[tuple[str, TunedCell]]] = {}
+    for method in study.methods:
+        cell = method.cell
+        if cell and cell.objective and _ended_trials(cell):
+            found.setdefault((method.column, cell.objective, cell.high), []).append((method.row, cell))
+    panels = []
+    for (column, objective, high), cells in found.items():
+        others = [method for method in study.methods if method.column == column and not method.cell]
+        untuned = {method.row: method.scores.get(objective, math.nan) for method in others}
+        panels.append(_Panel(column, logged_column(study.loaded.runs.columns, objective), high, cells, untuned))
+    return panels
+
+
+def _split_panels(panels: list[_Panel]) -> list[list[_Panel]]:
+    return [panels[start : start + _MAX_PANELS] for start in range(0, len(panels), _MAX_PANELS)]
+
+
+def _ended_trials(cell: TunedCell) -> list[Trial]:
+    return [trial for trial in cell.trials if trial.state in {"done", "diverged"}]
+
+
+def _value_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
+    rows = []
+    for panel in panels:
+        for row, cell in panel.cells:
+            for number, trial in enumerate(cell.trials, 1):
+                value = trial.setting[panel.key]
+                rows.append(
+                    {"setting": row, "column": panel.column, "trial": number, "key": panel.key}
+                    | {"value": value if isinstance(value, str) else json.dumps(value), "state": trial.state}
+                    | {"objective": panel.score, "score": trial.score, "winner": trial is cell.winner}
+                    | {"runs": " ".join(trial.runs)}
+                )
+    cells = [cell for panel in panels for _, cell in panel.cells]
+    sentences = [f"{capitalize_first(_name_scores(panels))} of each trial against the tuned values."]
+    sentences.append("A ring marks the winner.")
+    if any(cell.count("diverged") for cell in cells):
+        sentences.append("A cross on the border marks a trial that diverged.")
+    if any(_limits_without_outliers(panel) for panel in panels):
+        sentences.append("A hollow triangle on the border marks a trial that is far worse than the others.")
+    if any(len(cell.space) > 1 for cell in cells):
+        sentences.append("Where several keys were tuned, a line follows the best trial at each listed value.")
+    caption = " ".join([*sentences, *_describe_panels(study, panels)])
+    draw = partial(_draw_panels, study, panels, partial(_draw_values, study))
+    return TuningFigure(draw, caption, pd.DataFrame(rows), len(panels))
+
+
+def _expected_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
+    rows = []
+    for panel in panels:
+        for row, cell in panel.cells:
+            for trials, (mean, deviation) in enumerate(zip(*_expected_scores(cell), strict=True), 1):
+                rows.append((row, panel.column, panel.score, trials, mean, deviation))
+        rows += [(row, panel.column, panel.score, 0, score, math.nan) for row, score in panel.untuned.items()]
+    numbers = pd.DataFrame(rows, columns=["setting", "column", "objective", "trials", "expected", "std"])
+    cells = [cell for panel in panels for _, cell in panel.cells]
+    sentences = [
+        (
+            f"Expected best {_name_scores(panels)} after a number of trials, which are drawn with replacement from those "
+            f"that were run (Dodge et al. 2019)."
+        )
+    ]
+    if any(cell.count("diverged") for cell in cells):
+        sentences.append(
+            "A trial that diverged uses up a draw, and counts as its method's worst score, which flatters that method."
+        )
+    caption = " ".join([*sentences, *_describe_panels(study, panels)])
+    return TuningFigure(partial(_draw_panels, study, panels, _draw_expected), caption, numbers, len(panels))
+
+
+def _expected_scores(cell: TunedCell) -> tuple[np.ndarray, np.ndarray]:
+    return expected_best([trial.score for trial in _ended_trials(cell)], high=cell.high)
+
+
+def _name_scores(panels: Sequence[_Panel]) -> str:
+    return " or ".join(dict.fromkeys(drawing.metric_name(panel.score) for panel in panels))
+
+
+def _describe_panels(study: TunedMethods, panels: Sequence[_Panel]) -> list[str]:
+    """Return the sentences that both kinds of figure share."""
+    untuned = {cell_name(row, panel.column): score for panel in panels for row, score in panel.untuned.items()}
+    lacking = [name for name, score in untuned.items() if not math.isfinite(score)]
+    sentences = []
+    if len(lacking) < len(untuned):
+        sentences.append("Horizontal lines are the untuned methods, with the mean of their finished seeds.")
+    if lacking:
+        sentences.append(f"Untuned methods without such a score: {list_names(lacking)}.")
+    if any(len(_ended_trials(cell)) < len(cell.trials) for cell in study.cells):
+        sentences.append("Trials that are open, have failed or were cancelled are left out.")
+    if any(panel.score in drawing.LOSS_TITLES for panel in panels):
+        sentences.append(describe_loss(study.runs))
+    return sentences
+
+
+def _draw_panels(
+    study: TunedMethods,
+    panels: Sequence[_Panel],
+    draw_cells: Callable[[Axes, _Panel, dict[str, LineStyle]], None],
+    width: float,
+) -> Figure:
+    """Draw what both kinds of figure share: the untuned methods, the y axes and the legend."""
+    labels, styles = _legend_labels_and_styles(study)
+    drawn: dict[str, LineStyle] = {}
+    with figure_style():
+        figure = make_figure(width, 0)
+        abreast = _panels_abreast(panels, width)
+        grid = [axes for row in add_panel_grid(figure, len(panels), abreast, 1.7) for axes in row]
+        for axes, panel in zip(grid, panels, strict=True):
+            for row, score in panel.untuned.items():
+                if math.isfinite(score):
+                    style = drawn[row] = replace(styles[row], marker="")
+                    axes.axhline(panel.scale * score, color=style.colour, linestyle=style.dash, linewidth=1, label=row)
+            draw_cells(axes, panel, styles)
+            drawn |= {row: styles[row] for row, _ in panel.cells}
+            axes.set_ylabel(drawing.escape_math(drawing.metric_title(panel.score)))
+            axes.set_title(drawing.escape_math(panel.column), loc="left")
+        legend = {labels[row]: drawn[row] for row in labels if row in drawn}
+        drawing.draw_legend(figure, None, LegendStyles({}, list(legend.items())), grid)
+    return figure
+
+
+def _panels_abreast(panels: Sequence[_Panel], width: float) -> int:
+    """Return the panels in a row of the figure, so that each data set has its own row if it fits."""
+    if width < 5:
+        return 1 if len(panels) <= 3 else 2
+    keys = sum(panel.column == panels[0].column for panel in panels)
+    return 4 if keys == 4 else 2 if keys == 2 and len(panels) <= 8 else 3
+
+
+def _legend_labels_and_styles(study: TunedMethods) -> tuple[dict[str, str], dict[str, LineStyle]]:
+    """Return each row's entry in the legend, and its style."""
+    rows = study.runs.drop_duplicates(ROW)
+    entries = rows[ROW].tolist()
+    if len(rows) > _MAX_LEGEND_ENTRIES and VARIANT in rows:
+        entries = [study.names.value(VARIANT, variant) for variant in rows[VARIANT]]
+    labels, styles = dict(zip(rows[ROW], entries, strict=True)), line_styles(rows.assign(group=entries))
+    for method in study.methods:
+        if method.row not in labels:  # none of its runs has a record
+            labels[method.row], styles[method.row] = method.row, variant_style(len(styles))
+    return labels, {row: styles[entry] for row, entry in labels.items()}
+
+
+def _draw_expected(axes: Axes, panel: _Panel, styles: dict[str, LineStyle]) -> None:
+    most, scores = 1, list(panel.untuned.values())
+    for row, cell in panel.cells:
+        means, style = _expected_scores(cell)[0], styles[row]
+        (line,) = axes.plot(np.arange(1, len(means) + 1), panel.scale * means, color=style.colour, label=row)
+        line.set(linestyle=style.dash, marker=style.marker, markevery=max(1, len(means) // 8))
+        most = max(most, len(means))
+        scores += means.tolist()
+    if drawing.needs_log_scale(pd.DataFrame({panel.score: scores})):
+        axes.set_yscale("log")
+    if most > 100:
+        axes.set_xscale("log")
+    else:
+        axes.xaxis.set_major_locator(MaxNLocator(8, integer=True, min_n_ticks=1, steps=[1, 2, 5, 10]))
+    axes.set_xlabel("trials")
+
+
+def _draw_values(study: TunedMethods, axes: Axes, panel: _Panel, styles: dict[str, LineStyle]) -> None:
+    position_of, is_numeric = _format_value_axis(study, axes, panel)
+    limits = _limits_without_outliers(panel)
+    for row, cell in panel.cells:
+        style, trials = styles[row], _ended_trials(cell)
+        x = np.array([position_of(trial.setting[panel.key]) for trial in trials])
+        y = panel.scale * np.array([trial.score for trial in trials])
+        axes.plot(x, y, color=style.colour, marker=style.marker, linestyle="none", label=row, zorder=3)
+        if is_numeric and (len(cell.space) == 1 or isinstance(cell.space[panel.key], list)):
+            best = pd.Series(y).groupby(x).agg("max" if panel.high else "min")
+            axes.plot(best.index, best.to_numpy(), color=style.colour, linestyle=style.dash, linewidth=1)
+        hollow: dict[str, Any] = {"color": style.colour, "fillstyle": "none", "clip_on": False, "zorder": 4}
+        won = np.array([trial is cell.winner for trial in trials])
+        if won.any():
+            axes.plot(x[won], y[won], "o", markersize=8, **hollow)
+        marks = {"x": np.isnan(y)}
+        if limits:
+            marks["v" if panel.high else "^"] = (y < limits[0]) | (y > limits[1])
+        for marker, marked in marks.items():
+            if marked.any():
+                border = np.full(marked.sum(), 0 if panel.high else 1)
+                axes.plot(x[marked], border, marker, markersize=5, transform=axes.get_xaxis_transform(), **hollow)
+    axes.margins(0.08, 0.1)
+    if limits:
+        axes.set_ylim(*limits)
+
+
+def _format_value_axis(study: TunedMethods, axes: Axes, panel: _Panel) -> tuple[Callable[[Any], float], bool]:
+    """Format the x axis; return the function from a value to its position, and whether all values are numbers."""
+    values = [trial.setting[panel.key] for _, cell in panel.cells for trial in _ended_trials(cell)]
+    spaces = [cell.space[panel.key] for _, cell in panel.cells]
+    axes.set_xlabel(drawing.escape_math(drawing.wrap_label(study.key_label(panel.key), 32)))
+    if not all(map(is_number, values)):
+        texts = list(dict.fromkeys(study.value_label(panel.key, value) for value in values))
+        labels = [drawing.escape_math(drawing.wrap_label(text, 20)) for text in texts]
+        slant: dict[str, Any] = {"rotation": 40, "ha": "right"} if len(texts) * max(map(len, texts)) > 24 else {}
+        axes.set_xticks(range(len(texts)), labels, **slant)
+        axes.set_xlim(-0.5, len(texts) - 0.5)
+        return lambda value: texts.index(study.value_label(panel.key, value)), False
+    distinct = np.unique(values)
+    if _is_logarithmic(distinct, spaces):
+        if distinct[0] > 0:
+            axes.set_xscale("log")
+        else:  # such as weight decays from 0
+            axes.set_xscale("symlog", linthresh=distinct[1])
+        axes.xaxis.set_minor_formatter(NullFormatter())
+        if len(distinct) <= _MAX_TICKS and distinct[-1] < 100 * distinct[0] and isinstance(spaces[0], list):
+            axes.set_xticks(distinct, [f"{value:.3g}" for value in distinct])
+        elif distinct[-1] < 100 * distinct[0]:  # there may be a single power of ten, or none
+            ticks = sorted({float(f"{value:.1g}") for value in np.geomspace(distinct[0], distinct[-1], 4)})
+            axes.set_xticks(ticks, [f"{value:g}" for value in ticks])
+    else:
+        axes.xaxis.set_major_locator(MaxNLocator(4, integer=distinct.dtype.kind == "i"))
+    return float, True
+
+
+def _is_logarithmic(distinct: np.ndarray, spaces: Sequence[Any]) -> bool:
+    """Return whether sorted numbers were drawn on a logarithmic scale, or are spaced more evenly on one."""
+    positive = distinct[distinct > 0]
+    if distinct[0] < 0 or len(positive) < 2 or positive[-1] < 4 * positive[0]:
+        return False
+    distributions = [name for space in spaces if isinstance(space, dict) for name in space]
+    if distributions:
+        return any("log" in name for name in distributions)
+    logs = np.log(positive)
+    return bool(np.diff(logs).max() / np.ptp(logs) <= np.diff(positive).max() / np.ptp(positive))
+
+
+def _limits_without_outliers(panel: _Panel) -> tuple[float, float] | None:
+    """Return the limits of the y axis, if some trials are so bad that they would flatten all others."""
+    factor = panel.scale if panel.high else -panel.scale
+    gains = [factor * np.array([trial.score for trial in cell.trials]) for _, cell in panel.cells if cell.count("done")]
+    if not gains:
+        return None
+    marked = [*panel.untuned.values(), *(cell.winner.score for _, cell in panel.cells if cell.winner)]
+    shown = np.concatenate([*gains, factor * np.array(marked)])
+    shown = shown[np.isfinite(shown)]
+    medians = [np.nanquantile(scores, 0.5, method="higher") for scores in gains]
+    least, best = np.nanmin([*medians, *(factor * score for score in marked)]), shown.max()
+    worst = shown[shown >= least - _FAR_WORSE * (best - least)].min()
+    if worst in {shown.min(), best}:
+        return None
+    low, high = worst - 0.2 * (best - worst), best + 0.1 * (best - worst)
+    return (low, high) if panel.high else (-high, -low)

@@ -1,0 +1,101 @@
+"""The table of what each method's tuning has chosen, and of the trials and hours that it took."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pandas as pd
+
+from structlearn.analysis.formatting import MISSING
+from structlearn.analysis.grouping import is_trial
+from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
+from structlearn.analysis.paper.tuning_notes import describe_edges, describe_tuning
+from structlearn.analysis.plots.drawing import metric_name
+from structlearn.analysis.records.sweep_files import TRIAL_STATES
+
+if TYPE_CHECKING:
+    from structlearn.analysis.paper.tuned_methods import Method, TunedMethods
+    from structlearn.analysis.records.sweep_files import TunedCell
+
+
+def build_tuning_table(study: TunedMethods) -> ScoreTable:
+    """Return a table with a row for each method on each data set."""
+    runs, methods = study.loaded.runs, study.methods
+    hours = dict(zip(runs["run"], runs["seconds"].fillna(0) / 3600, strict=True))
+    numbers = pd.DataFrame([_numbers_of(method, hours) for method in methods])
+    columns = [TableColumn("", "Method", [method.row for method in methods])]
+    if any(method.column for method in methods):
+        columns.append(TableColumn("", "Task", [method.column or MISSING for method in methods], is_text=True))
+    ended = zip(numbers["done"] + numbers["diverged"], numbers["trials"], strict=True)
+    columns += [
+        TableColumn("", "Chosen values", [_describe_choice(study, method.cell) for method in methods], is_text=True),
+        TableColumn("", "Trials", [f"{count} of {total}" if count < total else str(total) for count, total in ended]),
+        TableColumn("", "Hours", [_format_hours(value) for value in numbers["hours"]]),
+    ]
+    objectives = dict.fromkeys(metric_name(cell.objective) for cell in study.cells if cell.objective)
+    sentences = [
+        f"Tuning of each method, by {' or '.join(objectives) or 'validation'}.",
+        "Hours add up the training time of the trials, with all their seeds, and without the final runs.",
+        *_describe_uncounted(study, hours),
+        *describe_tuning(study.loaded, study.cells),
+        *describe_edges(study.cells),
+    ]
+    return ScoreTable(columns, numbers, " ".join(sentences))
+
+
+def _numbers_of(method: Method, hours: dict[str, float]) -> dict[str, Any]:
+    """Return a method's row of the CSV file."""
+    cell = method.cell
+    row: dict[str, Any] = {"setting": method.row, "column": method.column, "chosen": "", "trials": 0, "hours": 0.0}
+    row |= dict.fromkeys(TRIAL_STATES, 0) | {"decided": True, "objective": "", "score": np.nan, "edges": ""}
+    if cell is None:
+        return row
+    row |= {"trials": len(cell.trials), "hours": sum(hours.get(run, 0.0) for run in cell.trial_runs)}
+    row |= {state: cell.count(state) for state in TRIAL_STATES}
+    row |= {"decided": cell.decided, "objective": cell.objective, "edges": ". ".join(cell.edges)}
+    if cell.winner:
+        row |= {"chosen": json.dumps(cell.winner.setting, ensure_ascii=False), "score": cell.winner.score}
+    return row
+
+
+def _describe_choice(study: TunedMethods, cell: TunedCell | None) -> str:
+    if cell is None:
+        return "not tuned"
+    if cell.winner is None:
+        return "no winner" if cell.decided else "undecided"
+    parts = []
+    for key, value in cell.winner.setting.items():
+        digits = 6 if isinstance(cell.space[key], list) else 3  # the further digits of a drawn number mean nothing
+        parts.append(f"{study.key_label(key)} = {study.value_label(key, value, digits)}")
+    text = ", ".join(parts)
+    if cell.edges:
+        text += " (edge)"
+    return text if cell.decided else f"{text} (undecided)"
+
+
+def _format_hours(hours: float) -> str:
+    if hours >= 10:
+        return f"{hours:,.0f}"
+    return np.format_float_positional(hours, precision=2, fractional=False, trim="-")
+
+
+def _describe_uncounted(study: TunedMethods, hours: dict[str, float]) -> list[str]:
+    """Return sentences on the tuning time that the table lacks."""
+    runs, sentences = study.loaded.runs, []
+    trials = runs[is_trial(runs)]
+    if trials["world_size"].max() > 1:
+        sentences.append("They are not multiplied by the ranks.")
+    done = {run for cell in study.cells for trial in cell.trials if trial.state == "done" for run in trial.runs}
+    untimed = [run for run in done if not hours.get(run)]
+    if untimed:
+        sentences.append(f"Runs of trials whose time is in no record: {len(untimed)}.")
+    listed = {run for cell in study.loaded.study.cells for run in cell.trial_runs}
+    dropped = [hours[run] for run in trials["run"] if run not in listed]
+    if dropped:
+        sentences.append(
+            f"Runs of trials that the sweep no longer lists, and that are not counted: {len(dropped)} "
+            f"({_format_hours(sum(dropped))} hours)."
+        )
+    return sentences
