@@ -261,7 +261,9 @@ def resolve_column(runs: pd.DataFrame, key: str, flag: str) -> str:
     for name in (f"config.{key}.name", f"config.{key}", key, *ranks):
         if name in runs:
             return name
-    endings = [name for name in grouping.differing_columns(runs) if name.endswith(f".{key}")]
+    endings = [name for name in grouping.setting_columns(runs) if name.endswith(f".{key}")]
+    differing = grouping.differing_columns(runs)
+    endings = [name for name in endings if name in differing or runs[name].isin([grouping.TUNED]).any()]
     if len(endings) == 1:
         return endings[0]
     everything = [column_title(str(name)) for name in runs.columns]

@@ -142,8 +142,8 @@ def _expected_figure(study: TunedMethods, panels: list[_Panel]) -> TuningFigure:
     cells = [cell for panel in panels for _, cell in panel.cells]
     sentences = [
         (
-            f"Expected best {_name_scores(panels)} after a number of trials, which are drawn with replacement from those "
-            f"that were run (Dodge et al. 2019)."
+            f"Expected best {_name_scores(panels)} after a number of trials, which are drawn with replacement from "
+            f"those that were run (Dodge et al. 2019)."
         )
     ]
     if any(cell.count("diverged") for cell in cells):

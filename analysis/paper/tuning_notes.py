@@ -62,7 +62,7 @@ def describe_edges(cells: Sequence[TunedCell]) -> list[str]:
 
 def _why_undecided(cell: TunedCell) -> str:
     counts = [f"{cell.count(state)} {state}" for state in ("open", "failed") if cell.count(state)]
-    text = f"{' and '.join(counts) or 'some'} of {len(cell.trials)} trials"
+    text = f"{' and '.join(counts)} of {len(cell.trials)} trials" if counts else "the winner's runs do not exist yet"
     return f"{text}, so an earlier winner is shown" if cell.winner else text
 
 

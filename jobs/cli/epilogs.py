@@ -182,6 +182,11 @@ Files: `index.html` is self-contained. Beside it are tables (csv, md, tex) and f
 of a kind. Earlier files are replaced, but never removed. In csv files, text that a spreadsheet would take for a formula
 gets a leading apostrophe. All records are held in memory.
 
+A sweep with `tune` or `published` begins with `results`, the table of `paper`; so does a report with `--x` or
+`--reach`. With `tune` there are also `tuning`, `tuned_values` and `expected_best`, which `structlearn paper --help`
+explains. Trials are in these, and in the list of runs, but in no other table or figure. `--only stage=tuning` compares
+the trials instead, and `effects` then shows which tuned key matters.
+
 `differences` needs two shared seeds, or `--baseline`. It subtracts the baseline's test score seed by seed, with
 Student's 95 % interval. `better` and `worse` mean that the interval excludes zero. Exactly equal differences are
 `unclear`, as is the lead of a setting that alone failed to learn at a seed; only the csv file has that word, and the
@@ -196,12 +201,14 @@ a cliff that fewer than two settings have met. Keys that always rise together ar
 
 `pareto_size` and `pareto_flops` need models of different sizes; size counts all parameters in training, with Alrao's
 heads. `pareto_time` and `pareto_batch` need inference times from `evaluate` or `export`. Fronts are chosen by
-validation, so their test scores may step down. The page folds `pareto_size` if its front is that by FLOPs.
+validation, so their test scores may step down. Each variant has its own line.
+The page folds `pareto_size` if its front is that by FLOPs.
 
 The other figures appear when the records have their data: `learning_curves`, `sparsity`, `layer_widths` (the 12 best
 settings), `smoothness` (the first 4), `time_profile` (the 16 longest) and `noise` (four measurements under sync).
 
-Keys: any key of the configuration, `variant` or `ranks`. `optimizer` is short for `optimizer.name`, and `lr` for the
+Keys: any key of the configuration, also in a list (`regularizers.0.strength`), `variant` or `ranks`.
+`optimizer` is short for `optimizer.name`, and `lr` for the
 one varying key that ends so. Conditions may also name `run`, `state` and results such as `parameters`, and may use
 wildcards: `'model=vgg*'`. A value that no run has is an error. `--panel` also takes any name that a script has
 logged.
@@ -222,6 +229,22 @@ Cells: the mean ± the sample standard deviation over the finished seeds of one 
 leave several settings for a cell, it has the best by validation, and the caption names it. It is an error if none has a
 score to choose by. Each data set has its own columns. The figure has a line for each row, and a panel for each data set
 and each value of `--columns`.
+
+Tuning: of a sweep with `tune`, only final runs are in cells and curves. `tuning.tex` has the chosen values, the trials
+that have ended, and their training hours. `tuned_values.tex` draws each trial's validation score against its values.
+`expected_best.tex` draws the mean of the best validation score among n trials that are drawn with replacement
+(Dodge 2019). A diverged trial uses up a draw, and counts as the worst score of its method on that data set. Open,
+failed and cancelled trials are left out. Each has a csv file, in which an untuned method has 0 trials. By default,
+these figures are 17 cm wide if they have more than two panels. More than 12 panels make several figures.
+
+Size: if variants differ in size, `size.tex` draws the test score against the parameters, or against the FLOPs if
+`--score` names those first. A line joins each variant's Pareto front, which validation chooses.
+
+Costs: `seconds` is the training time, with evaluations and checkpoints. `samples` and `bytes_sent` are sums over all
+ranks, and unknown if the ranks changed; `samples` also if the batch changed. A record has only the total of its bytes,
+which curves divide among the epochs by their steps and the model's size. A script must log `samples` or `bytes_sent`
+with its scores. `--reach` adds the cost of `--x`, by default seconds, until the first evaluation that is at least as
+good as the value. Without NAME, the score is the one that ranks settings. A run that failed to learn never reaches it.
 
 Bold: the best mean of a column as it is printed, with ties. That is no test of significance; `report` has intervals.
 Nothing is bold if a score's direction is unknown, or if the runs minimize different losses and the score is that loss.

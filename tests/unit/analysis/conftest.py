@@ -114,17 +114,17 @@ def write_run(
     return folder / "record.h5"
 
 
-@pytest.fixture(name="write_run")
+@pytest.fixture(name="write_run", scope="session")
 def _write_run() -> Callable[..., Path]:
     return write_run
 
 
-@pytest.fixture(name="config_of")
+@pytest.fixture(name="config_of", scope="session")
 def _config_of() -> Callable[..., dict[str, Any]]:
     return config_of
 
 
-@pytest.fixture(name="columns_of")
+@pytest.fixture(name="columns_of", scope="session")
 def _columns_of() -> Callable[..., dict[str, dict[str, np.ndarray]]]:
     return columns_of
 
