@@ -212,7 +212,7 @@ def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> 
     missing = _missing_runs(root, found, problems, planned)
     for name in study.replaced:
         del found[name]
-    records = replace(_build_records(root, found, problems), missing=missing, study=study)
+    records = replace(_build_records(root, found, problems, study), missing=missing)
     if study.cells:
         records.runs[TUNED_KEYS] = find_tuned_keys(records.runs, study.cells)
     return records
@@ -282,7 +282,7 @@ def _read_once(location: RunLocation, seen: dict[str, RunRecord]) -> RunRecord:
     return run
 
 
-def _build_records(root: Path, found: dict[str, RunRecord], problems: list[RecordError]) -> Records:
+def _build_records(root: Path, found: dict[str, RunRecord], problems: list[RecordError], study: Study) -> Records:
     """Build the frames of all runs."""
     found = dict(sorted(found.items(), key=lambda item: item[1].variant or (np.inf, "")))
     rows = [summarize_run(name, _relative_folder(run.file, root), run) for name, run in found.items()]
@@ -305,6 +305,7 @@ def _build_records(root: Path, found: dict[str, RunRecord], problems: list[Recor
         runs=pd.concat([outcomes.assign(**_optional_columns(list(found.values()))), settings], axis=1),
         sources=pd.DataFrame([_source_row(root, name, run) for name, run in found.items()]),
         problems=problems,
+        study=study,
         **{group: _build_frame(found, group, dtypes) for group, dtypes in frames.items()},
     )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import PurePath
@@ -17,11 +18,13 @@ from structlearn.analysis.metric_columns import (
     metric_columns,
     monitored,
 )
+from structlearn.analysis.records.sweep_files import TUNED_KEYS
 
 if TYPE_CHECKING:
     from structlearn.analysis.setting_labels import SettingLabels
 
 USER_FILE_DATASETS: Final = ("images", "tabular", "text", "tokens")  # of others, the root is only where a copy lies
+_SCRIPT_DATA_COLUMNS: Final = ("config.data", "config.dataset", "config.dataset.name")
 _DATA_COLUMNS: Final = tuple(f"config.data.{key}" for key in ("name", "root", "task", "target", "options"))
 
 
@@ -61,6 +64,8 @@ class ComparableRuns:
     def tested(self) -> str:
         """The same metric on the test split, if there is one."""
         name = counterpart_on_test(self.chosen_by)
+        if TUNED_KEYS in self.runs:  # validation has chosen, so a script's `test/loss` is the result
+            name = re.sub(r"^(val|valid|validation|eval|dev)(?=[/_.-])", "test", name)
         return name if name in self.settings and self.settings[name].notna().any() else self.chosen_by
 
     @property
@@ -86,7 +91,7 @@ def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRu
         [*(name for name in runs.columns if name.startswith(_DATA_COLUMNS)), *grouping.loss_columns(runs)]
     ].copy()
     if "config.data.name" not in data:
-        return [ComparableRuns("all runs", runs)]
+        return _split_scripts(runs, names)
     kind = data["config.data.name"].astype(str)
     monitors = set(runs.get("monitor", ())) & set(metric_columns(runs))  # like accuracies, the same for all losses
     classes = runs[[*ACCURACIES, *monitors]].notna().any(axis=1).groupby(kind).transform("any")
@@ -116,6 +121,15 @@ def split_by_task(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRu
         ComparableRuns(title + "".join(f" ({key} varies)" for key in keys), runs[mask])
         for title, keys, mask in zip(titles, mixed, masks, strict=True)
     ]
+
+
+def _split_scripts(runs: pd.DataFrame, names: SettingLabels) -> list[ComparableRuns]:
+    """Split the runs of a tuned script by the usual key of a dataset. Other scripts stay one task, as released."""
+    key = next((key for key in _SCRIPT_DATA_COLUMNS if key in runs and grouping.differs(runs[key])), None)
+    if key is None or TUNED_KEYS not in runs:
+        return [ComparableRuns("all runs", runs)]
+    titles = runs[key].map(lambda value: names.phrase(key, value))
+    return [ComparableRuns(title, runs[titles == title]) for title in titles.unique()]
 
 
 def _file_name(root: object) -> str:

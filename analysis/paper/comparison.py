@@ -13,7 +13,7 @@ from structlearn.analysis.compare.training_costs import total_bytes_sent
 from structlearn.analysis.html_report.report_options import OptionError, read_options
 from structlearn.analysis.html_report.run_selection import arrange_records, label_runs, resolve_column
 from structlearn.analysis.load import Records, load
-from structlearn.analysis.paper.tuning_notes import describe_edges, describe_tuning, select_cells
+from structlearn.analysis.paper.tuning_notes import describe_tuning, select_cells
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.record_schema import VARIANT
 from structlearn.analysis.what_ran import (
@@ -158,10 +158,11 @@ def compare_records(
     if count := _count_deselected(loaded.runs[~grouping.is_trial(loaded.runs)], shown):
         notes.append(f"Runs of these settings left out by the selection {' and '.join(options.only)}: {count}.")
     notes += describe_irregular_runs(records, shown)
-    notes += tuning
-    warnings = [*notes, *describe_edges(cells), *map(str, records.problems)]
+    warnings = [*notes, *describe_tuning(loaded, cells, advise=True), *map(str, records.problems)]
     warnings += [*describe_warnings(shown), *describe_notes(shown)]
-    return Comparison(records, names, shown, tasks, row_keys, notes, warnings, loaded, options, columns, cells)
+    return Comparison(
+        records, names, shown, tasks, row_keys, [*notes, *tuning], warnings, loaded, options, columns, cells
+    )
 
 
 def cell_name(row: str, column: str) -> str:

@@ -42,7 +42,7 @@ def place_published(comparison: Comparison) -> tuple[list[PlacedValues], list[st
         point = {column_of_key(runs, key): value for key, value in flatten_config(published.point).items()}
         ours = runs[_has_values(runs, point | ({VARIANT: published.variant} if published.variant else {}))]
         if len(ours):
-            cells = ours[[ROW, COLUMN]].dropna().drop_duplicates().to_numpy().tolist()
+            cells = list(ours[[ROW, COLUMN]].dropna().drop_duplicates().itertuples(index=False, name=None))
         else:
             cells = _cells_of_new_row(comparison, runs, published.variant, point)
         placed += [PlacedValues(row, column, published) for row, column in cells]

@@ -66,7 +66,8 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
             beside = [values for values in placed if values.column == block and score in values.published.scores]
             if beside:
                 published = _published_numbers(beside, score)
-                columns.append(TableColumn(block, "Published", _published_cells(published, rows, factor, marks)))
+                name = "Published" if score == block_scores[0] else f"Publ. {heading}"
+                columns.append(TableColumn(block, name, _published_cells(published, rows, factor, marks)))
                 summary = summary.merge(published, on="setting", how="left")
             numbers.append(summary)
             for row, count in runs.loc[runs[score].isna(), ROW].value_counts(sort=False).items():
@@ -84,7 +85,7 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
     if comparison.cells:
         sentences.append("Tuned values were chosen by validation, with other seeds than these.")
     if any(column.bold for column in columns):
-        sentences.append("The best mean of a column is bold.")
+        sentences.append(f"{'Our' if placed else 'The'} best mean of a column is bold.")
     long = pd.concat(numbers, ignore_index=True).rename(columns={"count": "seeds"})
     sentences += _describe_columns(comparison, set(long["score"]), marks, goals)
     sentences += [describe_compared_scores(comparison.runs), *_describe_what_ran(comparison), *comparison.notes, *gaps]

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 _MAX_PANELS: Final = 12  # of a figure; further panels make further figures
 _MAX_LEGEND_ENTRIES: Final = 16  # with more lines, the legend names their variants
-_MAX_TICKS: Final = 6
+_MAX_TICKS: Final = 4
 _FAR_WORSE: Final = 6  # a score is off its panel if it trails the good scores by this many times their range
 
 
@@ -274,7 +274,7 @@ def _format_value_axis(study: TunedMethods, axes: Axes, panel: _Panel) -> tuple[
     """Format the x axis; return the function from a value to its position, and whether all values are numbers."""
     values = [trial.setting[panel.key] for _, cell in panel.cells for trial in _ended_trials(cell)]
     spaces = [cell.space[panel.key] for _, cell in panel.cells]
-    axes.set_xlabel(drawing.escape_math(drawing.wrap_label(study.key_label(panel.key), 32)))
+    axes.set_xlabel(drawing.escape_math(drawing.wrap_label(study.key_label(panel.key), 36)))
     if not all(map(is_number, values)):
         texts = list(dict.fromkeys(study.value_label(panel.key, value) for value in values))
         labels = [drawing.escape_math(drawing.wrap_label(text, 20)) for text in texts]
@@ -292,7 +292,7 @@ def _format_value_axis(study: TunedMethods, axes: Axes, panel: _Panel) -> tuple[
         if len(distinct) <= _MAX_TICKS and distinct[-1] < 100 * distinct[0] and isinstance(spaces[0], list):
             axes.set_xticks(distinct, [f"{value:.3g}" for value in distinct])
         elif distinct[-1] < 100 * distinct[0]:  # there may be a single power of ten, or none
-            ticks = sorted({float(f"{value:.1g}") for value in np.geomspace(distinct[0], distinct[-1], 4)})
+            ticks = sorted({float(f"{value:.1g}") for value in np.geomspace(distinct[0], distinct[-1], 3)})
             axes.set_xticks(ticks, [f"{value:g}" for value in ticks])
     else:
         axes.xaxis.set_major_locator(MaxNLocator(4, integer=distinct.dtype.kind == "i"))
@@ -300,13 +300,15 @@ def _format_value_axis(study: TunedMethods, axes: Axes, panel: _Panel) -> tuple[
 
 
 def _is_logarithmic(distinct: np.ndarray, spaces: Sequence[Any]) -> bool:
-    """Return whether sorted numbers were drawn on a logarithmic scale, or are spaced more evenly on one."""
+    """Return whether sorted numbers were drawn on a logarithmic scale, span decades, or are spaced more evenly on one."""
     positive = distinct[distinct > 0]
     if distinct[0] < 0 or len(positive) < 2 or positive[-1] < 4 * positive[0]:
         return False
     distributions = [name for space in spaces if isinstance(space, dict) for name in space]
     if distributions:
         return any("log" in name for name in distributions)
+    if positive[-1] >= 100 * positive[0]:
+        return True
     logs = np.log(positive)
     return bool(np.diff(logs).max() / np.ptp(logs) <= np.diff(positive).max() / np.ptp(positive))
 

@@ -31,12 +31,15 @@ def select_cells(loaded: Records, conditions: Sequence[str]) -> list[TunedCell]:
     return cells
 
 
-def describe_tuning(loaded: Records, cells: Sequence[TunedCell]) -> list[str]:
-    """Return a sentence for each way in which the tuning of some cells is incomplete or doubtful."""
+def describe_tuning(loaded: Records, cells: Sequence[TunedCell], *, advise: bool = False) -> list[str]:
+    """Return a sentence for each way in which the tuning of some cells is incomplete or doubtful.
+
+    With `advise`, each winner at the edge of its range gets its own sentence, with the values to add.
+    """
     named = {
         "Tuning is undecided": [f"{cell.label} ({_why_undecided(cell)})" for cell in cells if not cell.decided],
         "No winner, because no trial has a score": [cell.label for cell in cells if cell.decided and not cell.winner],
-        "Winners at the edge of their range": [cell.label for cell in cells if cell.edges],
+        "Winners at the edge of their range": [cell.label for cell in cells if cell.edges and not advise],
         "Trials that diverged": _count_trials(cells, "diverged"),
         "Trials that were cancelled": _count_trials(cells, "cancelled"),
     }
@@ -48,11 +51,10 @@ def describe_tuning(loaded: Records, cells: Sequence[TunedCell]) -> list[str]:
         sentences.append(f"Left out as unreadable: {files}; copy or submit the sweep again.")
     if not loaded.study.cells and is_trial(loaded.runs).any():
         sentences.append("The tuning is not shown; that needs the sweep's whole folder, or its collected file.")
-    return sentences
+    return [*sentences, *_describe_edges(cells)] if advise else sentences
 
 
-def describe_edges(cells: Sequence[TunedCell]) -> list[str]:
-    """Return a sentence with the values to add for each winner at the edge of its range."""
+def _describe_edges(cells: Sequence[TunedCell]) -> list[str]:
     at_edge = [cell for cell in cells if cell.edges]
     sentences = [f"{cell.label}: {edge.removesuffix('.')}." for cell in at_edge[:_MAX_CELLS] for edge in cell.edges]
     if len(at_edge) > _MAX_CELLS:

@@ -11,19 +11,19 @@ import pandas as pd
 from structlearn.analysis.formatting import MISSING
 from structlearn.analysis.grouping import is_trial
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
-from structlearn.analysis.paper.tuning_notes import describe_edges, describe_tuning
+from structlearn.analysis.paper.tuning_notes import describe_tuning
 from structlearn.analysis.plots.drawing import metric_name
 from structlearn.analysis.records.sweep_files import TRIAL_STATES
 
 if TYPE_CHECKING:
+    from structlearn.analysis.load import Records
     from structlearn.analysis.paper.tuned_methods import Method, TunedMethods
     from structlearn.analysis.records.sweep_files import TunedCell
 
 
 def build_tuning_table(study: TunedMethods) -> ScoreTable:
     """Return a table with a row for each method on each data set."""
-    runs, methods = study.loaded.runs, study.methods
-    hours = dict(zip(runs["run"], runs["seconds"].fillna(0) / 3600, strict=True))
+    methods, hours = study.methods, _hours_by_run(study.loaded)
     numbers = pd.DataFrame([_numbers_of(method, hours) for method in methods])
     columns = [TableColumn("", "Method", [method.row for method in methods])]
     if any(method.column for method in methods):
@@ -39,10 +39,17 @@ def build_tuning_table(study: TunedMethods) -> ScoreTable:
         f"Tuning of each method, by {' or '.join(objectives) or 'validation'}.",
         "Hours add up the training time of the trials, with all their seeds, and without the final runs.",
         *_describe_uncounted(study, hours),
-        *describe_tuning(study.loaded, study.cells),
-        *describe_edges(study.cells),
+        *describe_tuning(study.loaded, study.cells, advise=True),
     ]
     return ScoreTable(columns, numbers, " ".join(sentences))
+
+
+def _hours_by_run(records: Records) -> dict[str, float]:
+    """Return the training time of each run that has recorded it."""
+    seconds = records.runs.set_index("run")["seconds"]
+    if "seconds" in records.steps:  # a script may log no epochs
+        seconds = pd.concat([seconds, records.steps.groupby("run")["seconds"].max()], axis=1).max(axis=1)
+    return {str(run): value / 3600 for run, value in seconds.dropna().items()}
 
 
 def _numbers_of(method: Method, hours: dict[str, float]) -> dict[str, Any]:
@@ -55,6 +62,8 @@ def _numbers_of(method: Method, hours: dict[str, float]) -> dict[str, Any]:
     row |= {"trials": len(cell.trials), "hours": sum(hours.get(run, 0.0) for run in cell.trial_runs)}
     row |= {state: cell.count(state) for state in TRIAL_STATES}
     row |= {"decided": cell.decided, "objective": cell.objective, "edges": ". ".join(cell.edges)}
+    if cell.count("done") and hours.keys().isdisjoint(cell.trial_runs):
+        row["hours"] = np.nan
     if cell.winner:
         row |= {"chosen": json.dumps(cell.winner.setting, ensure_ascii=False), "score": cell.winner.score}
     return row
@@ -76,6 +85,8 @@ def _describe_choice(study: TunedMethods, cell: TunedCell | None) -> str:
 
 
 def _format_hours(hours: float) -> str:
+    if np.isnan(hours):
+        return MISSING
     if hours >= 10:
         return f"{hours:,.0f}"
     return np.format_float_positional(hours, precision=2, fractional=False, trim="-")
@@ -88,11 +99,11 @@ def _describe_uncounted(study: TunedMethods, hours: dict[str, float]) -> list[st
     if trials["world_size"].max() > 1:
         sentences.append("They are not multiplied by the ranks.")
     done = {run for cell in study.cells for trial in cell.trials if trial.state == "done" for run in trial.runs}
-    untimed = [run for run in done if not hours.get(run)]
+    untimed = [run for run in done if run not in hours]
     if untimed:
         sentences.append(f"Runs of trials whose time is in no record: {len(untimed)}.")
     listed = {run for cell in study.loaded.study.cells for run in cell.trial_runs}
-    dropped = [hours[run] for run in trials["run"] if run not in listed]
+    dropped = [hours.get(run, 0.0) for run in trials["run"] if run not in listed]
     if dropped:
         sentences.append(
             f"Runs of trials that the sweep no longer lists, and that are not counted: {len(dropped)} "

@@ -236,6 +236,7 @@ that have ended, and their training hours. `tuned_values.tex` draws each trial's
 (Dodge 2019). A diverged trial uses up a draw, and counts as the worst score of its method on that data set. Open,
 failed and cancelled trials are left out. Each has a csv file, in which an untuned method has 0 trials. By default,
 these figures are 17 cm wide if they have more than two panels. More than 12 panels make several figures.
+A tuned script's grid over `data`, `dataset` or `dataset.name` separates data sets; for another key, give `--columns`.
 
 Size: if variants differ in size, `size.tex` draws the test score against the parameters, or against the FLOPs if
 `--score` names those first. A line joins each variant's Pareto front, which validation chooses.

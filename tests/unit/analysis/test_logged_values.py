@@ -1,5 +1,6 @@
 """The runs of scripts in `load`, in a collected file and in the report."""
 
+import json
 import math
 import re
 
@@ -9,7 +10,7 @@ import yaml
 from script_attempts import attempt, make_run
 
 import structlearn
-from structlearn.analysis import load
+from structlearn.analysis import load, paper
 from structlearn.analysis.html_report.report_options import OptionError
 from structlearn.analysis.logged_values import implied_answer, implied_mode
 from structlearn.analysis.report import report
@@ -167,3 +168,32 @@ def test_a_name_implies_the_same_answer_in_sweeps_and_in_the_report():
         == list(map(script_record.implied_answer, names))
         == ["best"] * 3 + ["last"] * 4
     )
+
+
+def tuned_script(folder):
+    """Write a trial and a final run on each of two data sets. They log by step only."""
+    plan, cells = {}, []
+    for data, level in (("a", 1), ("b", 5)):
+        for stage, loss in (("tuning", level / 2), ("final", level)):
+            rows = [
+                {"step": step, "val/loss": loss / step, "test/loss": 2 * loss, "samples": 8 * step} for step in (1, 2)
+            ]
+            name, variant = f"{data}-{stage}", {"name": "Mine", "position": 0, "stage": stage}
+            script_run(folder / name, {"dataset": data, "lr": level}, rows, monitor="val/loss", mode="min")
+            (folder / name / "variant.json").write_text(json.dumps(variant))
+            plan[name] = {"label": name, "variant": variant}
+        trial = {"values": {"lr": level}, "runs": [f"{data}-tuning"], "state": "done", "score": level / 4}
+        cells.append(
+            {"variant": "Mine", "label": data, "point": {"dataset": data}, "space": {"lr": [level]}, "trials": [trial]}
+            | {"objective": "val/loss", "mode": "min", "winner": 0, "decided": True}
+            | {"final": [f"{data}-final"], "edges": []}
+        )
+    (folder / "sweep").mkdir()
+    (folder / "sweep" / "runs.json").write_text(json.dumps({"runs": plan}))
+    (folder / "sweep" / "tuning.json").write_text(json.dumps({"cells": cells}))
+    return load(folder)
+
+
+def test_a_tuned_script_has_a_column_of_test_scores_for_each_data_set(tmp_path):
+    cells = paper.table(tuned_script(tmp_path), reach=0.6, x="samples")
+    assert cells.to_numpy().tolist() == [["Mine", "2.00", "16.0", "10.0", "never"]]
