@@ -300,7 +300,7 @@ def _format_value_axis(study: TunedMethods, axes: Axes, panel: _Panel) -> tuple[
 
 
 def _is_logarithmic(distinct: np.ndarray, spaces: Sequence[Any]) -> bool:
-    """Return whether sorted numbers were drawn on a logarithmic scale, span decades, or are spaced more evenly on one."""
+    """Return whether sorted numbers were drawn on a log scale, span decades, or are spaced more evenly on one."""
     positive = distinct[distinct > 0]
     if distinct[0] < 0 or len(positive) < 2 or positive[-1] < 4 * positive[0]:
         return False
