@@ -253,6 +253,8 @@ def _draw_values(study: TunedMethods, axes: Axes, panel: _Panel, styles: dict[st
         axes.plot(x, y, color=style.colour, marker=style.marker, linestyle="none", label=row, zorder=3)
         if is_numeric and (len(cell.space) == 1 or isinstance(cell.space[panel.key], list)):
             best = pd.Series(y).groupby(x).agg("max" if panel.high else "min")
+            if limits:
+                best = best.clip(*limits)
             axes.plot(best.index, best.to_numpy(), color=style.colour, linestyle=style.dash, linewidth=1)
         hollow: dict[str, Any] = {"color": style.colour, "fillstyle": "none", "clip_on": False, "zorder": 4}
         won = np.array([trial is cell.winner for trial in trials])

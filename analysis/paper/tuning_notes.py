@@ -18,14 +18,14 @@ _MAX_CELLS: Final = 16  # that one note names; a caption must fit its page
 
 
 def select_cells(loaded: Records, conditions: Sequence[str]) -> list[TunedCell]:
-    """Return the cells with a final run that meets the conditions; of those without final runs, a trial decides."""
+    """Return the cells with a final run that meets the conditions. Without final runs, a trial decides."""
     if not conditions or not loaded.study.cells:
         return loaded.study.cells
     runs = select_records(loaded, conditions).runs
     begun, selected, variants = set(loaded.runs["run"]), set(runs["run"]), set(runs.get(VARIANT, ()))
-    cells = []
+    cells, only_trials = [], is_trial(runs).all()
     for cell in loaded.study.cells:
-        deciding = begun.intersection(cell.final) or begun.intersection(cell.trial_runs)
+        deciding = begun.intersection(() if only_trials else cell.final) or begun.intersection(cell.trial_runs)
         if deciding & selected or (not deciding and cell.variant in variants):
             cells.append(cell)
     return cells

@@ -10,6 +10,7 @@ import pandas as pd
 
 from structlearn.analysis.formatting import MISSING
 from structlearn.analysis.grouping import is_trial
+from structlearn.analysis.paper.comparison import ROW
 from structlearn.analysis.paper.text_table import ScoreTable, TableColumn
 from structlearn.analysis.paper.tuning_notes import describe_tuning
 from structlearn.analysis.plots.drawing import metric_name
@@ -25,7 +26,10 @@ def build_tuning_table(study: TunedMethods) -> ScoreTable:
     """Return a table with a row for each method on each data set."""
     methods, hours = study.methods, _hours_by_run(study.loaded)
     numbers = pd.DataFrame([_numbers_of(method, hours) for method in methods])
-    columns = [TableColumn("", "Method", [method.row for method in methods])]
+    labels = [method.row for method in methods]
+    if not set(labels) <= set(study.runs[ROW]):  # some cells have not begun, so the runs may not tell all cells apart
+        labels = [method.cell.label if method.cell else method.row for method in methods]
+    columns = [TableColumn("", "Method", labels)]
     if any(method.column for method in methods):
         columns.append(TableColumn("", "Task", [method.column or MISSING for method in methods], is_text=True))
     ended = zip(numbers["done"] + numbers["diverged"], numbers["trials"], strict=True)
