@@ -46,7 +46,7 @@ def expected_curves(records):
 def test_csv_has_every_frame_to_the_last_digit(records, tmp_path):
     folder = exports.write(records, "csv", tmp_path)
     read = {file.stem: pd.read_csv(file, dtype=object) for file in folder.iterdir()}
-    assert read.keys() == vars(records).keys() - {"name", "problems"}
+    assert read.keys() == vars(records).keys() - {"name", "problems", "study"}
     for name, frame in read.items():
         assert list(frame) == list(getattr(records, name))
         numbers = getattr(records, name).select_dtypes("number")
