@@ -106,7 +106,8 @@ class Records:
             has, or has logged.
         exchange: One row for each run and rank.
         profile: One row for each run and epoch: seconds by phase.
-        steps: One row for each recorded step, with the columns that scripts have logged by step.
+        steps: One row for each recorded step, with the columns that scripts have logged by step, and their
+            `seconds`.
         consensus: One row for each time the distance between ranks was measured.
         ranks: One row for each run and rank: the scores of the rank's own final model.
         resized: One row for each time a run was resumed with another number of ranks.

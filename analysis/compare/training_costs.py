@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 COST_TITLES: Final = {"seconds": "training time (s)", "samples": "training samples", "bytes_sent": "bytes sent"}
 COST_NEEDS: Final = {
-    "seconds": "scores that were logged with an epoch",
+    "seconds": "records with the time of each score",
     "samples": "runs whose batch and ranks never changed, or a script that logs samples with its scores",
     "bytes_sent": "runs on a constant number of ranks above one, or a script that logs bytes_sent with its scores",
 }

@@ -129,7 +129,7 @@ def _iter_curves(frame: str, columns: dict[str, np.ndarray], axis: str) -> Itera
     else:
         for name, column in columns.items():
             is_unknown = name in {"step", "parameters"} and not column.any()  # a script has not logged it
-            if name != axis and not is_unknown:
+            if name != axis and not is_unknown and (frame, name) != ("steps", "seconds"):
                 yield name, columns[axis], column
 
 

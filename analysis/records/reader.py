@@ -259,6 +259,9 @@ def _read_logged(
             if values is None or values.shape != groups[table]["step"].shape:
                 raise _corrupt_record_error(file, f"/{table}/{dataset} is missing or cut", "a value for each row")
             tables.setdefault(table, {})[name] = values.astype("float64")
+    seconds = record.array("steps/seconds") if "steps" in groups else None
+    if seconds is not None and seconds.shape == groups["steps"]["step"].shape:
+        groups["steps"]["seconds"] = seconds.astype("float64")
     last = {name: listed["last"][name] for columns in tables.values() for name in columns}
     return tables, {name: np.nan if value is None else float(value) for name, value in last.items()}
 

@@ -11,8 +11,10 @@ from script_attempts import attempt, make_run
 
 import structlearn
 from structlearn.analysis import load, paper
-from structlearn.analysis.html_report.report_options import OptionError
+from structlearn.analysis.html_report.report_options import OptionError, read_options
 from structlearn.analysis.logged_values import implied_answer, implied_mode
+from structlearn.analysis.paper.tuned_methods import arrange_methods
+from structlearn.analysis.paper.tuning_table import build_tuning_table
 from structlearn.analysis.report import report
 from structlearn.analysis.script_scores import select_best_scores
 from structlearn.hpc.script import script_record
@@ -197,3 +199,11 @@ def tuned_script(folder):
 def test_a_tuned_script_has_a_column_of_test_scores_for_each_data_set(tmp_path):
     cells = paper.table(tuned_script(tmp_path), reach=0.6, x="samples")
     assert cells.to_numpy().tolist() == [["Mine", "2.00", "16.0", "10.0", "never"]]
+
+
+def test_a_script_without_epochs_has_times(tmp_path):
+    records = tuned_script(tmp_path)
+    assert records.steps["seconds"].notna().all()
+    records.steps["seconds"] = 900.0 * records.steps["step"]
+    assert paper.curves(records, x="seconds")["seconds"].tolist() == [900, 1800] * 2
+    assert build_tuning_table(arrange_methods(records, read_options())).numbers["hours"].tolist() == [0.5, 0.5]

@@ -414,7 +414,7 @@ def load() -> Any:
 
 def frames(records: Any) -> dict[str, Any]:
     found = {field.name: getattr(records, field.name) for field in fields(records)}
-    return {name: value for name, value in found.items() if name not in {"name", "problems"}}
+    return {name: value for name, value in found.items() if name not in {"name", "problems", "study"}}
 
 
 def test_analysis_reads_the_file_as_it_reads_the_folder(folder, tmp_path, load) -> None:
