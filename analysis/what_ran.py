@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 OPTIMIZER_COLUMN: Final = "config.optimizer.name"
 _MAX_NAMES: Final = 4
+_DROPPED_SAMPLES: Final = re.compile(r"left out ([\d,]+ (?:\w+ )?(?:row|image|sample)s?\b[^;\n]*)")
 _SQUARED_ERROR: Final = "the mean squared error (MSE)"
 
 
@@ -108,6 +109,13 @@ def describe_warnings(runs: pd.DataFrame) -> list[str]:
 def describe_notes(runs: pd.DataFrame) -> list[str]:
     """Return what the runs have found, left out or assumed at their start, like `describe_warnings`."""
     return _group_messages(runs, NOTES)
+
+
+def describe_dropped_samples(runs: pd.DataFrame) -> list[str]:
+    """Return a sentence for a caption with those parts of the runs' notes that count samples which were left out."""
+    notes = "\n".join(runs[NOTES].unique()) if NOTES in runs else ""
+    dropped = _DROPPED_SAMPLES.findall(notes)
+    return [f"Left out of the data: {list_names(dropped)}."] if dropped else []
 
 
 def _group_messages(runs: pd.DataFrame, column: str) -> list[str]:

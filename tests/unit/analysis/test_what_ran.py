@@ -191,6 +191,7 @@ def test_the_notes_of_runs_are_repeated_apart_from_their_warnings(add, tmp_path,
     paper.table(records)
     page = template_context(records)
     assert "left out 7 rows" in caplog.text
+    assert "7 rows" in caption(records)
     assert "left out 7 rows" in page["notes"][0]
     assert not page["warnings"]
 
