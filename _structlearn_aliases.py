@@ -6,6 +6,7 @@ so it imports nothing slow.
 
 from __future__ import annotations
 
+import os
 import sys
 
 TYPE_CHECKING = False
@@ -159,3 +160,7 @@ def _add_old_names(module: ModuleType) -> None:
 
 
 sys.meta_path.append(MovedModuleFinder)
+
+# Below a run of a sweep, Python must find hpc/code_copy/startup even if a shell script has replaced PYTHONPATH.
+if "STRUCTLEARN_CODE_STARTUP" in os.environ and "sitecustomize" not in sys.modules:
+    sys.path.insert(0, os.environ["STRUCTLEARN_CODE_STARTUP"])

@@ -9,7 +9,18 @@ from typing import TYPE_CHECKING, Any, Final
 import pandas as pd
 
 from structlearn.analysis.grouping import differs
-from structlearn.analysis.records.record_schema import COMMUNICATION, LOGGED, METRICS, MONITOR, NOTES, VARIANT, WARNINGS
+from structlearn.analysis.records.reader import parse_code_files
+from structlearn.analysis.records.record_schema import (
+    CODE_FILES,
+    COMMUNICATION,
+    LOGGED,
+    METRICS,
+    MONITOR,
+    NOTES,
+    VARIANT,
+    WARNINGS,
+)
+from structlearn.arguments.code_versions import list_files, mixed_files
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -131,7 +142,16 @@ def describe_irregular_runs(records: Records, runs: pd.DataFrame) -> list[str]:
         settings = [re.sub(r"(^| )seed=\d+$", "", label) or label for label in records.missing["label"]]
         sentences.append(f"Runs left out because they have no readable record: {_count_with_names(settings)}.")
     changes = records.changes[~records.changes["key"].isin(["epochs", "steps"])]
+    is_edit = changes["key"].astype(str).str.startswith("code of ")
+    edits, changes = changes[is_edit], changes[~is_edit]
+    texts = _column(runs, CODE_FILES)
+    codes = {text: parse_code_files(text) or {} for text in texts.dropna().unique()}
+    mixed = mixed_files({file: checksums[-1:] for file, checksums in files.items()} for files in codes.values())
+    has_mixed_file = texts.isin([text for text, files in codes.items() if mixed & files.keys()])
+    has_two_versions = texts.isin([text for text, files in codes.items() if mixed_files([files])])
     masks = {
+        f"Runs that trained with different versions of the code in {list_files(mixed)}": has_mixed_file,
+        "Runs that resumed after their code had changed": has_two_versions | runs["run"].isin(edits["run"]),
         "Runs that failed to learn, and are in the means": (runs["failed"] != "") & runs["averaged"],
         "Runs that resumed with other settings, and are shown with the last ones": runs["run"].isin(changes["run"]),
         "Runs that minimized a monitor which other runs maximized": _has_minimized(runs),

@@ -98,7 +98,7 @@ def _is_readable_as_hdf5(path: Path) -> bool:
 
 
 def _status(attributes: dict[str, Any], epochs: dict[str, list[Any]]) -> dict[str, Any]:
-    names = ("state", "run_id", "ended_by", "failed", "world_size", "monitor", "answer_epoch")
+    names = ("state", "run_id", "ended_by", "failed", "world_size", "monitor", "answer_epoch", "code_checksum")
     status = {name: attributes[name] for name in names if attributes.get(name)}
     if "logged" in attributes:  # a script
         status["logged"] = json.loads(attributes["logged"]).get("last", {})

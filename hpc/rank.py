@@ -10,6 +10,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from structlearn.hpc.code_copy.activation import using_submitted_code
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks, may_start_mpi
 from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
@@ -92,7 +93,7 @@ def main() -> int:
     parser.add_argument("--progress", default="auto")
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args()
-    with rank_process() as stop:
+    with rank_process() as stop, using_submitted_code(arguments.run_dir):
         try:
             config = _read_run_config(arguments.run_dir)
         except Exception as error:  # noqa: BLE001 - whatever it is, the other ranks must not wait for this one

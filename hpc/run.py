@@ -18,6 +18,8 @@ from structlearn.hpc.accelerator import device_setup
 from structlearn.hpc.accelerator.backend_selection import select_backend
 from structlearn.hpc.auto_exchange.choice import apply_choice, choose_exchange, earlier_choice
 from structlearn.hpc.callbacks.build_callbacks import build_callbacks
+from structlearn.hpc.code_copy.names import names_in_values
+from structlearn.hpc.code_copy.run_code import RunCode, begin_run_code, update_run_code
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.comm.shard_groups import ShardGroups, open_shard_groups, reporting_lost_ranks
 from structlearn.hpc.config.checks.exchange_warnings import single_rank_warnings
@@ -166,7 +168,18 @@ def _start_engine(
         _show_opening_lines(display, _opening_line(config, comm, components, engine, loaded), engine)
         _show_changes_and_warnings(display, changed, engine)
         _keep_earlier_result(display, Path(config.run_dir), loaded)
+        _note_code(engine, notify, resumes=loaded is not None)
     return engine, display
+
+
+def _note_code(engine: Engine, notify: Callable[[str], None], *, resumes: bool) -> None:
+    """Store which code trains from here on. A finished run keeps the code that has trained it."""
+    config = engine.components.given_config
+    if not engine.state.progress.ended_by:
+        for warning in begin_run_code(Path(config.run_dir), names_in_values(config), resumes=resumes):
+            show_and_save(Path(config.run_dir), 0, notify, "attempt", warning)
+    if code := RunCode.read(Path(config.run_dir)):
+        engine.components.heartbeat.set_fact("code_checksum", code.checksum)
 
 
 def _keep_earlier_result(display: ProgressDisplay, run_dir: Path, loaded: LoadedCheckpoint | None) -> None:
@@ -387,8 +400,12 @@ def _build_rank_components(
             custom_loss = config.loss is not None
             failed = detect_learning_failure(about, record.selected_row(), ended_by, custom_loss=custom_loss)
         account = optimizer_traits(optimizer).explain()
+        code = update_run_code(run_dir)
+        if code:
+            heartbeat.set_fact("code_checksum", code.checksum)
         return {
             **constant(),
+            **(code.record_attributes() if code else {}),
             "world_size": len(record["exchange"]),
             "state": state,
             "ended_by": ended_by,
@@ -403,13 +420,14 @@ def _build_rank_components(
     facts = {"run_id": identity, "epochs": config.total_epochs}
     if comm.size > 1:
         facts["communication"] = describe_exchange(vars(config.exchange), comm.size)
+    heartbeat = Heartbeat(run_dir, comm.rank, comm.size, facts)
     return {
         "comm": comm,
         "loader": loader,
         "length": length,
         "exchange": build_exchange(config, comm, model, optimizer, pause_schedule),
         "checkpoints": CheckpointManager(run_dir / CHECKPOINTS_DIR, comm, identity, config.checkpoint.keep, deadline_s),
-        "heartbeat": Heartbeat(run_dir, comm.rank, comm.size, facts),
+        "heartbeat": heartbeat,
         "record_file": RecordWriter(run_dir / RECORD_FILE if comm.rank == 0 else None, attributes, deadline_s),
     }
 

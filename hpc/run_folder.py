@@ -22,10 +22,12 @@ Everything that a run writes is in its `run_dir`. No file is a pickle, so readin
 | `landscapes/` | a folder for each [landscape](#landscapes) |
 | `tensorboard/`, `wandb/` | the files of `loggers`, with the [names of the exports](#exports) |
 | `variant.json` | in a sweep with `variants`: the `name` of the run's variant, and its `position` among them |
+| `code.json` | the checksums of your files that have trained it, the git commit, and its snapshot in a sweep |
 | `warnings.json` | the warnings about the whole `run` and its last `attempt`, and the `notes` on its data and model |
 | `attempts.jsonl` | in a sweep: [each launch of the run](#attempts) |
 | `logs/output.log` | what the run has printed; each logger also has a file in `logs/` |
 | `logs/rank-0000.json`, `logs/rank-0000.err` | a rank's last heartbeat; its traceback if it crashed |
+| `logs/code_reads.jsonl` | in a sweep: the files of your project that Python has loaded in the last attempt |
 | `logs/hosts/` | on several hosts: an empty file for each rank that runs, or was lost with its host |
 | `logs/address-STEP.json` | while the tasks of srun connect without MPI: where rank 0 listens |
 | `logs/record-TIME.h5` | a complete record, kept when a finished run resumes from an earlier checkpoint |
@@ -66,11 +68,13 @@ MODEL_OBJECT_FILE: Final = "initial_model.safetensors"
 ANALYSIS_FILE: Final = "analysis.safetensors"
 INPUTS_FILE: Final = "inputs.json"
 EXCHANGE_FILE: Final = "exchange.json"
+CODE_FILE: Final = "code.json"
 VARIANT_FILE: Final = "variant.json"
 WARNINGS_FILE: Final = "warnings.json"
 REHEARSAL_LOG: Final = "rehearsal.jsonl"
 MASKS_DIR: Final = "masks"
 LOGS_DIR: Final = "logs"
+CODE_READS_LOG: Final = f"{LOGS_DIR}/code_reads.jsonl"
 HOST_MARKERS_DIR: Final = f"{LOGS_DIR}/hosts"
 ADDRESS_FILE: Final = f"{LOGS_DIR}/address-{{step}}.json"
 METRICS_LOG: Final = f"{LOGS_DIR}/metrics.jsonl"

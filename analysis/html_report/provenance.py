@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from importlib import metadata
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from structlearn.analysis.records.reader import parse_yaml
-from structlearn.analysis.records.record_schema import SCHEMA_VERSIONS
+from structlearn.analysis.records.reader import parse_code_files, parse_yaml
+from structlearn.analysis.records.record_schema import CODE_ATTRIBUTES, CODE_FILES, SCHEMA_VERSIONS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,9 +29,15 @@ _MAX_LISTED: Final = 6
 
 def build_provenance(records: Records) -> dict[str, Any]:
     """Return run ids, hashes of files and configs, and package versions. The result is deterministic."""
+    codes, files = {}, {}
+    if CODE_FILES in records.runs:
+        for run, checksum, text, commit, dirty in records.runs[["run", *CODE_ATTRIBUTES]].dropna().to_numpy():
+            codes[run] = {"code_checksum": checksum, "git_commit": commit, "git_dirty": bool(dirty)}
+            files[checksum] = parse_code_files(text)
     return {
         "source": records.name,
-        "runs": [_run_entry(source) for source in records.sources.to_dict("records")],
+        "runs": [_run_entry(source) | codes.get(source["run"], {}) for source in records.sources.to_dict("records")],
+        **({CODE_FILES: files} if files else {}),
         "problems": [str(problem) for problem in records.problems],
         "reader": {"schema_versions": list(SCHEMA_VERSIONS), "tools": tool_versions()},
     }

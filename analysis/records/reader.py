@@ -8,6 +8,7 @@ import json
 import re
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
@@ -17,6 +18,7 @@ import yaml
 
 from structlearn._compat.run_states import upgrade_outcome
 from structlearn.analysis.records.record_schema import (
+    CODE_FILES,
     DTYPES,
     EXCHANGE_CHOICE,
     LOGGED,
@@ -185,7 +187,18 @@ def _read_attributes(file: Path, record: StoredRecord) -> dict[str, Any]:
         if not isinstance(value, type(OPTIONAL_ATTRIBUTES[name])) or (isinstance(value, int) and value < 0):
             allowed = "text" if isinstance(OPTIONAL_ATTRIBUTES[name], str) else "a whole number, at least 0"
             raise _corrupt_record_error(file, f"attribute {name}: {value!r}", allowed)
+    if later[CODE_FILES] and parse_code_files(later[CODE_FILES]) is None:
+        raise _corrupt_record_error(file, f"attribute {CODE_FILES} does not parse", "JSON: lists of checksums by file")
     return upgrade_outcome({**{name: found[name] for name in REQUIRED_ATTRIBUTES}, **later})
+
+
+@lru_cache(maxsize=256)
+def parse_code_files(text: str) -> dict[str, list[str]] | None:
+    """Return the checksums in the attribute `code_files`, which most runs share; None if it is invalid."""
+    try:
+        return {file: list(map(str, checksums)) for file, checksums in json.loads(text).items()}
+    except (ValueError, AttributeError, TypeError, RecursionError):
+        return None
 
 
 def parse_yaml(text: str) -> Any:

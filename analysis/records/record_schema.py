@@ -64,6 +64,10 @@ MONITOR_MODE: Final = "monitor_mode"
 """The attribute with the direction of a script's monitor: min, max or empty."""
 MONITOR_ANSWER: Final = "monitor_answer"
 """The attribute that says which value of a script's monitor is its result: best, last, or empty for the default."""
+CODE_FILES: Final = "code_files"
+"""The attribute with the user's files that have trained a run, as JSON: the checksums of each, oldest first."""
+CODE_ATTRIBUTES: Final[dict[str, int | str]] = {"code_checksum": "", CODE_FILES: "", "git_commit": "", "git_dirty": 0}
+"""They are also columns of `Records.runs`, if any record has them."""
 OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     SELECTED_EPOCH: 0,
     "failed": "",  # why a run that is done has failed to learn: diverged, chance
@@ -76,6 +80,7 @@ OPTIONAL_ATTRIBUTES: Final[dict[str, int | str]] = {
     LOGGED: "",
     MONITOR_MODE: "",
     MONITOR_ANSWER: "",
+    **CODE_ATTRIBUTES,
 }
 """Attributes that a record may lack, with their defaults."""
 

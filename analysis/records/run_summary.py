@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from structlearn.analysis.records.record_schema import METRICS, MONITOR, SELECTED_EPOCH, STATES
+from structlearn.analysis.records.record_schema import (
+    CODE_ATTRIBUTES,
+    CODE_FILES,
+    METRICS,
+    MONITOR,
+    SELECTED_EPOCH,
+    STATES,
+)
 from structlearn.arguments.exchange_labels import describe_exchange
 
 if TYPE_CHECKING:
@@ -69,6 +76,7 @@ def summarize_run(name: str, path: str, run: RunRecord) -> dict[str, Any]:
         **{f"{part}_{name}": row[f"{part}_{name}"] for name in run.metrics for part, row in parts.items()},
         **({key: run.attributes[key] for key in (METRICS, MONITOR)} if run.metrics or run.attributes[MONITOR] else {}),
         **_exchange_columns(run.exchange_choice),
+        **({key: run.attributes[key] for key in CODE_ATTRIBUTES} if run.attributes[CODE_FILES] else {}),
     }
 
 

@@ -11,7 +11,7 @@ second on average. Values that do not exist yet are left out.
 | key | meaning |
 |---|---|
 | `state` | `running`, `done`, `stopped` (the same command resumes) or `failed` |
-| `run_id`, `world_size` | as in the record |
+| `run_id`, `world_size`, `code_checksum` | as in the record |
 | `communication` | on several ranks: the exchange in words, with its frequency and compression |
 | `host`, `pid` | the process of rank 0 |
 | `started`, `heartbeat` | Unix time at which this attempt began, and at which the file was written |
@@ -113,6 +113,10 @@ class Heartbeat:
                 _write_heartbeat(self._run_dir, entry)
             if self._rank == 0 and not throttled:
                 self.write_status(state, **now, **scores())
+
+    def set_fact(self, name: str, value: object) -> None:
+        """Add an entry to every later status."""
+        self._facts = self._facts | {name: value}
 
     def write_status(self, state: str, **more: Any) -> None:
         """Replace the run's status."""

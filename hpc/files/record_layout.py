@@ -70,6 +70,12 @@ ATTRIBUTES: Final = {
         "JSON: `python`, `machine`, `mpi`, `structlearn`, `torch`, `numpy`, `h5py` and `mpi4py`. Newer records add "
         "`transport`, the backend that has carried tensors since the last start.",
     ),
+    "code_checksum": Field(str, "12 hexadecimal digits: a hash of `code_files`. Older records lack these four."),
+    "code_files": Field(
+        str, "JSON: for each file of your own code, its checksums. It has several if the run resumed after an edit."
+    ),
+    "git_commit": Field(str, "The commit of your project, as of the submission or the last start; empty without git."),
+    "git_dirty": Field(int, "1 if the project had uncommitted changes, or code that git does not track; else 0."),
     "world_size": Field(int, "Number of ranks."),
     "state": Field(str, "`running`, `done` or `stopped`, as of the last write."),
     "ended_by": Field(

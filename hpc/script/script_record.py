@@ -34,6 +34,7 @@ from urllib.parse import quote
 import numpy as np
 
 from structlearn.arguments.score_names import mode_by_name
+from structlearn.hpc.code_copy.run_code import update_run_code
 from structlearn.hpc.files.record_file import (
     COLUMNS,
     OPTIONAL_COLUMNS,
@@ -121,6 +122,8 @@ class ScriptRecord:
             "monitor_mode": self._mode,
             "monitor_answer": self._answer,
         }
+        if code := update_run_code(run_dir):
+            attributes |= code.record_attributes()
         groups = {name: _to_columns([], COLUMNS[name], []) for name in ("exchange", "profile")}
         groups["epochs"] = _to_columns(self.epochs, COLUMNS["epochs"], logged["epochs"])
         if self.steps:

@@ -70,7 +70,15 @@ def train(
     raise typer.Exit(code)
 
 
+def _use_trained_code(context: typer.Context, run_dir: Path) -> None:
+    """Use the code that has trained a run until the command ends."""
+    from structlearn.hpc.code_copy.activation import using_trained_code
+
+    context.with_resource(using_trained_code(run_dir))
+
+
 def export(
+    context: typer.Context,
     run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run.")],
     out: Annotated[Path, typer.Option(help="The output file (overwritten).")],
     kind: Annotated[
@@ -83,6 +91,7 @@ def export(
     ] = False,
 ) -> None:
     """Export a run's final model, pruned and with standard layers only, for torch, ONNX or safetensors."""
+    _use_trained_code(context, run_dir)
     typer.echo(export_command(run_dir, kind, out, size, int8=int8))
 
 
@@ -102,12 +111,15 @@ def evaluate(
     from structlearn.jobs.commands.evaluate import evaluate_command
 
     overrides = override_args(context, context.args, "data", "metrics")
+    if not (ensemble or others):  # members may have different versions
+        _use_trained_code(context, run_dir)
     raise typer.Exit(
         evaluate_command(run_dir, overrides, as_json=as_json, size=size, ensemble=ensemble, others=others or ())
     )
 
 
 def predict(
+    context: typer.Context,
     run_dir: Annotated[Path, typer.Argument(help="The folder of a finished run; with --ensemble, also of a sweep.")],
     out: Annotated[Path, typer.Option(help="The output file, .csv or .npz (overwritten).")],
     inputs: Annotated[
@@ -125,6 +137,8 @@ def predict(
     """Write the predictions of a run's final model for samples, which need no targets."""
     from structlearn.jobs.commands.predict import predict_command
 
+    if not (ensemble or others):
+        _use_trained_code(context, run_dir)
     typer.echo(
         predict_command(
             run_dir, inputs, out, probabilities=probabilities, size=size, ensemble=ensemble, others=others or ()

@@ -20,16 +20,25 @@ def submit(
     rehearse: Annotated[
         bool, typer.Option("--rehearse", help="Only try each kind of run briefly, and estimate the sweep's cost.")
     ] = False,
+    outdated: Annotated[
+        bool, typer.Option("--outdated", help="Also train the runs again whose own code has changed.")
+    ] = False,
+    no_code_copy: Annotated[
+        bool, typer.Option("--no-code-copy", help="Let runs read your files as they are when they start.")
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be submitted, and exit.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Submit the missing runs of a sweep. Any key of the file can be given as --KEY.SUBKEY VALUE.
 
-    Resubmitting a sweep starts only the missing runs; a finished run is never trained again.
+    Resubmitting a sweep starts only the missing runs; a finished run is trained again only with --outdated, which
+    keeps its old result in sweep/outdated. Runs use a copy of your code as it is now, of at most 2,000 files and 50 MB.
     """
     from structlearn.jobs.commands.submit import submit_sweep
     from structlearn.jobs.sweep.script_runs import has_command
 
+    if rehearse and outdated:
+        raise UsageError("--rehearse tries every kind of run, and changes no result; leave --outdated out", context)
     if cluster is None:
         if not rehearse:
             raise UsageError(f"Missing option '--cluster'. Choose from: {', '.join(get_args(Cluster))}", context)
@@ -41,8 +50,14 @@ def submit(
     if rehearse:
         from structlearn.jobs.commands.rehearse import rehearse_sweep
 
-        raise typer.Exit(rehearse_sweep(sweep, overrides, cluster, dry_run=dry_run, as_json=as_json))
-    raise typer.Exit(submit_sweep(sweep, overrides, cluster, dry_run=dry_run, as_json=as_json))
+        raise typer.Exit(
+            rehearse_sweep(sweep, overrides, cluster, dry_run=dry_run, as_json=as_json, copy_code=not no_code_copy)
+        )
+    raise typer.Exit(
+        submit_sweep(
+            sweep, overrides, cluster, dry_run=dry_run, as_json=as_json, outdated=outdated, copy_code=not no_code_copy
+        )
+    )
 
 
 def status(
@@ -68,7 +83,7 @@ def retry(
 ) -> None:
     """Resume the stopped or lost runs of a sweep, or restart the failed ones.
 
-    With the cluster debug, it exits with 1 if one of these runs does not finish.
+    They get your code as it is now. With the cluster debug, it exits with 1 if one of these runs does not finish.
     """
     from structlearn.jobs.commands.retry import retry_runs
 

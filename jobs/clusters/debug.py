@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 from typing import IO
 
+from structlearn.hpc.code_copy.run_code import ATTEMPT_VARIABLE, prepare_attempt
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE
 from structlearn.hpc.machine.cores_and_mpi import count_cpu_cores
 from structlearn.hpc.run_folder import CONFIG_FILE, LOGS_DIR, OUTPUT_LOG
@@ -47,6 +48,7 @@ def _run_training(run_dir: Path, resources: Resources, rung: int) -> tuple[int, 
     from structlearn.jobs.ranks.start_training import run_training
 
     os.environ[RUNG_VARIABLE] = str(rung)
+    os.environ.update(prepare_attempt(run_dir))
     ranks = resources.ranks if resources.ranks > 1 else None
     try:
         return run_training(run_dir / CONFIG_FILE, ["--run_dir", str(run_dir)], ranks=ranks, progress="auto"), ""
@@ -54,13 +56,13 @@ def _run_training(run_dir: Path, resources: Resources, rung: int) -> tuple[int, 
         print_notice(str(error))
         return error.exit_code, str(error).partition("\n")[0]
     finally:
-        del os.environ[RUNG_VARIABLE]
+        del os.environ[RUNG_VARIABLE], os.environ[ATTEMPT_VARIABLE]
 
 
 def _run_script(run_dir: Path, resources: Resources, rung: int) -> tuple[int, str]:
     """Run a script's supervisor, which writes its own errors. The script reads this process's input, as pdb needs."""
     here, line = os.getpid(), launcher_of(run_dir).local_command(run_dir, resources)
-    env = without_launcher_variables(os.environ) | {RUNG_VARIABLE: str(rung)}
+    env = without_launcher_variables(os.environ) | {RUNG_VARIABLE: str(rung)} | prepare_attempt(run_dir)
     if resources.ranks > 1:
         env.setdefault("OMP_NUM_THREADS", str(max(1, count_cpu_cores() // resources.ranks)))
     with (

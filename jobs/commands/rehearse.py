@@ -25,13 +25,16 @@ from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.expansion import load_sweep
 from structlearn.jobs.sweep.run_states import RunStatus, count_states, find_job_log
 from structlearn.jobs.sweep.script_runs import has_command
+from structlearn.jobs.sweep.submitted_code import CurrentCode
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from structlearn.jobs.sweep.training_runs import SweepRun
 
 _TOTALS: Final = ("hours", "gpu_hours", "core_hours", "disk_bytes")
 
 
-def rehearse_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, dry_run: bool, as_json: bool) -> int:
+def rehearse_sweep(
+    path: Path, overrides: Sequence[str], cluster: ClusterName, *, dry_run: bool, as_json: bool, copy_code: bool = True
+) -> int:
     """Rehearse each kind of run. Return 1 if any has failed; the scratch folder is then kept.
 
     Raises:
@@ -48,11 +51,12 @@ def rehearse_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *
     report = {"folder": str(sweep.folder), "cluster": cluster, "runs": len(sweep.runs), "kinds": rows}
     size = f"{format_count(len(sweep.runs), 'run')} of {format_count(len(kinds), 'kind')}"
     print_notice(f"{size}; a rehearsal trains each kind for {STEPS} steps")
+    code = CurrentCode({name for kind in kinds for name in kind.short_run.code_names()}, Path.cwd(), copy=copy_code)
     if dry_run:
         print_line(json.dumps(report) if as_json else "\n".join(row["label"] for row in rows), sys.stdout)
         return 0
     with contextlib.redirect_stdout(sys.stderr):  # with --cluster debug the runs print, too
-        states = _train(folder, kinds, cluster)
+        states = _train(folder, kinds, cluster, code)
     for row, kind, state in zip(rows, kinds, states, strict=True):
         row.update(_failure(folder, state) or estimate_kind(kind, has_time_limit=cluster == "slurm"))
     totals = {key: sum(row[key] for row in rows) for key in _TOTALS if all(key in row for row in rows)}
@@ -64,13 +68,14 @@ def rehearse_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *
     return 1 if failed else 0
 
 
-def _train(folder: SweepFolder, kinds: Sequence[Kind], cluster: ClusterName) -> list[RunStatus]:
+def _train(folder: SweepFolder, kinds: Sequence[Kind], cluster: ClusterName, code: CurrentCode) -> list[RunStatus]:
     """Submit the short runs, and return their final states. An interrupt or an error leaves no jobs or files."""
     runs = [kind.short_run for kind in kinds]
     with signals_as_interrupts():
         try:
             with folder.locked():
                 folder.add_runs(runs)
+                code.give_to(folder, [run.id for run in runs])
                 for run in runs:
                     run.freeze()
                     (folder.run_dir(run.id) / REHEARSAL_LOG).touch()

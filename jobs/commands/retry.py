@@ -16,6 +16,7 @@ from structlearn.jobs.commands.submit import SUBMITTABLE_STATES, continue_search
 from structlearn.jobs.sweep.attempts import RETRIED, append_mark
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.search.state import SearchState
+from structlearn.jobs.sweep.submitted_code import renew_code
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
 
 
@@ -55,6 +56,8 @@ def retry_runs(path: Path, cluster: ClusterName | None, *, failed: bool) -> int:
         if not last and cluster is None:
             raise ConfigError(f"{path}: was never submitted to a cluster; choose one with --cluster")
         where = cluster or cast("ClusterName", last[0].cluster)
+        with _in_submission_directory(last):
+            renew_code(folder, chosen)
         for state in chosen:
             set_damaged_record_aside(folder.run_dir(state.id))
             append_mark(folder.run_dir(state.id), RETRIED)

@@ -28,6 +28,7 @@ from structlearn.jobs.commands.status_summary import (
     sweep_advice,
 )
 from structlearn.jobs.commands.status_table import STATE_COLORS, curve_levels, runs_table
+from structlearn.jobs.sweep.outdated_runs import describe_mixed_code
 from structlearn.jobs.sweep.run_states import count_states
 from structlearn.jobs.sweep.search.state import SearchState
 
@@ -54,6 +55,7 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
     state = SearchState.read(watcher.sweep) if watcher.sweep and not is_run_folder(path) else None
     search = summarize_search(state, snapshot.states) if state else None
     if as_json:
+        mixed = _mixed_code(path, watcher, snapshot)
         why = watcher.pending_reasons(snapshot)
         about = {
             "folder": str(path),
@@ -61,7 +63,9 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
             "failed_to_learn": sum(bool(state.failed) for state in snapshot.states),
         }
         runs = [asdict(each) | {"waits": why.get(each.id, "")} for each in snapshot.states]
-        about |= {key: value for key, value in (("halving", halving), ("search", search)) if value}
+        about |= {
+            key: value for key, value in (("halving", halving), ("search", search), ("mixed_code", mixed)) if value
+        }
         print_line(json.dumps(about | {"runs": runs}), sys.stdout)
     elif console is not None:
         _print_table(console, path, snapshot, None if everything else MAX_ROWS, curves=follow)
@@ -71,6 +75,10 @@ def print_status(path: Path, *, everything: bool, as_json: bool, follow: bool = 
             console.print(render_search(search, path, snapshot), soft_wrap=True)
         _print_messages(console, path, watcher, snapshot)
     return EXIT_INTERRUPTED if follow and not snapshot.ended else 0
+
+
+def _mixed_code(path: Path, watcher: RunWatcher, snapshot: Snapshot) -> dict[str, str]:
+    return describe_mixed_code(snapshot.states, watcher.sweep.run_dir if watcher.sweep else lambda _: path)
 
 
 def _open_console(out: TextIO) -> Console:
@@ -95,6 +103,10 @@ def _print_messages(console: Console, path: Path, watcher: RunWatcher, snapshot:
     """Print the exchanges, warnings and errors, why runs are pending, and what to do."""
     states, sweep = snapshot.states, watcher.sweep
     console.print(run_notes(states), end="")
+    if mixed := _mixed_code(path, watcher, snapshot):
+        console.print(group_messages(mixed, "yellow"), end="", soft_wrap=True)
+        if sweep:
+            console.print("structlearn submit FILE --outdated   trains the runs with old code again", soft_wrap=True)
     console.print(error_messages(states), end="")
     console.print(crash_output(states), end="", soft_wrap=True)
     console.print(group_messages(watcher.pending_reasons(snapshot), STATE_COLORS["pending"]), end="")

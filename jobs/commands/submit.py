@@ -14,6 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
+from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
 from structlearn.hpc.run_folder import RECORD_LOST, read_status, set_damaged_record_aside
 from structlearn.hpc.runtime.console import format_count, print_line, print_notice
@@ -30,7 +31,8 @@ from structlearn.jobs.sweep.defaults import save_defaults_version
 from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepSource, expand_sweep, load_sweep_source
 from structlearn.jobs.sweep.halving_rule import LOSSES_DIFFER
 from structlearn.jobs.sweep.halving_state import HalvingState, plan_halving
-from structlearn.jobs.sweep.provenance import collect_provenance, find_edited_modules
+from structlearn.jobs.sweep.outdated_runs import CodeReview
+from structlearn.jobs.sweep.provenance import collect_provenance
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_kind import Run
 from structlearn.jobs.sweep.run_states import RunStatus, count_states, derive_run_state
@@ -47,8 +49,17 @@ _NUM_THREADS: Final = 16
 """Number of threads that create run folders. They mostly wait for the disk or the file server."""
 
 
-def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, dry_run: bool, as_json: bool) -> int:
-    """Submit the runs that are new, stopped or lost. Failed runs wait for ``retry --failed``.
+def submit_sweep(
+    path: Path,
+    overrides: Sequence[str],
+    cluster: ClusterName,
+    *,
+    dry_run: bool,
+    as_json: bool,
+    outdated: bool = False,
+    copy_code: bool = True,
+) -> int:
+    """Submit the runs that are new, stopped or lost, or `outdated`. Failed runs wait for ``retry --failed``.
 
     Raises:
         ConfigError: the sweep file is invalid.
@@ -69,9 +80,11 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
     if cluster == "slurm":
         _check_torch(expanded.runs, dry_run=dry_run)
     launches = _describe_launches(expanded.runs, cluster)
+    names = {name for run in expanded.runs for name in run.code_names()}.union(names_in_values(source.sections))
+    code = CodeReview(folder, expanded.kind, names, copy=copy_code, retrain=outdated)
     if dry_run:
         expanded = _draw_first_settings(search) if search else expanded
-        _, missing, states = _plan_submission(folder, expanded, search)
+        _, missing, states = _plan_submission(folder, expanded, search, code)
         # Also for --json: it finds what the cluster refuses.
         preview = [*_preview_lines(folder, expanded, missing, cluster), *(launches if missing else ())]
         _print_summary(_submission_summary(folder, expanded, missing, states, cluster, search), as_json=as_json)
@@ -82,15 +95,10 @@ def submit_sweep(path: Path, overrides: Sequence[str], cluster: ClusterName, *, 
         expanded = _draw_first_settings(search) if search else expanded
         folder.add_runs(expanded.runs)
         save_defaults_version(folder.path, expanded.defaults_version)
-        halving, missing, states = _plan_submission(folder, expanded, search)
+        halving, missing, states = _plan_submission(folder, expanded, search, code)
+        code.apply()
         _save_search(folder, search)
         _save_halving_state(folder, halving, promote=expanded.halving is not None)
-        begun = any(state.epoch or state.kind == "done" for state in states)
-        if modules := find_edited_modules(folder, expanded.kind.source_checksums(expanded.runs), begun=begun):
-            print_notice(
-                f"the code of {', '.join(modules)} has changed since runs of this sweep were trained with "
-                f"it; if it now gives other results, restore it, or give the sweep a new run_dir"
-            )
         with ThreadPoolExecutor(_NUM_THREADS) as pool:
             for _ in pool.map(partial(_prepare_run_folder, folder), expanded.runs, states):
                 pass
@@ -267,11 +275,15 @@ def _unlisted_state(folder: SweepFolder, run: Run) -> RunStatus:
 
 
 def _plan_submission(
-    folder: SweepFolder, expanded: ExpandedSweep, search: SearchState | None
+    folder: SweepFolder, expanded: ExpandedSweep, search: SearchState | None, code: CodeReview
 ) -> tuple[HalvingState | None, list[PlannedRun], list[RunStatus]]:
     """Return (the halving state after the submission, the runs to submit, the states of the sweep file's runs)."""
     runs, states = expanded.runs, {state.id: state for state in query_run_states(folder)}
-    file_states = [states.get(run.id) or _unlisted_state(folder, run) for run in runs]
+    file_states = code.review(runs, [states.get(run.id) or _unlisted_state(folder, run) for run in runs])
+    for run_id in code.restarted:
+        states.pop(run_id, None)
+        if search:
+            search.results.pop(run_id, None)
     if lost := sum(state.error == RECORD_LOST for state in file_states):
         print_notice(
             f"the record of {format_count(lost, 'finished run')} is missing or damaged. Submitting restores it from "
@@ -281,7 +293,7 @@ def _plan_submission(
     losses = expanded.kind.loss_columns(runs) if expanded.halving else None
     growing = bool(search and search.remaining)
     halving, missing = plan_halving(
-        folder, expanded.halving, runs, list(states.values()), idle, losses, growing=growing
+        folder, expanded.halving, runs, list(states.values()), idle, losses, growing=growing, restarted=code.restarted
     )
     known = (folder.runs() if halving else {}) | {run.id: PlannedRun(run.id, run.label, run.resources) for run in runs}
     return halving, [known[run] for run in missing], file_states

@@ -16,6 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.code_copy.run_code import prepare_attempt
 from structlearn.hpc.config.halving_rung import RUNG_VARIABLE, paused_epoch
 from structlearn.hpc.files.heartbeat import read_hosts
 from structlearn.hpc.run_folder import (
@@ -185,6 +186,7 @@ class JobController:
             **(os.environ if self._env is None else self._env),
             RUNG_VARIABLE: str(rung),
             CAPTURED_VARIABLE: run_dir.name,
+            **prepare_attempt(run_dir),
         }
         step = RunProcess(run_dir, began, self._command(run_dir), env)
         code = step.wait(stop, self._is_out_of_time)

@@ -4,10 +4,12 @@ import json
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, TextIO
 
+from structlearn.hpc.code_copy.activation import using_submitted_code
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.distributed_checks import launcher_problems
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings
@@ -43,7 +45,8 @@ def run_training(
     with StopRequest(last=True) as stop:  # from here on, a signal stops the run at a checkpoint
         launcher = detect_launch()
         try:
-            return _check_and_train(path, overrides, launcher, ranks, stop, progress=progress, as_json=as_json)
+            with using_submitted_code(path.parent) if path else nullcontext():
+                return _check_and_train(path, overrides, launcher, ranks, stop, progress=progress, as_json=as_json)
         except Exception as error:
             if launcher is None or not launcher.has_peers or find_spec("numpy") is None:
                 raise
@@ -138,7 +141,7 @@ def summary_from_status(run_dir: Path) -> dict[str, Any]:
     """Return the summary of a run from its status file, with the keys of ``structlearn train --json``."""
     status = read_status(run_dir)
     elsewhere = {"state", "epoch", "epochs", "step", "total_steps", "run_id", "host", "pid", "started", "heartbeat"}
-    elsewhere.update(LIVE_SCORE_KEYS, ["communication"])
+    elsewhere.update(LIVE_SCORE_KEYS, ["communication", "code_checksum"])
     about = {key: value for key, value in status.items() if key not in elsewhere}
     progress = {"epochs": status.get("epoch"), "steps": status.get("step")}
     return {"run_dir": str(run_dir), "state": status.get("state"), **progress, **about}

@@ -40,6 +40,7 @@ from structlearn.jobs.scripts.outcome import RankExit
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants, live_children, terminate
 from structlearn.jobs.scripts.program_check import search_path
 from structlearn.jobs.scripts.rank_variables import lone_environment, node_environment, rank_environment
+from structlearn.jobs.scripts.script_code import ScriptCode
 
 NODE: Final = "node"
 """The role of a guard whose child starts the ranks of a node. Other roles name the launcher that started the guard."""
@@ -214,7 +215,8 @@ def main(arguments: Sequence[str]) -> int:
             env = lone_environment(os.environ)
         defaults = {"PYTHONUNBUFFERED": "1"}  # or a killed script's last lines would be lost
         places = {"PWD": launch.working_dir, "PATH": search_path(env)}
-        return guard.run_script(launch, rank, defaults | env | places | launch.variables)
+        launch, env = ScriptCode(run_dir, launch).apply(defaults | env | places | launch.variables)
+        return guard.run_script(launch, rank, env)
 
 
 if __name__ == "__main__":

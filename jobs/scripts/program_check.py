@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePath
 from typing import Final
 
+from structlearn.hpc.code_copy.overlay import effective_path
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.scripts.process_tree import SHELLS
 
@@ -75,7 +76,7 @@ def check_program(words: Sequence[str], variables: Mapping[str, str], *, install
         is_plain = installed_here and not any(name.startswith("PYTHON") for name in variables)
         if module and is_plain and _lacks_module(found, module.partition(".")[0], Path.cwd()):
             raise ConfigError(f"command: {found} has no module {module}; install it, or submit from its folder")
-    if script and not os.path.exists(script):  # noqa: PTH110 - a name may be too long
+    if script and not os.path.exists(effective_path(script)):  # noqa: PTH110 - a name may be too long
         raise ConfigError(f"command: {script}: no such file in {Path.cwd()}; fix the path, or submit from its folder")
 
 

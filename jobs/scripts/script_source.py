@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from structlearn.hpc.code_copy.overlay import effective_path
 from structlearn.jobs.scripts.program_check import find_module, find_script
 
 _MAX_FILES: Final = 100
@@ -95,6 +96,7 @@ def _module_files(folder: Path, name: str) -> list[Path]:
 
 def _read(file: Path) -> bytes:
     """Return the content of a file; nothing if it is missing, or too large to be code."""
+    file = Path(effective_path(file))
     with contextlib.suppress(OSError):
         if file.is_file() and file.stat().st_size <= _MAX_BYTES:
             return file.read_bytes()

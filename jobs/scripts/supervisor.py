@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from structlearn.hpc.code_copy.run_code import RunCode
 from structlearn.hpc.config.halving_rung import ENDED_BY_RUNG, requested_rung
 from structlearn.hpc.files.heartbeat import HEARTBEAT_EVERY_S, Heartbeat
 from structlearn.hpc.locks.fence import write_fence
@@ -42,6 +43,7 @@ from structlearn.jobs.scripts.outcome import (
 from structlearn.jobs.scripts.process_tree import adopt_orphans, kill_descendants
 from structlearn.jobs.scripts.rank_needs import failed_for_rank_variables
 from structlearn.jobs.scripts.rank_variables import reserve_master_address
+from structlearn.jobs.scripts.script_code import ScriptCode
 
 if TYPE_CHECKING:
     from structlearn.hpc.script.script_record import ScriptRecord
@@ -82,6 +84,8 @@ class Supervisor:
         if self._rung >= self._launch.epochs > 0:
             self._rung = 0
         self._has_listened = bool(read_status(run_dir).get("resumes"))
+        self._code = ScriptCode(run_dir, self._launch)
+        self._code.begin()
         clear_exits(run_dir)
         self._variables = begin_attempt(run_dir, self._rung)
         self._log = ScriptLog(run_dir)
@@ -235,6 +239,8 @@ class Supervisor:
         self._entries = self._record.status_entries()
         if self._under_halving and (outcome is PAUSED or outcome.state == "done"):
             outcome = self._lacking_metric() or outcome
+        if outcome is PAUSED or outcome.state == "done":
+            self._code.confirm()
         self._unread = False
         self._write_record(outcome.state, outcome.ended_by)
         ending: dict[str, Any] = {"ended_by": outcome.ended_by} if outcome.ended_by else dict(outcome.failure)
@@ -259,6 +265,8 @@ class Supervisor:
 
     def _write_status(self, state: str, **more: Any) -> None:
         known = {"heartbeat": time.time(), "epoch": 0, "resumes": self._has_listened or self._log.listening}
+        if code := RunCode.read(self._run_dir):
+            more["code_checksum"] = code.checksum
         self._heartbeat.write_status(state, **known | self._entries | more)
 
     def _write_record(self, state: str, ended_by: str = "") -> None:

@@ -195,6 +195,7 @@ def plan_halving(
     loss_columns: Mapping[str, str] | None = None,
     *,
     growing: bool = False,
+    restarted: Collection[str] = (),
 ) -> tuple[HalvingState | None, list[str]]:
     """Return the halving state after a submission (None if no run is under halving), and the runs that need a job.
 
@@ -206,8 +207,12 @@ def plan_halving(
         missing: the submission's runs that have no job, and are neither done nor failed.
         loss_columns: the loss by which each run is compared, if their losses differ.
         growing: whether a search will add more runs.
+        restarted: the runs that start over, and so lose their scores.
     """
     halving, named = HalvingState.read(folder), {run.id for run in runs}
+    if halving:
+        for run in restarted:
+            halving.trials.pop(run, None)
     if rule is not None:
         halving = halving or HalvingState(folder, rule)
         halving.growing = growing

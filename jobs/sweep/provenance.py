@@ -1,27 +1,15 @@
-"""Provenance of a submission: which code trains its runs.
-
-It records the code version and the environment, and detects edits to the user's custom modules or script after runs
-have been trained with them.
-"""
+"""Provenance of a submission: the version of structlearn, and the environment."""
 
 import functools
 import getpass
-import json
 import platform
 import shlex
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping
 from importlib import metadata
 from pathlib import Path
-from typing import Any, Final
-
-from structlearn.hpc.locks.atomic_write import write_atomically
-from structlearn.jobs.sweep.sweep_folder import SweepFolder
-
-CHECKSUM_FILE: Final = "code.json"
-"""File with a checksum of each module."""
+from typing import Any
 
 
 @functools.cache
@@ -72,21 +60,3 @@ def _user_name() -> str:
         return getpass.getuser()
     except (OSError, KeyError):  # a user without a name
         return ""
-
-
-def find_edited_modules(folder: SweepFolder, now: Mapping[str, str], *, begun: bool) -> list[str]:
-    """Return the custom modules that changed since runs were first trained with them, and record new modules.
-
-    Args:
-        folder: the sweep's folder, which the caller has locked.
-        now: the checksums of the modules or scripts that the submitted runs execute.
-        begun: whether any run of the sweep has trained yet; until then, changes do not matter.
-    """
-    path = folder.metadata / CHECKSUM_FILE
-    try:
-        before = json.loads(path.read_text(encoding="utf-8")) if begun else {}
-    except (OSError, ValueError):  # without checksums, no change can be seen
-        before = {}
-    if now.keys() - before.keys():
-        write_atomically(path, json.dumps({**now, **before}) + "\n")
-    return [module for module, checksum in now.items() if before.get(module, checksum) != checksum]

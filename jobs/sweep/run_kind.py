@@ -60,6 +60,9 @@ class Run(Protocol):
     def identity(self) -> dict[str, Any]:
         """Return the values that decide its result, by dotted key."""
 
+    def code_names(self) -> tuple[str, ...]:
+        """Return the names by which it refers to the user's modules, scripts and settings files."""
+
     def with_resources(self, resources: Resources) -> "Run":
         """Return a copy with other resources, but as many ranks."""
 
@@ -105,4 +108,4 @@ class RunKind(Protocol[RunT]):
         """Return each reason why runs may not do what the file says."""
 
     def source_checksums(self, runs: Sequence[RunT]) -> dict[str, str]:
-        """Return a checksum of each file or module of the user's that the runs execute."""
+        """Return the checksums that versions up to 0.2 stored for a sweep, to compare its old runs with."""

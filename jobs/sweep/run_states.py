@@ -64,6 +64,7 @@ class RunStatus:
         communication: its exchange in words, with frequency and compression; empty until it runs on several ranks.
         warnings: what it has warned of, such as a pruner that removed nothing.
         notes: what it has found, left out or assumed at its start, such as rows without a target.
+        code_checksum: the checksum of the user's code that has trained it; empty if that is not known.
     """
 
     id: str
@@ -93,6 +94,7 @@ class RunStatus:
     communication: str = ""
     warnings: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    code_checksum: str = ""
 
 
 def count_states(states: Sequence[RunStatus]) -> dict[str, int]:
@@ -241,6 +243,7 @@ def derive_run_state(
         variant=run.variant.name if run.variant else "",
         ranks=status.get("world_size", run.resources.ranks),
         communication=str(status.get("communication", "")),
+        code_checksum=str(status.get("code_checksum", "")),
     )
 
 

@@ -31,6 +31,7 @@ from structlearn.jobs.scripts.launch_file import LAUNCH_FILE, ScriptLaunch, is_s
 from structlearn.jobs.scripts.program_check import check_program, find_script, starts_own_ranks
 from structlearn.jobs.scripts.rank_needs import needs_rank_variables
 from structlearn.jobs.scripts.script_arguments import ArgumentWriter, Passed
+from structlearn.jobs.scripts.script_code import script_names
 from structlearn.jobs.scripts.script_source import entry_point, read_source
 from structlearn.jobs.sweep.halving_rule import Halving
 from structlearn.jobs.sweep.resources import Resources
@@ -117,7 +118,7 @@ class ScriptOptions:
 
     run_dir: PathText
     """Folder of the sweep. Each run's folder in it is named by a hash of the command, the values and the number of
-    ranks. The hash leaves out your code: `submit` warns if the script's file has changed, but does not follow imports.
+    ranks. The hash leaves out your code: after an edit, `submit --outdated` trains the affected runs again.
     """
     command: Any
     """A command line, or a list of words. It runs in the directory of `submit`, also after `retry`. structlearn's own
@@ -197,6 +198,10 @@ class ScriptRun:
     def identity(self) -> dict[str, Any]:
         """Return the values and the command's words."""
         return _script_identity(self.template, self.values)
+
+    def code_names(self) -> tuple[str, ...]:
+        """Return the modules and files that its command names."""
+        return script_names(self.launch, self.id)
 
     def with_resources(self, resources: Resources) -> Self:
         """Return a copy with other resources."""

@@ -8,7 +8,9 @@
 | `sweep/runs.json` | under `runs`, each run's `label`, `resources` and any `variant`, by id; replaced atomically |
 | `sweep/submissions.jsonl` | a line for each submission |
 | `sweep/defaults.json` | the `defaults_version` that the sweep began with |
-| `sweep/code.json` | a checksum of each custom module or script |
+| `sweep/code/` | copies of your code: `index.json` names each run's snapshot, and `SNAPSHOT.json` lists its `copies` |
+| `sweep/outdated/TIME/ID/` | the folder of a run that `submit --outdated` has started over |
+| `sweep/code.json` | from versions up to 0.2: a checksum of each custom module or script |
 | `sweep/halving.json` | the halving rule, and the runs' scores at its rungs |
 | `sweep/search.json` | with `sampler: tpe`, the settings so far and their results |
 | `sweep/halted` | exists while the whole sweep is cancelled: no run is promoted, and no setting drawn |

@@ -9,6 +9,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Self
 
+from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.config.checks.all_checks import check_config
 from structlearn.hpc.config.checks.exchange_warnings import compression_warnings, single_rank_warnings
 from structlearn.hpc.config.data_files.copies import are_copies
@@ -68,6 +69,10 @@ class SweepRun:
     def identity(self) -> dict[str, Any]:
         """Return the identity of its configuration."""
         return run_identity(self.config)
+
+    def code_names(self) -> tuple[str, ...]:
+        """Return the modules and files that its configuration names."""
+        return names_in_values(self.config)
 
     def with_resources(self, resources: Resources) -> Self:
         """Return a copy with other resources."""

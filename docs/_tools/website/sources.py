@@ -14,7 +14,7 @@ NAVIGATION = {
     "Guides": tuple(
         f"guides/{name}"
         for name in (
-            *("paper", "sweeps", "published-methods", "analysis"),
+            *("paper", "sweeps", "editing-code", "published-methods", "analysis"),
             *("your-data", "custom-code", "fine-tune", "regularize", "smaller-model", "use-a-model"),
             *("own-loop", "prune-in-loop", "prepare", "trainer", "script"),
             *("slurm", "slurm-site", "gpu", "slow-network", "large-models", "imagenet"),

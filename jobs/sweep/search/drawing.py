@@ -22,6 +22,7 @@ from structlearn.jobs.sweep.run_states import newest_jobs
 from structlearn.jobs.sweep.script_runs import ScriptKind
 from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.search.tpe import Result, suggest_setting
+from structlearn.jobs.sweep.submitted_code import creating_runs
 from structlearn.jobs.sweep.sweep_folder import Submission
 from structlearn.jobs.sweep.training_runs import TrainingKind
 
@@ -95,17 +96,21 @@ def advance_search(
     search.error = ""
     try:
         if search.unwritten:
-            created += _create_runs(search, expand_settings(search, [search.settings[-1].values]), halving)
+            with creating_runs(search.folder) as give_code:
+                unwritten = expand_settings(search, [search.settings[-1].values])
+            created += _create_runs(search, unwritten, halving, give_code)
         _read_results(search, halving, ended)
         while search.undrawn and not search.folder.halted_file.exists():
             runs = open_runs(search, halving)
             expected = len(search.unreported) if any(runs.values()) else 0  # these jobs draw for themselves
             if len(runs) + expected >= search.workers or (created and stopping()):
                 break
-            if expanded := draw_setting(search):
+            with creating_runs(search.folder) as give_code:
+                expanded = draw_setting(search)
+            if expanded:
                 search.unwritten = 1
                 search.save()
-                created += _create_runs(search, expanded, halving)
+                created += _create_runs(search, expanded, halving, give_code)
     except ConfigError as error:
         search.error = error.problems[0]
     if halving:
@@ -124,11 +129,14 @@ def _read_results(search: SearchState, halving: HalvingState | None, ended: str 
     search.unreported = {} if ended is None else recent
 
 
-def _create_runs(search: SearchState, expanded: ExpandedSweep, halving: HalvingState | None) -> list[str]:
+def _create_runs(
+    search: SearchState, expanded: ExpandedSweep, halving: HalvingState | None, give_code: Callable[[list[str]], None]
+) -> list[str]:
     """Create the runs of the last setting, unless they exist; return their ids."""
     with _in_directory(search):
         for run in expanded.runs:
             run.freeze()
+    give_code([run.id for run in expanded.runs])
     search.folder.add_runs(expanded.runs)
     if halving and expanded.halving:
         halving.add_trials(expanded.runs, expanded.kind.loss_columns(expanded.runs))

@@ -1,55 +1,239 @@
-"""A sweep notices edits to the custom modules that its runs were trained with."""
+"""The runs of a sweep train the code that was submitted, and their results say which."""
+
+import json
+import os
+import shutil
+import sys
+from pathlib import Path
 
 import pytest
 
+from structlearn import analysis
+from structlearn.analysis.grouping import group_runs
+from structlearn.analysis.what_ran import describe_irregular_runs
+from structlearn.hpc.code_copy import scan
+from structlearn.hpc.code_copy.activation import CURRENT_CODE_VARIABLE, using_trained_code
+from structlearn.hpc.code_copy.run_code import RunCode
+from structlearn.hpc.config import yaml_io
 from structlearn.hpc.config.loading import validate_config
-from structlearn.hpc.config.source_checksums import custom_source_checksums
-from structlearn.jobs.sweep.provenance import find_edited_modules
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.hpc.config.source_checksums import custom_source_checksums, source_checksum
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.clusters import backends
+from structlearn.jobs.commands.retry import retry_runs
+from structlearn.jobs.commands.status import print_status
+from structlearn.jobs.commands.submit import submit_sweep
+from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
-from structlearn.jobs.sweep.training_runs import SweepRun, TrainingKind
+
+MODULES = ("own_loss", "own_level", "own_other")
+LOSS = """
+def loss(outputs, targets):
+    from own_level import LEVEL
+    return outputs.mean() * 0 + LEVEL
+"""
+TRAINING = {
+    "epochs": 1, "data": {"name": "digits", "train_size": 64, "batch_size": 32},
+    "model": {"name": "mlp", "widths": [4]}, "optimizer": {"name": "sgd", "lr": 0.1}, "loss": {"name": "own_loss:loss"},
+}  # fmt: skip
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch, cold):
+    """A project whose loss is the constant in own_level.py."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setenv("PYTHONPATH", cold["PYTHONPATH"])
+    monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
+    Path("own_loss.py").write_text(LOSS)
+    set_level(1)
+    yield
+    for name in MODULES:
+        sys.modules.pop(name, None)
 
 
 @pytest.fixture
-def look(tmp_path, monkeypatch):
-    """Write net.py, and ask a sweep of two functions in it what has changed."""
-    monkeypatch.chdir(tmp_path)
-    folder = SweepFolder(tmp_path / "sweep")
-    folder.metadata.mkdir(parents=True)
-    runs = [
-        SweepRun(name, "", validate_config({"model": {"name": f"net:{name}"}}), Resources())
-        for name in ("small", "large")
-    ]
+def while_queued(monkeypatch):
+    """Call a function before each run starts."""
 
-    def write(text, *, begun):
-        (tmp_path / "net.py").write_text(text)
-        return find_edited_modules(folder, TrainingKind().source_checksums(runs), begun=begun)
+    def arrange(edit):
+        def edit_and_run(*arguments):
+            edit()
+            return run_once(*arguments)
 
-    return write
+        monkeypatch.setattr(backends, "run_once", edit_and_run)
+
+    run_once = backends.run_once
+    return arrange
 
 
-def test_edits_are_told_until_they_are_taken_back(look):
-    assert look("width = 1\n", begun=False) == []
-    assert look("width = 1  # wide\n", begun=True) == []
-    assert look("width = 2\n", begun=True) == ["net"]
-    assert look("width = 2\n", begun=True) == ["net"]
-    assert look("width = 1\n", begun=True) == []
+def set_level(level):
+    Path("own_level.py").write_text(f"LEVEL = {level}\n")
 
 
-def test_what_nothing_was_trained_with_may_change(look):
-    assert look("width = 1\n", begun=False) == []
-    assert look("width = 2\n", begun=False) == []
-    assert look("width = 2\n", begun=True) == []
-    assert look("width = 1\n", begun=True) == ["net"]
+def submit(values, *, dry_run=False, **options):
+    Path("sweep.yaml").write_text(yaml_io.dump_yaml({"run_dir": "runs"} | values))
+    return submit_sweep(Path("sweep.yaml"), [], "debug", dry_run=dry_run, as_json=False, **options)
 
 
-def test_a_sweep_of_an_earlier_version_says_nothing(look):
-    assert look("width = 1\n", begun=True) == []
-    assert look("width = 2\n", begun=True) == ["net"]
+def losses(folder="runs"):
+    return sorted(analysis.load(folder).runs["valid_loss"].round(4))
 
 
-def test_a_module_is_found_in_folders_that_are_no_packages(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def states():
+    return backends.query_run_states(SweepFolder(Path("runs")))
+
+
+def mixed(capsys):
+    """Return the number of runs that status warns of, and the number of a report's sentences on code."""
+    capsys.readouterr()
+    print_status(Path("runs"), everything=False, as_json=True)
+    records = analysis.load("runs")
+    sentences = describe_irregular_runs(records, group_runs(records.runs))
+    return len(json.loads(capsys.readouterr().out).get("mixed_code", {})), sum("code" in text for text in sentences)
+
+
+def contents():
+    return {path: path.is_file() and path.read_bytes() for path in Path("runs").rglob("*")}
+
+
+def test_queued_runs_survive_an_edit_and_a_deletion(while_queued, capsys):
+    while_queued(lambda: (set_level("("), Path("own_loss.py").unlink(missing_ok=True)))
+    assert submit(TRAINING | {"sweep": {"seeds": 2}}) == 0
+    assert (losses(), mixed(capsys)) == ([1, 1], (0, 0))
+
+
+def test_without_a_copy_a_run_warns_and_records_what_it_has_used(while_queued):
+    while_queued(lambda: set_level(2))
+    submit(TRAINING, copy_code=False)
+    assert losses() == [2]
+    assert any("own_level.py" in warning for warning in states()[0].warnings)
+    files = json.loads(analysis.load("runs").runs["code_files"][0])
+    assert files["own_level.py"] == [scan.file_checksum(Path("own_level.py"))]
+    assert not list(Path("runs").rglob("*.py"))
+
+
+def test_versions_are_told_apart_until_the_outdated_runs_have_trained_again(capsys):
+    Path("own_other.py").write_text(LOSS.replace("from own_level import LEVEL", "LEVEL = 7"))
+    variants = {"mine": {}, "other": {"loss": {"name": "own_other:loss"}}}
+    submit(TRAINING | {"sweep": {"variants": variants, "seeds": 1}})
+    assert mixed(capsys) == (0, 0)
+    set_level(2)
+    values = TRAINING | {"sweep": {"variants": variants, "seeds": 2}}
+    submit(values)
+    assert (losses(), mixed(capsys)) == ([1, 2, 7, 7], (2, 1))
+    before = contents()
+    submit(values, outdated=True, dry_run=True)
+    assert "to be submitted: 1 run" in capsys.readouterr().out
+    assert contents() == before
+    submit(values, outdated=True)
+    assert (losses(), losses("runs/sweep/outdated"), mixed(capsys)) == ([2, 2, 7, 7], [1], (0, 0))
+    assert set(analysis.load("runs").runs["variant"]) == set(variants)
+
+
+def test_a_computed_import_belongs_only_to_the_runs_that_make_it(while_queued):
+    Path("own_other.py").write_text("LEVEL = 7\n")
+    Path("own_loss.py").write_text(
+        "import importlib\ndef loss(outputs, targets, part):\n"
+        "    return outputs.mean() * 0 + importlib.import_module('own_' + part).LEVEL\n"
+    )
+    variants = {part: {"loss": {"name": "own_loss:loss", "part": part}} for part in ("level", "other")}
+    values = TRAINING | {"sweep": {"variants": variants, "seeds": 2}}
+    while_queued(lambda: set_level(2))
+    submit(values)
+    submit(values, outdated=True)
+    assert (losses(), losses("runs/sweep/outdated")) == ([2, 2, 7, 7], [1, 1])
+
+
+def test_retry_takes_a_fix_in_a_moved_sweep():
+    set_level("1 / 0")
+    assert submit(TRAINING) == 1
+    set_level(3)
+    assert retry_runs(Path("runs").rename("moved"), None, failed=True) == 0
+    assert losses("moved") == [3]
+
+
+def test_halving_forgets_the_scores_of_outdated_runs():
+    sweep = {"grid": {"optimizer.lr": [0.1, 0.2]}, "halving": {"from_epochs": 1, "factor": 2, "metric": "valid_loss"}}
+    submit(TRAINING | {"epochs": 2, "sweep": sweep})
+    set_level(2)
+    submit(TRAINING | {"epochs": 2, "sweep": sweep}, outdated=True)
+    trials = HalvingState.read(SweepFolder(Path("runs"))).trials.values()
+    assert [trial.scores[0][1] for trial in trials] == pytest.approx([2, 2])
+    assert sorted(state.kind for state in states()) == ["done", "paused"]
+
+
+def test_a_run_that_resumes_after_an_edit_says_so(capsys, monkeypatch):
+    run_once = backends.run_once
+    with monkeypatch.context() as patch:
+        patch.setattr(backends, "run_once", lambda *arguments: run_once(*arguments[:-1], 1))  # stop after an epoch
+        submit(TRAINING | {"epochs": 2})
+    set_level(2)
+    assert retry_runs(Path("runs"), None, failed=False) == 0
+    assert list(analysis.load("runs").epochs["valid_loss"]) == pytest.approx([1, 2])
+    assert mixed(capsys) == (1, 1)
+
+
+@pytest.mark.slow
+def test_the_runs_that_a_search_draws_later_get_the_submitted_code(while_queued):
+    values = TRAINING | {"sweep": {"sampler": "tpe", "runs": 12, "random": {"optimizer.lr": {"uniform": [0.1, 0.2]}}}}
+    values["monitor"] = "valid_loss"
+    while_queued(lambda: set_level(2))
+    submit(values)
+    assert losses() == [1] * 12
+    submit(values, outdated=True)
+    results = json.loads(Path("runs/sweep/search.json").read_text())["results"].values()
+    assert losses() == [2] * 12
+    assert all(pytest.approx(2) in result for result in results)
+
+
+def test_a_finished_run_is_loaded_with_its_own_code(monkeypatch):
+    submit(TRAINING)
+    set_level(2)
+    for current, expected in (("0", "LEVEL = 1\n"), ("1", "LEVEL = 2\n")):
+        monkeypatch.setenv(CURRENT_CODE_VARIABLE, current)
+        with using_trained_code(Path("runs", states()[0].id)):
+            assert Path("own_level.py").read_text() == expected
+
+
+def test_a_sweep_of_an_earlier_release_knows_its_outdated_runs():
+    submit(TRAINING)
+    shutil.rmtree("runs/sweep/code")
+    Path("runs", states()[0].id, "code.json").unlink()
+    Path("runs/sweep/code.json").write_text(json.dumps({"own_loss": source_checksum(Path("own_loss.py"))}))
+    submit(TRAINING, outdated=True)
+    assert not Path("runs/sweep/outdated").exists()
+    Path("own_loss.py").write_text(LOSS.replace("+ LEVEL", "+ 5"))
+    submit(TRAINING | {"sweep": {"seeds": 2}})
+    assert ["own_loss" in "".join(state.warnings) for state in states()] == [True, False]
+    submit(TRAINING | {"sweep": {"seeds": 2}}, outdated=True)
+    assert (losses(), losses("runs/sweep/outdated")) == ([5, 5], [1])
+
+
+def test_too_much_code_is_refused_before_anything_is_written(monkeypatch):
+    monkeypatch.setattr(scan, "MAX_FILES", 1)
+    with pytest.raises(ConfigError, match="--no-code-copy"):
+        submit(TRAINING)
+    assert not Path("runs").exists()
+
+
+def test_a_shell_script_runs_as_submitted_and_warns_of_what_it_reads_itself(while_queued):
+    Path("train.py").write_text("import own_level, sys\nprint(own_level.LEVEL, open(sys.argv[1]).read())\n")
+    Path("run.sh").write_text(
+        'cd "$(dirname "${BASH_SOURCE[0]}")"\nMADE=made.yaml\necho fresh > "$MADE"\n'
+        "PYTHONPATH=. python train.py made.yaml > seen\ncat base.yaml >> seen\n"
+    )
+    for name in ("base.yaml", "made.yaml"):
+        Path(name).write_text("old")
+    while_queued(lambda: [Path(name).write_text("new") for name in ("run.sh", "train.py", "own_level.py", "base.yaml")])
+    assert submit({"command": "bash run.sh"}) == 0
+    assert Path("seen").read_text().split() == ["1", "fresh", "new"]
+    (state,) = states()
+    assert ["base.yaml" in warning for warning in state.warnings] == [True]
+    files = RunCode.read(Path("runs", state.id)).files
+    assert [file for file in files if files[file] == [scan.file_checksum(Path(file))]] == ["base.yaml"]
+
+
+def test_a_module_is_found_in_folders_that_are_no_packages(tmp_path):
     (tmp_path / "outer" / "inner").mkdir(parents=True)
     (tmp_path / "outer" / "inner" / "net.py").write_text("width = 1\n")
     assert list(custom_source_checksums([validate_config({"model": {"name": "outer.inner.net:build"}})])) == [

@@ -1,0 +1,184 @@
+"""The runs whose own code has changed: what ``submit`` and ``status`` say of them, and what ``--outdated`` does."""
+
+import json
+import shutil
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+from structlearn.arguments.code_versions import list_files, mixed_files
+from structlearn.hpc.code_copy.run_code import RunCode
+from structlearn.hpc.code_copy.scan import file_checksum
+from structlearn.hpc.code_copy.snapshot import LATEST, CodeStore
+from structlearn.hpc.run_folder import VARIANT_FILE
+from structlearn.hpc.run_warnings import save_warnings
+from structlearn.hpc.runtime.console import format_count, print_notice
+from structlearn.jobs.sweep.run_kind import Run, RunKind
+from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.submitted_code import CurrentCode, takes_current_code
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+OUTDATED_DIR: Final = "outdated"
+"""The folder in `sweep/` for the results that ``--outdated`` has replaced."""
+_RELEASED_CHECKSUMS: Final = "code.json"
+"""The file in `sweep/` in which versions up to 0.2 kept one checksum of each named module or script."""
+
+
+class CodeReview:
+    """Compares the runs of a submission with the code as it is now. Only :meth:`apply` writes.
+
+    Args:
+        folder: the sweep's folder.
+        kind: the kind of the runs.
+        names: the names of the code that the sweep's file may need, also for runs that jobs create later.
+        copy: whether to copy the code.
+        retrain: whether outdated runs start over.
+
+    Attributes:
+        restarted: the ids of the runs that start over.
+
+    Raises:
+        ConfigError: the code is too large to copy.
+    """
+
+    def __init__(
+        self, folder: SweepFolder, kind: RunKind[Any], names: Iterable[str], *, copy: bool, retrain: bool
+    ) -> None:
+        self._folder, self._kind, self._retrain = folder, kind, retrain
+        self._code, self._store = CurrentCode(names, Path.cwd(), copy=copy), CodeStore(folder.path)
+        self._outputs = self._store.outputs()
+        self._checksum, self._load = cache(self._present_checksum), cache(self._store.load)
+        self._released: dict[tuple[str, ...], set[str]] = {}
+        self._unrecorded: dict[str, set[str]] = {}
+        self._receivers = [LATEST]
+        self.restarted: list[str] = []
+
+    def review(self, runs: Sequence[Run], states: Sequence[RunStatus]) -> list[RunStatus]:
+        """Say which runs have other code, and return their states, in which those that start over are new."""
+        index, codes = self._store.index(), read_run_codes(states, self._folder.run_dir)
+        edits = {checksum: self._changed_files(code.root, code.files) for checksum, code in codes.items()}
+        trained: dict[str, set[str]] = {}
+        active: dict[str, set[str]] = {}
+        for run, state in zip(runs, states, strict=True):
+            has_job = state.kind == "running" or (state.kind == "pending" and bool(state.job))
+            if state.code_checksum in edits:
+                changed = edits[state.code_checksum]
+            elif run.id in index:
+                changed = self._changed_since_submit(run, index[run.id])
+            else:
+                changed = self._changed_since_release(run, state)
+            is_waiting = state.kind == "pending" and not state.starts
+            if takes_current_code(state) or (self._retrain and is_waiting):
+                self._receivers.append(run.id)
+            if not changed or (self._retrain and is_waiting):
+                continue
+            if has_job:
+                active[run.id] = changed
+            elif _has_trained(state) or (self._retrain and state.starts):
+                trained[run.id] = changed
+        self._report(trained, active)
+        if not self._retrain:
+            return list(states)
+        self.restarted = list(trained)
+        return [RunStatus(state.id, state.label, "new") if state.id in trained else state for state in states]
+
+    def apply(self) -> None:
+        """Store the code for the runs that get it, and set results aside. The caller must hold the sweep's lock."""
+        self._code.give_to(self._folder, [*self._receivers, *self.restarted])
+        if len(self._receivers) > 1:  # these records have no checksum by which a report could tell them from new ones
+            for run, files in self._unrecorded.items():
+                warning = f"the code of {list_files(files)} has changed since this run began"
+                save_warnings(self._folder.run_dir(run), [warning], "run")
+        if not self.restarted:
+            return
+        while (aside := self._folder.metadata / OUTDATED_DIR / time.strftime("%Y%m%d-%H%M%S")).exists():
+            time.sleep(0.2)
+        aside.mkdir(parents=True)
+        for run in self.restarted:
+            run_dir = self._folder.run_dir(run)
+            run_dir.rename(aside / run)
+            run_dir.mkdir()
+            with suppress(FileNotFoundError):
+                shutil.copy(aside / run / VARIANT_FILE, run_dir)
+        print_notice(f"the old results are in {aside}")
+
+    def _report(self, trained: dict[str, set[str]], active: dict[str, set[str]]) -> None:
+        if trained:
+            advice = "submit --outdated trains only these again, and keeps their results aside"
+            print_notice(
+                f"{_describe_change(trained)} since it trained {format_count(len(trained), 'run')}; "
+                f"{'--outdated starts these over' if self._retrain else advice}"
+            )
+        if active:
+            print_notice(
+                f"{_describe_change(active)} since it was submitted for "
+                f"{format_count(len(active), 'queued or running run')}; to train these with the new code, cancel "
+                f"them or let them end, and then submit --outdated"
+            )
+        if self._retrain and not trained and not active:
+            print_notice("--outdated: no run of this file is known to have trained with other code")
+
+    def _present_checksum(self, root: str, file: str) -> str:
+        """Return a file's checksum. The project may have been moved, or be submitted from another directory."""
+        known = self._code.snapshot.checksums.get(file)
+        return known or file_checksum(Path(file) if Path(file).exists() else Path(root, file))
+
+    def _changed_files(self, root: str, files: Mapping[str, Sequence[str]]) -> set[str]:
+        return {file for file in files.keys() - self._outputs if set(files[file]) != {self._checksum(root, file)}}
+
+    def _changed_since_submit(self, run: Run, identifier: str) -> set[str]:
+        snapshot = self._load(identifier)
+        if snapshot is None or snapshot.checksums == self._code.snapshot.checksums:
+            return set()
+        submitted = snapshot.checksums_of(run.code_names())
+        return self._changed_files(snapshot.root, {file: [checksum] for file, checksum in submitted.items()})
+
+    def _changed_since_release(self, run: Run, state: RunStatus) -> set[str]:
+        if not _has_trained(state):
+            return set()
+        names = run.code_names()
+        if names not in self._released:
+            self._released[names] = set()
+            with suppress(OSError, ValueError, AttributeError):  # without checksums, no change can be seen
+                before = json.loads((self._folder.metadata / _RELEASED_CHECKSUMS).read_bytes())
+                now = self._kind.source_checksums([run])
+                self._released[names] = {name for name in now if before.get(name, now[name]) != now[name]}
+        if self._released[names]:
+            self._unrecorded[run.id] = self._released[names]
+        return self._released[names]
+
+
+def read_run_codes(states: Iterable[RunStatus], run_dir: Callable[[str], Path]) -> dict[str, RunCode]:
+    """Return the code behind each checksum of some runs. It reads one file for each version, not for each run."""
+    codes = {}
+    for state in states:
+        if state.code_checksum and state.code_checksum not in codes:
+            code = RunCode.read(run_dir(state.id))
+            if code and code.checksum == state.code_checksum:  # otherwise it has just begun another attempt
+                codes[state.code_checksum] = code
+    return codes
+
+
+def describe_mixed_code(states: Sequence[RunStatus], run_dir: Callable[[str], Path]) -> dict[str, str]:
+    """Return a warning for each run that has trained with a file of which there are several versions, by its id."""
+    trained = list(filter(_has_trained, states))
+    codes = read_run_codes(trained, run_dir)
+    mixed = mixed_files(code.files for code in codes.values())
+    warnings = {}
+    for checksum, code in codes.items():
+        if within := mixed_files([code.files]):
+            warnings[checksum] = f"warning: resumed after the code of {list_files(within)} had changed"
+        elif own := mixed & code.files.keys():
+            warnings[checksum] = f"warning: code {checksum}; other runs have a different version of {list_files(own)}"
+    return {state.id: warnings[state.code_checksum] for state in trained if state.code_checksum in warnings}
+
+
+def _has_trained(state: RunStatus) -> bool:
+    return state.epoch > 0 or state.kind == "done"
+
+
+def _describe_change(runs: Mapping[str, set[str]]) -> str:
+    return f"the code of {list_files(set().union(*runs.values()))} has changed"

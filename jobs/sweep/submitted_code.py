@@ -1,0 +1,101 @@
+"""Which version of the user's code each run of a sweep gets.
+
+`submit` and `retry` take a snapshot, and give it to the runs that they start. Nothing else changes a run's snapshot, so
+it holds while the run is queued, requeued, restarted by its job, or paused at a rung.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from structlearn.arguments.code_versions import list_files
+from structlearn.hpc.code_copy.names import names_in_values
+from structlearn.hpc.code_copy.overlay import overlaid
+from structlearn.hpc.code_copy.scan import MAX_BYTES, MAX_FILES, CodeScanner
+from structlearn.hpc.code_copy.snapshot import LATEST, CodeStore, Snapshot
+from structlearn.hpc.config.frozen_config import load_frozen_config
+from structlearn.hpc.run_folder import RECORD_LOST
+from structlearn.hpc.runtime.console import print_notice
+from structlearn.hpc.runtime.errors import ConfigError
+from structlearn.jobs.scripts.launch_file import ScriptLaunch, is_script_run
+from structlearn.jobs.scripts.script_code import script_names
+from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.sweep_folder import SweepFolder
+
+
+class CurrentCode:
+    """The code behind some names as it is now, in memory. Raises ConfigError if it is too large to copy."""
+
+    def __init__(self, names: Iterable[str], root: Path, *, copy: bool) -> None:
+        scanner = CodeScanner(root)
+        self.snapshot = replace(Snapshot.take(scanner, names), is_copied=copy)
+        if copy and scanner.excess:
+            raise ConfigError(
+                f"{scanner.excess}: with this file, the runs' code has more than the {MAX_FILES:,} files or "
+                f"{MAX_BYTES // 10**6} MB that submit copies; install large packages with pip, keep data out of "
+                f"modules, or submit with --no-code-copy"
+            )
+        if copy and not scanner.read_further_code():
+            print_notice(
+                f"{root} is too large to copy every module that the code might load by a computed name; a run reads "
+                f"the others as they are at that time, and records their checksums"
+            )
+        self._contents = scanner.contents if copy else {}
+
+    def give_to(self, folder: SweepFolder, runs: Iterable[str]) -> None:
+        """Store the code, and let runs use it from their next start on. The caller must hold the sweep's lock."""
+        store = CodeStore(folder.path)
+        store.assign(store.save(self.snapshot, self._contents), runs)
+
+
+def takes_current_code(state: RunStatus) -> bool:
+    """Return whether a command gives a run the code as it is now. One that only restores its record keeps its own."""
+    return state.kind in {"new", "stopped", "lost", "failed"} and state.error != RECORD_LOST
+
+
+def renew_code(folder: SweepFolder, states: Sequence[RunStatus]) -> None:
+    """For ``retry``: give the code as it is now to runs, and to those that their submission has yet to create."""
+    store = CodeStore(folder.path)
+    index, groups = store.index(), dict[str, list[str]]()
+    for state in filter(takes_current_code, states):
+        groups.setdefault(index.get(state.id, ""), []).append(state.id)
+    if LATEST in index:
+        groups.setdefault(index[LATEST], []).append(LATEST)
+    changed: set[str] = set()
+    for identifier, runs in groups.items():
+        before = store.load(identifier)
+        if before is None:
+            names = {name for run in runs for name in _stored_names(folder.run_dir(run))}
+            code = CurrentCode(names, Path.cwd(), copy=True)
+        else:
+            code = CurrentCode(before.names, before.directory, copy=before.is_copied)
+            changed.update(file for file, _ in before.checksums.items() - code.snapshot.checksums.items())
+        code.give_to(folder, runs)
+    if changed := changed - store.outputs():
+        print_notice(
+            f"the code of {list_files(changed)} has changed since submit; the retried runs get it as it is now"
+        )
+
+
+def _stored_names(run_dir: Path) -> Sequence[str]:
+    with suppress(ConfigError, OSError, ValueError):  # the run's start reports a damaged folder
+        if is_script_run(run_dir):
+            return script_names(ScriptLaunch.read(run_dir), run_dir.name)
+        return names_in_values(load_frozen_config(run_dir))
+    return ()
+
+
+@contextmanager
+def creating_runs(folder: SweepFolder, like: str = LATEST) -> Iterator[Callable[[Iterable[str]], None]]:
+    """Let a job build runs from the code of the run `like`, or else of the last submission.
+
+    It yields a function that takes the ids of the new runs, and gives them that code. Call it before a job can take
+    them. The caller must hold the sweep's lock, and submit no job inside, which would inherit the overlay.
+    """
+    store = CodeStore(folder.path)
+    identifier = store.index().get(like, "")
+    snapshot = store.load(identifier)
+    with overlaid(str(store.snapshot_file(identifier))) if snapshot and snapshot.copies else nullcontext():
+        yield partial(store.assign, identifier)

@@ -1,0 +1,144 @@
+"""With a snapshot, a Python program does what it did before its files were edited or deleted."""
+
+import compileall
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from structlearn.hpc.code_copy.names import names_in_text, names_in_values, names_in_words
+from structlearn.hpc.code_copy.overlay import overlay_variables
+from structlearn.hpc.code_copy.scan import CodeScanner, code_checksum
+from structlearn.hpc.code_copy.snapshot import CodeStore, Snapshot, git_state
+
+PROGRAM = """
+import importlib.util, multiprocessing, sys
+from pathlib import Path
+HERE = Path(__file__).resolve().parent
+sys.path.insert(0, str(HERE.parent / "lib"))
+import outside
+from pkg import first
+import space.inner.leaf
+
+def work():
+    print("worker", first.value(), flush=True)
+
+if __name__ == "__main__":
+    spec = importlib.util.spec_from_file_location("by_path", HERE / "plugins" / ("b" + ".py"))
+    spec.loader.exec_module(importlib.util.module_from_spec(spec))
+    settings = open(sys.argv[1].partition("=")[2])
+    print(outside.X, space.inner.leaf.X, importlib.import_module("plugins." + "a").X, settings.read(), settings.name)
+    print(__file__, sys.argv, sys.path[:2], __spec__ is None, (HERE / "data.csv").read_text(), flush=True)
+    worker = multiprocessing.get_context("spawn").Process(target=work)
+    worker.start()
+    worker.join(60)
+"""
+FILES = {
+    "train.py": PROGRAM, "base.yaml": "scale: 1", "../lib/outside.py": "X = 1", "pkg/__init__.py": "",
+    "pkg/first.py": "def value():\n    from .second import X\n    return X", "pkg/second.py": "X = 2",
+    "space/inner/leaf.py": "X = 3", "plugins/a.py": "X = 4", "plugins/b.py": "print(5)",
+}  # fmt: skip
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    for name, text in (FILES | {"data.csv": "1,2"}).items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+def copy(words):
+    """Copy the code of a command; return the snapshot, and the environment that uses it."""
+    scanner, store = CodeScanner(Path.cwd()), CodeStore(Path("runs"))
+    snapshot = Snapshot.take(scanner, names_in_words(words))
+    assert scanner.read_further_code()
+    identifier = store.save(snapshot, scanner.contents)
+    return store.load(identifier), overlay_variables({}, str(store.snapshot_file(identifier)), "")
+
+
+def run(words, env):
+    done = subprocess.run(words, env=env, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
+
+
+@pytest.mark.parametrize(
+    "start",
+    [[sys.executable, "train.py"], [sys.executable, "-m", "train"], [os.path.realpath(sys.executable), "train.py"]],
+    ids=["script", "module", "outside the environment"],
+)
+def test_a_program_does_the_same_after_edits_and_deletions(start):
+    words = [*start, "--config=base.yaml"]
+    expected = run(words, {})
+    snapshot, env = copy(words)
+    assert snapshot.copies.keys() == FILES.keys()
+    assert snapshot.checksums.keys() == FILES.keys() - {"plugins/a.py", "plugins/b.py"}
+    for name in FILES:
+        Path(name).write_text("raise SystemExit(9)")
+    compileall.compile_dir(".", quiet=2)
+    assert run(words, env) == expected
+    for name in FILES:
+        Path(name).unlink()
+    for name in ("pkg", "space", "plugins", "../lib"):
+        shutil.rmtree(name)
+    assert run(words, env) == expected
+
+
+def test_a_file_that_runs_write_to_is_read_as_it_is():
+    Path("count.json").write_text("0")
+    Path("count.py").write_text(
+        "import sys, pathlib\nfile = pathlib.Path(sys.argv[1])\nfile.write_text(str(int(file.read_text()) + 1))"
+    )
+    words = [sys.executable, "count.py", "count.json"]
+    snapshot, env = copy(words)
+    assert snapshot.copies.keys() == {"count.py", "count.json"}
+    run(words, env)
+    run(words, env)
+    assert Path("count.json").read_text() == "2"
+
+
+def test_data_and_outputs_are_no_names():
+    text = "torchrun -m a.b --data d.json --out o.yaml --train-config c.json x.csv --model n:Net --device cuda:0"
+    assert set(names_in_text(text)) == {"a.b.__main__:", "c.json", "n:"}
+    values = {"data": {"root": "d.json"}, "pruning": {"criterion": "c:f"}, "list": [{"options": {"net": "n.yaml"}}]}
+    assert names_in_values(values) == ("c:", "n.yaml")
+
+
+@pytest.mark.parametrize("line", ["sed -i 's|a|b|' conf/x.yaml", "cp a.yaml x.yaml && go", "echo | tee x.yaml"])
+def test_what_a_shell_writes_is_recognized(line):
+    assert [name for name in names_in_text(line) if name.startswith(">")] == [">x.yaml"]
+
+
+@pytest.mark.parametrize(
+    ("edited", "same"),
+    [
+        ("# why\nif a:  # so\n\n  b()\r\n  c('#')", True),
+        ("if a:\n  b()\nc('#')\n", False),
+        ("if a:\n  b()\n  c('#x')\n", False),
+    ],
+)
+def test_a_checksum_ignores_only_comments_and_blank_lines(edited, same):
+    assert (code_checksum("a.py", b"if a:\n  b()\n  c('#')\n") == code_checksum("a.py", edited.encode())) == same
+
+
+@pytest.mark.needs("git")
+def test_only_changes_and_untracked_code_make_a_commit_dirty():
+    def git(*words):
+        line = ["git", "-c", "user.name=A", "-c", "user.email=a@example.org", *words]
+        return subprocess.check_output(line, text=True, timeout=60).strip()
+
+    root = Path.cwd()
+    git("init", "-q")
+    assert git_state(root, []) == ("", False)
+    git("add", "train.py")
+    git("commit", "-qm", "first")
+    commit = git("rev-parse", "HEAD")
+    assert git_state(root, [root / "train.py"]) == (commit, False)
+    assert git_state(root, [root / "pkg/first.py"]) == (commit, True)
+    Path("train.py").write_text("")
+    assert git_state(root, []) == (commit, True)
