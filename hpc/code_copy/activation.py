@@ -43,7 +43,8 @@ def using_trained_code(run_dir: Path) -> Iterator[None]:
     snapshot = store.load(code.snapshot) or Snapshot(code.root, {}, {}, code.commit, code.dirty)
     edited = find_edits(store, snapshot, {file: versions[-1] for file, versions in code.files.items()})
     changed = f"the code of {list_files(edited)} has changed since this run was trained"
-    has_copies = all(store.copy_of(snapshot, file) for file in edited)
+    # The copies in a sweep from elsewhere are somebody else's code, which nobody has asked to run.
+    has_copies = snapshot.root == str(Path.cwd()) and all(store.copy_of(snapshot, file) for file in edited)
     if edited and has_copies and os.environ.get(CURRENT_CODE_VARIABLE) != "1":
         print_notice(f"{changed}, so its copy is used; set {CURRENT_CODE_VARIABLE}=1 for the files as they are now")
         _forget_other_versions(snapshot)

@@ -72,7 +72,7 @@ def _shell_targets(text: str) -> Iterator[str]:
     unquoted = re.sub(r"""(["'])(.*?)\1""", lambda match: re.sub(r"[;|&>]", "_", match[2]), text.replace("\\\n", " "))
     variables = dict(re.findall(r"\b(\w+)=([^\s;]+)", unquoted))
     for match in _SHELL_TARGET.finditer(unquoted):
-        target = match[1] or match[2]
+        target: str = match[1] or match[2]
         yield GENERATED + variables.get(target.strip("${}"), target).rpartition("/")[2]
 
 

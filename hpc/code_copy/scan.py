@@ -27,7 +27,7 @@ MAX_FILES: Final = 2000
 MAX_BYTES: Final = 50_000_000
 """The limits of a copy."""
 MAX_TEXT_BYTES: Final = 1_000_000
-"""A larger file is data, unless it is Python. Then it is not parsed."""
+"""A larger file is data, unless it is Python or a program. Then it is not parsed."""
 MAX_PACKAGE_FILES: Final = 500
 """A package outside the project with more modules is a library, such as a clone of transformers."""
 _MAX_LISTED: Final = 100_000
@@ -185,7 +185,9 @@ class CodeScanner:
             return True
         with contextlib.suppress(OSError):
             size = file.stat().st_size
-            if is_installed(file) or not file.is_file() or (size > MAX_TEXT_BYTES and file.suffix != ".py"):
+            is_program = not file.suffix and os.access(file, os.X_OK) and size < MAX_BYTES // 2
+            is_data = size > MAX_TEXT_BYTES and file.suffix != ".py" and not is_program
+            if is_data or is_installed(file) or not file.is_file():
                 return False
             if len(self.contents) >= MAX_FILES or self._bytes + size > MAX_BYTES:
                 self.excess = self.excess or file

@@ -42,7 +42,8 @@ class CurrentCode:
                 f"{root} is too large to copy every module that the code might load by a computed name; a run reads "
                 f"the others as they are at that time, and records their checksums"
             )
-        self._contents = scanner.contents if copy else {}
+        # A compiled program only gets a checksum: nothing would read its copy.
+        self._contents = {file: content for file, content in scanner.contents.items() if copy and b"\0" not in content}
 
     def give_to(self, folder: SweepFolder, runs: Iterable[str]) -> None:
         """Store the code, and let runs use it from their next start on. The caller must hold the sweep's lock."""

@@ -12,6 +12,7 @@ def _start() -> None:
     assert spec is not None
     assert spec.loader is not None
     overlay = util.module_from_spec(spec)
+    sys.modules[spec.name] = overlay  # torch.compile imports the module of each function that it traces
     spec.loader.exec_module(overlay)
     overlay.install_from_environment()
 

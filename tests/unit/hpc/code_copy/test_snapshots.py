@@ -102,6 +102,18 @@ def test_a_file_that_runs_write_to_is_read_as_it_is():
     assert Path("count.json").read_text() == "2"
 
 
+@pytest.mark.slow
+def test_a_compiled_function_may_open_a_file():
+    Path("train.py").write_text(
+        "import torch\nread = torch.compile(lambda x: x + len(open('base.yaml').read()), backend='eager')\n"
+        "print(int(read(torch.zeros(()))))"
+    )
+    words = [sys.executable, "-W", "ignore", "train.py", "base.yaml"]
+    _, env = copy(words)
+    Path("base.yaml").write_text("")
+    assert int(run(words, env)) == len(FILES["base.yaml"])
+
+
 def test_data_and_outputs_are_no_names():
     text = "torchrun -m a.b --data d.json --out o.yaml --train-config c.json x.csv --model n:Net --device cuda:0"
     assert set(names_in_text(text)) == {"a.b.__main__:", "c.json", "n:"}

@@ -193,6 +193,11 @@ def test_a_finished_run_is_loaded_with_its_own_code(monkeypatch):
         monkeypatch.setenv(CURRENT_CODE_VARIABLE, current)
         with using_trained_code(Path("runs", states()[0].id)):
             assert Path("own_level.py").read_text() == expected
+    monkeypatch.delenv(CURRENT_CODE_VARIABLE)
+    run_dir = Path("runs", states()[0].id).absolute()
+    monkeypatch.chdir("runs")  # from another directory, the sweep may be a stranger's
+    with using_trained_code(run_dir):
+        assert Path("../own_level.py").read_text() == "LEVEL = 2\n"
 
 
 def test_a_sweep_of_an_earlier_release_knows_its_outdated_runs():
