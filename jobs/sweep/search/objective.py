@@ -3,16 +3,20 @@
 import json
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from structlearn.arguments.score_names import mode_by_name
 from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE, RECORD_FILE, read_status
+from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.sweep.attempts import is_cancelled, needs_manual_retry, read_attempts
+from structlearn.jobs.sweep.expansion import ExpandedSweep
 from structlearn.jobs.sweep.script_results import read_best_value, script_answer
+from structlearn.jobs.sweep.script_runs import ScriptRun
 from structlearn.jobs.sweep.search.tpe import Result
 
 
@@ -40,21 +44,40 @@ class Objective:
                 return Result("failed")
             if not paused_epoch(status):
                 return Result("open")
-        if "logged" in status:  # a script
-            score = status["logged"].get(self.name)
-            if done and score is not None and script_answer(run_dir, self.name) == "best":
-                score = read_best_value(run_dir, self.name, self.mode, default=score)
-        else:
-            score = self._read_score(run_dir, 0 if done else epoch)
-        if score is None or not math.isfinite(score) or status.get("ended_by") == "diverged":
+        try:
+            score = self.read_score(run_dir, status)
+        except (OSError, RuntimeError):  # the next job reads it again
+            score = None
+        if score is None:
             return Result("failed", epoch)
         return Result("done" if done else "paused", epoch, self.signed(score))
+
+    def read_score(self, run_dir: Path, status: Mapping[str, Any]) -> float | None:
+        """Return the score of a run that is done or paused; None if it has diverged, or has no finite one.
+
+        Raises:
+            OSError, RuntimeError: its record cannot be read.
+        """
+        from structlearn.hpc.script.script_record import has_diverged  # loads h5py
+
+        done = status.get("state") == "done"
+        if "diverged" in {status.get("ended_by"), status.get("failed")}:
+            return None
+        if "logged" not in status:
+            score = self._read_epoch(run_dir, 0 if done else int(status.get("epoch", 0)))
+        elif has_diverged(status["logged"], self.name) or self.name not in status["logged"]:
+            return None
+        elif done and script_answer(run_dir, self.name) == "best":
+            score = read_best_value(run_dir, self.name, self.mode, default=status["logged"][self.name])
+        else:
+            score = status["logged"][self.name]
+        return score if math.isfinite(score) else None
 
     def signed(self, score: float) -> float:
         """Negate a score if higher values are better."""
         return score if self.mode == "min" else -score
 
-    def _read_score(self, run_dir: Path, epoch: int) -> float:
+    def _read_epoch(self, run_dir: Path, epoch: int) -> float:
         """Return the score after an epoch, or for 0 that of the selected model; NaN if the record has none."""
         try:
             with open_unlocked(run_dir / RECORD_FILE) as file:
@@ -64,7 +87,7 @@ class Objective:
                 names = (self.name, "valid_loss")
                 score, loss = (float(table[name][row]) if name in table else math.nan for name in names)
                 modes = json.loads(file.attrs.get("metrics", "{}"))
-        except (OSError, KeyError, ValueError, RuntimeError):
+        except (KeyError, ValueError):
             return math.nan
         if self.name == "valid_accuracy" and math.isnan(score) and math.isfinite(loss) and not self.mode:
             self.name, score = "valid_loss", loss  # custom data have turned out to be a regression
@@ -72,6 +95,32 @@ class Objective:
             short = self.name.removeprefix("valid_")
             self.mode = modes.get(short) or mode_by_name(short) or "max"
         return score
+
+
+def choose_objective(sample: ExpandedSweep, user: str) -> Objective:
+    """Return the metric of halving, or else the runs' monitor. Raises ConfigError if `user` cannot compare by it."""
+    scripts = [run.launch for run in sample.runs if isinstance(run, ScriptRun)]
+    configs = [] if scripts else [run.config for run in sample.runs]
+    monitors = {(each.monitor, each.mode) if each.monitor else ("valid_loss", "min") for each in scripts} | {
+        (each.monitor.name, each.monitor.mode or "") if each.monitor else ("valid_accuracy", "") for each in configs
+    }
+    if len(monitors) > 1 and not sample.halving:
+        raise ConfigError(f"{user} optimizes the monitor, which varies over the runs; give one for all")
+    name, mode = min(monitors)
+    if sample.halving and (len(monitors) > 1 or sample.halving.metric != name or sample.halving.mode):
+        name, mode = str(sample.halving.metric), sample.halving.mode or ""
+    if any(config.data.validation == 0 for config in configs):
+        raise ConfigError(
+            f"{user} compares runs by {name}, but data.validation is 0; hold some samples out, for example "
+            f"data.validation: 0.1"
+        )
+    is_loss = name == "valid_loss" or any(getattr(each.data, "task", "") == "regression" for each in configs)
+    if is_loss and name in {"valid_loss", "valid_accuracy"} and sample.kind.loss_columns(sample.runs):
+        raise ConfigError(
+            f"{user} would compare runs by valid_loss, but the loss varies over them; make one of their "
+            "metrics the monitor"
+        )
+    return Objective(name, mode)
 
 
 def mean_result(results: Sequence[Result]) -> Result:
