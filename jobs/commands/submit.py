@@ -96,7 +96,7 @@ def submit_sweep(
     code = CodeReview(folder, expanded.kind, names, copy=copy_code, retrain=outdated)
     if dry_run:
         expanded = _draw_first_settings(search) if search else expanded
-        study, expanded = _add_winners(source, expanded, cells)
+        study, expanded = _add_winners(source, expanded, cells, code)
         _, missing, states = _plan_submission(folder, expanded, search, code)
         # Also for --json: it finds what the cluster refuses.
         preview = [*_preview_lines(folder, expanded, missing, cluster), *(launches if missing else ())]
@@ -106,7 +106,7 @@ def submit_sweep(
         return 0
     with folder.locked():
         expanded = _draw_first_settings(search) if search else expanded
-        study, expanded = _add_winners(source, expanded, cells)
+        study, expanded = _add_winners(source, expanded, cells, code)
         folder.add_runs(expanded.runs)
         _save_study(study)
         save_published(folder.path, published)
@@ -139,12 +139,15 @@ def _check_published(source: SweepSource, expanded: ExpandedSweep) -> list[Publi
     return rows
 
 
-def _add_winners(source: SweepSource, expanded: ExpandedSweep, cells: list[Cell]) -> tuple[Study | None, ExpandedSweep]:
+def _add_winners(
+    source: SweepSource, expanded: ExpandedSweep, cells: list[Cell], code: CodeReview
+) -> tuple[Study | None, ExpandedSweep]:
     """Return the folder's study after this submission, and the runs with those of known winners. Nothing is written."""
     folder = SweepFolder(expanded.folder)
     if not cells and not folder.tuning_file.exists():
         return None, expanded
-    restarting = {state.id for state in query_run_states(folder) if _is_idle(state)}
+    states = query_run_states(folder)
+    restarting = {state.id for state in states if _is_idle(state)} | code.find_restarted(states)
     study, finals = plan_study(source, expanded, cells, restarting)
     for sentence in describe_dropped_runs(study, expanded.runs):
         print_notice(sentence)

@@ -56,14 +56,17 @@ class CodeReview:
         self._receivers = [LATEST]
         self.restarted: list[str] = []
 
+    def find_restarted(self, states: Sequence[RunStatus]) -> set[str]:
+        """Return the runs whose recorded code will make them start over, so that no winner is chosen by them."""
+        edits = self._edits_by_checksum(states) if self._retrain else {}
+        return {state.id for state in states if edits.get(state.code_checksum) and not _has_job(state)}
+
     def review(self, runs: Sequence[Run], states: Sequence[RunStatus]) -> list[RunStatus]:
         """Say which runs have other code, and return their states, in which those that start over are new."""
-        index, codes = self._store.index(), read_run_codes(states, self._folder.run_dir)
-        edits = {checksum: self._changed_files(code.root, code.files) for checksum, code in codes.items()}
+        index, edits = self._store.index(), self._edits_by_checksum(states)
         trained: dict[str, set[str]] = {}
         active: dict[str, set[str]] = {}
         for run, state in zip(runs, states, strict=True):
-            has_job = state.kind == "running" or (state.kind == "pending" and bool(state.job))
             if state.code_checksum in edits:
                 changed = edits[state.code_checksum]
             elif run.id in index:
@@ -75,7 +78,7 @@ class CodeReview:
                 self._receivers.append(run.id)
             if not changed or (self._retrain and is_waiting):
                 continue
-            if has_job:
+            if _has_job(state):
                 active[run.id] = changed
             elif _has_trained(state) or (self._retrain and state.starts):
                 trained[run.id] = changed
@@ -121,6 +124,10 @@ class CodeReview:
         if self._retrain and not trained and not active:
             print_notice("--outdated: no run of this file is known to have trained with other code")
 
+    def _edits_by_checksum(self, states: Sequence[RunStatus]) -> dict[str, set[str]]:
+        codes = read_run_codes(states, self._folder.run_dir)
+        return {checksum: self._changed_files(code.root, code.files) for checksum, code in codes.items()}
+
     def _present_checksum(self, root: str, file: str) -> str:
         """Return a file's checksum. The project may have been moved, or be submitted from another directory."""
         known = self._code.snapshot.checksums.get(file)
@@ -164,7 +171,7 @@ def read_run_codes(states: Iterable[RunStatus], run_dir: Callable[[str], Path]) 
 
 def describe_mixed_code(states: Sequence[RunStatus], run_dir: Callable[[str], Path]) -> dict[str, str]:
     """Return a warning for each run that has trained with a file of which there are several versions, by its id."""
-    trained = list(filter(_has_trained, states))
+    trained = [state for state in states if _has_trained(state) and state.stage != "replaced"]
     codes = read_run_codes(trained, run_dir)
     mixed = mixed_files(code.files for code in codes.values())
     warnings = {}
@@ -174,6 +181,10 @@ def describe_mixed_code(states: Sequence[RunStatus], run_dir: Callable[[str], Pa
         elif own := mixed & code.files.keys():
             warnings[checksum] = f"warning: code {checksum}; other runs have a different version of {list_files(own)}"
     return {state.id: warnings[state.code_checksum] for state in trained if state.code_checksum in warnings}
+
+
+def _has_job(state: RunStatus) -> bool:
+    return state.kind == "running" or (state.kind == "pending" and bool(state.job))
 
 
 def _has_trained(state: RunStatus) -> bool:

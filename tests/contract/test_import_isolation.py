@@ -15,7 +15,11 @@ OPTIONS = {
     for name in ("", ".method_defaults", ".option_error", ".prior_data", ".sizes", ".spellings")
 }
 OPTIONS |= {"structlearn.interfaces", "structlearn.interfaces.step_hook", "structlearn.interfaces.weight_average"}
-LABELS = {"structlearn.arguments.exchange_labels", "structlearn.arguments.score_names"}
+LABELS = {
+    "structlearn.arguments.code_versions",
+    "structlearn.arguments.exchange_labels",
+    "structlearn.arguments.score_names",
+}
 
 
 def loaded_by(*modules: str) -> set[str]:

@@ -46,7 +46,12 @@ def test_edits_in_the_queue_and_before_a_requeue_change_nothing(slurm, tmp_path,
         "model": {"name": "mlp", "widths": [4]}, "optimizer": {"name": "sgd", "lr": 0.1}, "exchange": {"name": "sync"},
         "resources": resources | {"ranks": 2, "nodes": 2},
     })  # fmt: skip
-    script.submit({"command": f"{sys.executable} train.py base.json", "resources": resources})
+    script.submit(
+        {
+            "command": f"{sys.executable} train.py base.json",
+            "resources": resources | {"python": f"env {sys.executable}"},
+        }
+    )
     assert [state["kind"] for sweep in (training, script) for state in sweep.runs.values()] == ["pending"] * 2
 
     (tmp_path / "level.py").write_text("LEVEL = 2\n")

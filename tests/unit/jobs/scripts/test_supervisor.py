@@ -94,7 +94,7 @@ def test_a_grid_runs_once_and_a_crash_shows_its_lines(write, capsys):
     assert bad.error == "the script exited with code 2: the cause"
     assert "the cause" in (folder.run_dir(bad.id) / "logs" / "output.log").read_text()
     Path("script").write_text("exit 0")
-    assert submit() == 0
+    assert submit() == 1
     assert "the code of script has changed" in capsys.readouterr().err
     assert Path("seen").read_text().splitlines() == [text, "bad"]
     assert not Path("injected").exists()

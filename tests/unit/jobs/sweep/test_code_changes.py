@@ -186,6 +186,20 @@ def test_the_runs_that_a_search_draws_later_get_the_submitted_code(while_queued)
     assert all(pytest.approx(2) in result for result in results)
 
 
+def test_a_winner_gets_the_code_of_its_trial_and_is_chosen_again_after_a_fix(while_queued, capsys):
+    values = TRAINING | {
+        "monitor": "valid_loss",
+        "sweep": {"seeds": 1, "variants": {"mine": {"tune": {"optimizer.lr": [0.1, 0.2]}}}},
+    }
+    while_queued(lambda: set_level(2))
+    submit(values)
+    assert losses() == [1, 1, 1]
+    submit(values, outdated=True)
+    (cell,) = json.loads(Path("runs/sweep/tuning.json").read_text())["cells"]
+    assert [trial["score"] for trial in cell["trials"]] == pytest.approx([2, 2])
+    assert (losses(), mixed(capsys)) == ([2, 2, 2], (0, 0))
+
+
 def test_a_finished_run_is_loaded_with_its_own_code(monkeypatch):
     submit(TRAINING)
     set_level(2)
