@@ -257,6 +257,8 @@ def _walk_folders(path: Path) -> Iterator[tuple[Path, list[str]]]:
                 continue
             seen.add(real)
             names[:] = [name for name in names if not name.startswith(REHEARSAL_PREFIX)]
+            if folder.name == SWEEP_DIR:  # copies of code, and the results that `submit --outdated` has replaced
+                names[:] = [name for name in names if name not in ("code", "outdated")]
             if RECORD_FILE in files:
                 names[:] = [name for name in names if name not in ("checkpoints", "logs")]
             waiting.extend(

@@ -13,6 +13,7 @@ from structlearn.jobs.sweep.attempts import CANCELLED, allow_restart, append_mar
 from structlearn.jobs.sweep.combinations import Combination, final_combinations
 from structlearn.jobs.sweep.expansion import SweepSource, build_run
 from structlearn.jobs.sweep.run_kind import Run
+from structlearn.jobs.sweep.submitted_code import creating_runs
 from structlearn.jobs.sweep.sweep_folder import PlannedRun
 from structlearn.jobs.sweep.tuning.cell import Cell
 from structlearn.jobs.sweep.tuning.edges import describe_edges
@@ -124,11 +125,14 @@ def _decide_cells(study: Study, file: int, cells: list[Cell]) -> None:
         for cell in cells:
             earlier = set(cell.final)
             try:
-                chooser = chooser or WinnerChooser(study, stored.parse(folder.path), planned)
-                finals = chooser.decide(cell)
+                best = cell.trials[cell.best_trial(folder) or 0]
+                with creating_runs(folder, like=best.runs[0]) as give_code:
+                    chooser = chooser or WinnerChooser(study, stored.parse(folder.path), planned)
+                    finals = chooser.decide(cell)
             except ConfigError as error:
                 cell.error = error.problems[0]
                 continue
+            give_code(run.id for run in finals if run.id not in earlier)
             for run in finals:
                 run_dir = folder.run_dir(run.id)
                 if run.id in earlier or read_status(run_dir).get("state") == "done":
