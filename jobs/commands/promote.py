@@ -9,8 +9,9 @@ from typing import cast
 
 from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.clusters.backends import ClusterName, query_run_states, runs_per_job
-from structlearn.jobs.commands.submit import group_by_resources, submit_runs
+from structlearn.jobs.commands.submit import submit_runs
 from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.resources import group_by_resources
 from structlearn.jobs.sweep.run_queue import runs_needing_jobs
 from structlearn.jobs.sweep.search.drawing import runs_needing_workers
 from structlearn.jobs.sweep.search.state import SearchState

@@ -28,7 +28,7 @@ from structlearn.jobs.sweep.script_runs import has_command
 from structlearn.jobs.sweep.submitted_code import CurrentCode
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from structlearn.jobs.sweep.training_runs import SweepRun
-from structlearn.jobs.sweep.tuning.planning import make_cells, stand_in_runs
+from structlearn.jobs.sweep.tuning.planning import keep_earlier_draws, make_cells, stand_in_runs
 
 _TOTALS: Final = ("hours", "gpu_hours", "core_hours", "disk_bytes")
 
@@ -44,7 +44,7 @@ def rehearse_sweep(
     """
     if has_command(path, overrides):
         raise ConfigError("--rehearse: a script cannot be shortened; try one of its runs with --cluster debug")
-    source = load_sweep_source(path, overrides)
+    source = keep_earlier_draws(load_sweep_source(path, overrides))
     sweep = prepare_for_cluster(expand_sweep(source), cluster)
     winners = stand_in_runs(make_cells(source, sweep), sweep.runs)
     runs = [*sweep.runs, *winners]

@@ -12,9 +12,10 @@ from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.clusters.backends import ClusterName, query_run_states
 from structlearn.jobs.commands.debug_outcome import read_debug_outcome
 from structlearn.jobs.commands.status_summary import sweep_advice
-from structlearn.jobs.commands.submit import SUBMITTABLE_STATES, continue_search, submit_runs
+from structlearn.jobs.commands.submit import continue_search, submit_runs
 from structlearn.jobs.sweep.attempts import RETRIED, append_mark
 from structlearn.jobs.sweep.halving_state import HalvingState
+from structlearn.jobs.sweep.run_states import SUBMITTABLE_STATES
 from structlearn.jobs.sweep.search.state import SearchState
 from structlearn.jobs.sweep.submitted_code import renew_code
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder

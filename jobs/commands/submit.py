@@ -2,17 +2,16 @@
 
 import contextlib
 import itertools
-import json
 import shlex
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from structlearn.hpc.code_copy.names import names_in_values
 from structlearn.hpc.config.sections.loggers import missing_library_warnings
@@ -21,11 +20,12 @@ from structlearn.hpc.runtime.console import format_count, print_line, print_noti
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, query_run_states, runs_per_job
 from structlearn.jobs.clusters.gpu_request import count_job_gpus
-from structlearn.jobs.clusters.launchers import describe_step, launcher_named
+from structlearn.jobs.clusters.launchers import launcher_named
 from structlearn.jobs.clusters.local import jobs_that_fit
 from structlearn.jobs.clusters.slurm import check_request
 from structlearn.jobs.clusters.slurm_cli import QueueFullError, check_log_folder, pin_clusters
 from structlearn.jobs.commands.debug_outcome import read_debug_outcome
+from structlearn.jobs.commands.submit_summary import preview_lines, print_summary, site_presets, submission_summary
 from structlearn.jobs.sweep.attempts import allow_restart
 from structlearn.jobs.sweep.defaults import save_defaults_version
 from structlearn.jobs.sweep.expansion import ExpandedSweep, SweepSource, expand_sweep, load_sweep_source
@@ -34,9 +34,9 @@ from structlearn.jobs.sweep.halving_state import HalvingState, plan_halving
 from structlearn.jobs.sweep.outdated_runs import CodeReview
 from structlearn.jobs.sweep.provenance import collect_provenance
 from structlearn.jobs.sweep.published import PublishedRow, read_published, save_published
-from structlearn.jobs.sweep.resources import Resources
+from structlearn.jobs.sweep.resources import Resources, group_by_resources
 from structlearn.jobs.sweep.run_kind import Run
-from structlearn.jobs.sweep.run_states import RunStatus, count_states, derive_run_state
+from structlearn.jobs.sweep.run_states import SUBMITTABLE_STATES, RunStatus, derive_run_state
 from structlearn.jobs.sweep.search.drawing import advance_search, runs_needing_workers
 from structlearn.jobs.sweep.search.planning import new_search, plan_search
 from structlearn.jobs.sweep.search.state import SearchState, end_search
@@ -48,13 +48,9 @@ from structlearn.jobs.sweep.tuning.planning import (
     keep_earlier_draws,
     make_cells,
     plan_study,
-    stand_in_runs,
 )
 from structlearn.jobs.sweep.tuning.state import Study
 from structlearn.jobs.sweep.tuning.winners import replace_earlier_winners
-
-SUBMITTABLE_STATES: Final = frozenset({"new", "stopped", "lost"})
-"""States of the runs that are submitted; a run that failed waits for ``structlearn retry --failed``."""
 
 _NUM_THREADS: Final = 16
 """Number of threads that create run folders. They mostly wait for the disk or the file server."""
@@ -81,8 +77,8 @@ def submit_sweep(
     expanded = prepare_for_cluster(expanded, cluster)
     folder, cells = SweepFolder(expanded.folder), make_cells(source, expanded)
     if not as_json:  # first: a preset may be the reason for an error that follows
-        for preset in _site_presets(expanded):
-            _print_line(f"site preset: {preset}")
+        for preset in site_presets(expanded):
+            print_line(f"site preset: {preset}", sys.stdout)
     if expanded.earlier:
         print_notice("this sweep keeps the earlier defaults of its runs; a new run_dir has today's")
     if expanded.halving and expanded.kind.loss_columns(expanded.runs):
@@ -99,10 +95,10 @@ def submit_sweep(
         study, expanded = _add_winners(source, expanded, cells, code)
         _, missing, states = _plan_submission(folder, expanded, search, code)
         # Also for --json: it finds what the cluster refuses.
-        preview = [*_preview_lines(folder, expanded, missing, cluster), *(launches if missing else ())]
-        _print_summary(_submission_summary(expanded, missing, states, cluster, search, cells), as_json=as_json)
+        preview = [*preview_lines(folder, expanded, missing, cluster), *(launches if missing else ())]
+        print_summary(submission_summary(expanded, missing, states, cluster, search, cells), as_json=as_json)
         for text in () if as_json else preview:
-            _print_line(text)
+            print_line(text, sys.stdout)
         return 0
     with folder.locked():
         expanded = _draw_first_settings(search) if search else expanded
@@ -122,8 +118,8 @@ def submit_sweep(
         # With --cluster debug the runs print, too; --json promises one object.
         with contextlib.redirect_stdout(sys.stderr) if as_json else contextlib.nullcontext():
             jobs = submit_runs(folder, [(run.id, run.resources) for run in missing], cluster)
-    summary = _submission_summary(expanded, missing, states, cluster, search, cells)
-    _print_summary(summary | {"jobs": jobs}, as_json=as_json)
+    summary = submission_summary(expanded, missing, states, cluster, search, cells)
+    print_summary(summary | {"jobs": jobs}, as_json=as_json)
     exit_code = _print_ending(folder, cluster, earlier_submissions, as_json=as_json) if jobs else 0
     failed_before = cluster == "debug" and any(state.kind == "failed" and not state.cancelled for state in states)
     return 1 if failed_before else exit_code
@@ -166,7 +162,7 @@ def _print_ending(folder: SweepFolder, cluster: ClusterName, earlier_submissions
     if cluster == "debug":
         ending, exit_code = read_debug_outcome(folder.path, earlier_submissions)
     if not as_json:
-        _print_line(ending)
+        print_line(ending, sys.stdout)
     return exit_code
 
 
@@ -234,10 +230,6 @@ def _save_halving_state(folder: SweepFolder, halving: HalvingState | None, *, pr
         folder.halted_file.unlink(missing_ok=True)
 
 
-def _site_presets(expanded: ExpandedSweep) -> list[str]:
-    return list(dict.fromkeys(run.resources.site for run in expanded.runs if run.resources.site))
-
-
 def _describe_launches(runs: Sequence[Run], cluster: ClusterName) -> list[str]:
     """Return each way in which the runs start. Raises ConfigError if a launcher is missing."""
     needs = {(run.launcher, run.resources.ranks, run.resources.nodes): run for run in runs}.values()
@@ -299,17 +291,6 @@ def _queue_full_advice(folder: SweepFolder, left: Collection[str]) -> str:
     return f"{later}. To queue all at once: structlearn cancel {name}, then submit with --resources.pack {pack}"
 
 
-def group_by_resources(runs: Sequence[tuple[str, Resources]]) -> list[tuple[Resources, list[str]]]:
-    """Group runs by their resources, in the order in which these first appear."""
-    found: list[tuple[Resources, list[str]]] = []
-    for run, resources in runs:
-        known = next((group for needs, group in found if needs == resources), None)
-        if known is None:
-            found.append((resources, known := []))
-        known.append(run)
-    return found
-
-
 def _is_idle(state: RunStatus) -> bool:
     """Return whether a run has no job, and is neither done nor failed."""
     return state.kind in {*SUBMITTABLE_STATES, "paused"} or (state.kind == "pending" and not state.job)
@@ -344,121 +325,6 @@ def _plan_submission(
     )
     known = (folder.runs() if halving else {}) | {run.id: PlannedRun(run.id, run.label, run.resources) for run in runs}
     return halving, [known[run] for run in missing], file_states
-
-
-def _submission_summary(
-    expanded: ExpandedSweep,
-    missing: Sequence[PlannedRun],
-    states: Sequence[RunStatus],
-    cluster: ClusterName,
-    search: SearchState | None,
-    cells: Sequence[Cell],
-) -> dict[str, Any]:
-    """Return a summary of a submission as plain values."""
-    rule, epochs = expanded.halving, max(run.epochs for run in expanded.runs)
-    billed = [*missing] + [*missing[:1]] * (search.remaining * search.runs_per_setting if search else 0)
-    to_come = stand_in_runs(cells, expanded.runs)
-    billed += [PlannedRun(run.id, run.label, run.resources) for run in to_come]
-    runs, trials = len(expanded.runs) + len(to_come), sum(len(cell.trial_runs) for cell in cells)
-    stages = {"cells": len(cells), "tuning": trials, "final": runs - trials, "final_to_come": len(to_come)}
-    return {
-        "folder": str(expanded.folder),
-        "cluster": cluster,
-        "presets": _site_presets(expanded),
-        "runs": runs,
-        **({"stages": stages} if cells else {}),
-        "repeated": expanded.repeated,
-        **(
-            {"rungs": rule.rungs(epochs or rule.from_epochs * rule.factor**3), "epochs": epochs or None} if rule else {}
-        ),
-        **({"search": search.describe()} if search else {}),
-        "submitted": len(missing),
-        "before": count_states(states),
-        "ranks": sum(run.resources.ranks for run in missing),
-        # Only SLURM ends a run when its time is over.
-        "gpu_hours": _device_hours(billed, count_job_gpus) if cluster == "slurm" else None,
-        "core_hours": _device_hours(billed, _count_job_cores) if cluster == "slurm" else None,
-    }
-
-
-def _count_job_cores(resources: Resources) -> int:
-    return resources.side_by_side * resources.ranks * resources.cpus_per_rank
-
-
-def _device_hours(runs: Sequence[PlannedRun], count_devices: Callable[[Resources], int]) -> float:
-    """Return the device hours if every job uses its full time limit once. A job that is not full counts in full."""
-    minutes = 0
-    for resources, group in group_by_resources([(run.id, run.resources) for run in runs]):
-        jobs = -(-len(group) // runs_per_job(resources, "slurm"))
-        minutes += jobs * count_devices(resources) * resources.timeout_min
-    return float(round(minutes / 60, 2))
-
-
-def _print_line(text: str) -> None:
-    print_line(text, sys.stdout)
-
-
-def _print_summary(about: dict[str, Any], *, as_json: bool) -> None:
-    if as_json:
-        _print_line(json.dumps(about))
-        return
-    before = about["before"]
-    kept = ", ".join(f"{count} {kind}" for kind, count in before.items() if kind not in SUBMITTABLE_STATES)
-    _print_line(f"{about['folder']}: {format_count(about['runs'], 'run')}" + (f" ({kept})" if kept else ""))
-    if about["repeated"]:
-        _print_line(f"left out as duplicates of other runs: {format_count(about['repeated'], 'combination')}")
-    if "rungs" in about:
-        rungs = ", ".join(map(str, about["rungs"])) + ("" if about["epochs"] else ", ...")
-        _print_line(f"halving: runs pause after these epochs, and the best are promoted: {rungs}")
-    if (search := about.get("search")) and search["remaining"]:
-        _print_line(
-            f"tpe by {search['objective']}: {format_count(search['remaining'], 'more setting')} will be drawn as runs "
-            f"end, by {format_count(search['workers'], 'job')}"
-        )
-    if stages := about.get("stages"):
-        later = f", of which {stages['final_to_come']:,} follow their trials" if stages["final_to_come"] else ""
-        _print_line(
-            f"tuning: {format_count(stages['tuning'], 'run')} in {format_count(stages['cells'], 'cell')}; "
-            f"final: {format_count(stages['final'], 'run')}{later}"
-        )
-    if not about["submitted"]:
-        _print_line(
-            "nothing to submit"
-            + ("; structlearn retry --failed restarts the failed runs" if "failed" in before else "")
-        )
-        return
-    needs = format_count(about["ranks"], "rank")
-    needs += f", at most {about['core_hours']:g} core hours" if about["core_hours"] else ""
-    needs += f" and {about['gpu_hours']:g} GPU hours" if about["gpu_hours"] else ""
-    if "jobs" in about:
-        first, last = about["jobs"][0], about["jobs"][-1]
-        names = first if first == last else f"{first} to {last}"
-        runs, jobs = format_count(about["submitted"], "run"), format_count(len(about["jobs"]), "job")
-        _print_line(f"submitted {runs}, {needs}: {jobs} of {about['cluster']}, {names}")
-    else:
-        _print_line(f"to be submitted: {format_count(about['submitted'], 'run')}, {needs}")
-
-
-def _preview_lines(
-    folder: SweepFolder, expanded: ExpandedSweep, missing: Sequence[PlannedRun], cluster: ClusterName
-) -> Iterator[str]:
-    details = {run.id: run.describe() for run in expanded.runs}
-    launchers = {run.id: run.launcher for run in expanded.runs}
-    for run in missing:
-        yield f"  {run.id}  {run.label}  ({folder.run_dir(run.id)})"
-        if detail := details.get(run.id):
-            yield f"      {detail}"
-    for resources, group in group_by_resources([(run.id, run.resources) for run in missing]):
-        size = runs_per_job(resources, cluster)
-        count = -(-len(group) // size)
-        packed = format_count(min(size, len(group)), "run")
-        if size > resources.pack:
-            packed += f", {resources.side_by_side} side by side"
-        yield f"\n--- {format_count(count, 'job')} of {packed}, {format_count(resources.ranks, 'rank')} each"
-        yield BACKENDS[cluster].preview(resources, folder.logs.absolute(), folder.path.name, count)
-        if cluster == "slurm":
-            for launcher in dict.fromkeys(launchers[run] for run in group if run in launchers):
-                yield describe_step(launcher, resources)
 
 
 def _check_search(source: SweepSource, cluster: ClusterName) -> tuple[SearchState, ExpandedSweep] | None:

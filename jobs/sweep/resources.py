@@ -7,7 +7,7 @@ sweep on a cluster. The pickles of queued jobs refer to this module, the class a
 import os
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -316,3 +316,14 @@ def _read_preset(path: Path) -> dict[str, Any]:
     if problems := problems + texts.problems():
         raise ConfigError([f"{path}: {problem}" for problem in problems])
     return {key: getattr(checked, key) for key in values}
+
+
+def group_by_resources(runs: Sequence[tuple[str, Resources]]) -> list[tuple[Resources, list[str]]]:
+    """Group runs by their resources, in the order in which these first appear."""
+    found: list[tuple[Resources, list[str]]] = []
+    for run, resources in runs:
+        known = next((group for needs, group in found if needs == resources), None)
+        if known is None:
+            found.append((resources, known := []))
+        known.append(run)
+    return found

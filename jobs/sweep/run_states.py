@@ -26,6 +26,8 @@ from structlearn.jobs.sweep.sweep_folder import PlannedRun, Submission, SweepFol
 
 StateKind = Literal["new", "pending", "running", "stopped", "lost", "failed", "paused", "done"]
 STATE_KINDS: Final[tuple[StateKind, ...]] = ("new", "pending", "running", "stopped", "lost", "failed", "paused", "done")
+SUBMITTABLE_STATES: Final = frozenset({"new", "stopped", "lost"})
+"""States of the runs that are submitted; a run that failed waits for ``structlearn retry --failed``."""
 HEARTBEAT_TIMEOUT_S: Final = 120.0
 """Seconds without a heartbeat after which a run no longer counts as running, unless a scheduler says that it is."""
 _NUM_THREADS: Final = 16

@@ -1,0 +1,142 @@
+"""What ``structlearn submit`` prints: the numbers of runs and hours, and for a dry run each run and job."""
+
+import json
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from structlearn.hpc.runtime.console import format_count, print_line
+from structlearn.jobs.clusters.backends import BACKENDS, ClusterName, runs_per_job
+from structlearn.jobs.clusters.gpu_request import count_job_gpus
+from structlearn.jobs.clusters.launchers import describe_step
+from structlearn.jobs.sweep.expansion import ExpandedSweep
+from structlearn.jobs.sweep.resources import Resources, group_by_resources
+from structlearn.jobs.sweep.run_states import SUBMITTABLE_STATES, RunStatus, count_states
+from structlearn.jobs.sweep.search.state import SearchState
+from structlearn.jobs.sweep.sweep_folder import PlannedRun, SweepFolder
+from structlearn.jobs.sweep.tuning.cell import Cell
+from structlearn.jobs.sweep.tuning.planning import (
+    stand_in_runs,
+)
+
+
+def site_presets(expanded: ExpandedSweep) -> list[str]:
+    """Return the paths of the presets that the runs use."""
+    return list(dict.fromkeys(run.resources.site for run in expanded.runs if run.resources.site))
+
+
+def submission_summary(
+    expanded: ExpandedSweep,
+    missing: Sequence[PlannedRun],
+    states: Sequence[RunStatus],
+    cluster: ClusterName,
+    search: SearchState | None,
+    cells: Sequence[Cell],
+) -> dict[str, Any]:
+    """Return a summary of a submission as plain values."""
+    rule, epochs = expanded.halving, max(run.epochs for run in expanded.runs)
+    billed = [*missing] + [*missing[:1]] * (search.remaining * search.runs_per_setting if search else 0)
+    to_come = stand_in_runs(cells, expanded.runs)
+    billed += [PlannedRun(run.id, run.label, run.resources) for run in to_come]
+    runs, trials = len(expanded.runs) + len(to_come), sum(len(cell.trial_runs) for cell in cells)
+    stages = {"cells": len(cells), "tuning": trials, "final": runs - trials, "final_to_come": len(to_come)}
+    return {
+        "folder": str(expanded.folder),
+        "cluster": cluster,
+        "presets": site_presets(expanded),
+        "runs": runs,
+        **({"stages": stages} if cells else {}),
+        "repeated": expanded.repeated,
+        **(
+            {"rungs": rule.rungs(epochs or rule.from_epochs * rule.factor**3), "epochs": epochs or None} if rule else {}
+        ),
+        **({"search": search.describe()} if search else {}),
+        "submitted": len(missing),
+        "before": count_states(states),
+        "ranks": sum(run.resources.ranks for run in missing),
+        # Only SLURM ends a run when its time is over.
+        "gpu_hours": _device_hours(billed, count_job_gpus) if cluster == "slurm" else None,
+        "core_hours": _device_hours(billed, _count_job_cores) if cluster == "slurm" else None,
+    }
+
+
+def _count_job_cores(resources: Resources) -> int:
+    return resources.side_by_side * resources.ranks * resources.cpus_per_rank
+
+
+def _device_hours(runs: Sequence[PlannedRun], count_devices: Callable[[Resources], int]) -> float:
+    """Return the device hours if every job uses its full time limit once. A job that is not full counts in full."""
+    minutes = 0
+    for resources, group in group_by_resources([(run.id, run.resources) for run in runs]):
+        jobs = -(-len(group) // runs_per_job(resources, "slurm"))
+        minutes += jobs * count_devices(resources) * resources.timeout_min
+    return float(round(minutes / 60, 2))
+
+
+def _print_line(text: str) -> None:
+    print_line(text, sys.stdout)
+
+
+def print_summary(about: dict[str, Any], *, as_json: bool) -> None:
+    """Print the result of :func:`submission_summary`."""
+    if as_json:
+        _print_line(json.dumps(about))
+        return
+    before = about["before"]
+    kept = ", ".join(f"{count} {kind}" for kind, count in before.items() if kind not in SUBMITTABLE_STATES)
+    _print_line(f"{about['folder']}: {format_count(about['runs'], 'run')}" + (f" ({kept})" if kept else ""))
+    if about["repeated"]:
+        _print_line(f"left out as duplicates of other runs: {format_count(about['repeated'], 'combination')}")
+    if "rungs" in about:
+        rungs = ", ".join(map(str, about["rungs"])) + ("" if about["epochs"] else ", ...")
+        _print_line(f"halving: runs pause after these epochs, and the best are promoted: {rungs}")
+    if (search := about.get("search")) and search["remaining"]:
+        _print_line(
+            f"tpe by {search['objective']}: {format_count(search['remaining'], 'more setting')} will be drawn as runs "
+            f"end, by {format_count(search['workers'], 'job')}"
+        )
+    if stages := about.get("stages"):
+        later = f", of which {stages['final_to_come']:,} follow their trials" if stages["final_to_come"] else ""
+        _print_line(
+            f"tuning: {format_count(stages['tuning'], 'run')} in {format_count(stages['cells'], 'cell')}; "
+            f"final: {format_count(stages['final'], 'run')}{later}"
+        )
+    if not about["submitted"]:
+        _print_line(
+            "nothing to submit"
+            + ("; structlearn retry --failed restarts the failed runs" if "failed" in before else "")
+        )
+        return
+    needs = format_count(about["ranks"], "rank")
+    needs += f", at most {about['core_hours']:g} core hours" if about["core_hours"] else ""
+    needs += f" and {about['gpu_hours']:g} GPU hours" if about["gpu_hours"] else ""
+    if "jobs" in about:
+        first, last = about["jobs"][0], about["jobs"][-1]
+        names = first if first == last else f"{first} to {last}"
+        runs, jobs = format_count(about["submitted"], "run"), format_count(len(about["jobs"]), "job")
+        _print_line(f"submitted {runs}, {needs}: {jobs} of {about['cluster']}, {names}")
+    else:
+        _print_line(f"to be submitted: {format_count(about['submitted'], 'run')}, {needs}")
+
+
+def preview_lines(
+    folder: SweepFolder, expanded: ExpandedSweep, missing: Sequence[PlannedRun], cluster: ClusterName
+) -> Iterator[str]:
+    """Yield the runs that a dry run would submit, and then their jobs."""
+    details = {run.id: run.describe() for run in expanded.runs}
+    launchers = {run.id: run.launcher for run in expanded.runs}
+    for run in missing:
+        yield f"  {run.id}  {run.label}  ({folder.run_dir(run.id)})"
+        if detail := details.get(run.id):
+            yield f"      {detail}"
+    for resources, group in group_by_resources([(run.id, run.resources) for run in missing]):
+        size = runs_per_job(resources, cluster)
+        count = -(-len(group) // size)
+        packed = format_count(min(size, len(group)), "run")
+        if size > resources.pack:
+            packed += f", {resources.side_by_side} side by side"
+        yield f"\n--- {format_count(count, 'job')} of {packed}, {format_count(resources.ranks, 'rank')} each"
+        yield BACKENDS[cluster].preview(resources, folder.logs.absolute(), folder.path.name, count)
+        if cluster == "slurm":
+            for launcher in dict.fromkeys(launchers[run] for run in group if run in launchers):
+                yield describe_step(launcher, resources)
