@@ -293,11 +293,16 @@ class Engine:
         self._timer.enter("evaluate")
         train_loss = self.reporter.record_losses()
         lr = components.lr  # before the pruner's phase changes it
+        frozen = [name for name, module in components.model.named_modules() if not module.training]
         components.model.eval()
         # Prune first, so that the score is that of the saved model.
         if training.prune_after_epoch(progress.epoch + 1):
             self._after_cut()
-        with training.evaluation_weights(), components.callbacks.consensus(components.comm):
+        with (
+            training.evaluation_weights(),
+            components.inputs.statistics_under_penalty(training, frozen),
+            components.callbacks.consensus(components.comm),
+        ):
             valid, test, stopped = self._score_epoch(train_loss)
             is_better = valid.beats(state.best_score(components))
             best = training.cuts.after_evaluation(progress.epoch, valid.merit, is_better=is_better)

@@ -51,9 +51,13 @@ def build_exchange(  # noqa: PLR0911  one case for each strategy
                 sync,
                 lambda: [tensor for wrapper in wrappers for tensor in wrapper.summed_tensors()],
             )
+        case PerSyn() as persyn if persyn.compress != "none":
+            return CompressedLocalSgdStrategy(
+                comm, model, optimizer, persyn, pause_schedule, seed=seed,
+                error_in_weights=persyn.compress == "sign" and config.pruning.removes_vanished_units,
+            )  # fmt: skip
         case PerSyn() as persyn:
-            kind = LocalSgdStrategy if persyn.compress == "none" else CompressedLocalSgdStrategy
-            return kind(comm, model, optimizer, persyn, pause_schedule, seed=seed)
+            return LocalSgdStrategy(comm, model, optimizer, persyn, pause_schedule, seed=seed)
         case Gossip() as gossip if gossip.compress != "none":
             return CompressedGossipStrategy(comm, model, gossip, pause_schedule, seed=seed, deadline_s=deadline_s)
         case Gossip() as gossip:

@@ -87,7 +87,12 @@ class Components:
     def connect_training(self, report: Callable[[int, str], object] | None = None) -> None:
         """Give the training core these ranks and their data, and a function that shows its messages."""
         self.training.connect(ExchangeReplicas(self.exchange), report)
-        self.training.inputs = RunInputs(self.config, self.loader, self.exchange, self.task, self.scoring_batches)
+        self.training.inputs = self.inputs
+
+    @property
+    def inputs(self) -> RunInputs:
+        """The training data that are needed between steps."""
+        return RunInputs(self.config, self.loader, self.exchange, self.task, self.scoring_batches)
 
     def at_rung(self, epoch: int) -> bool:
         """Return whether the run must pause after ``epoch`` finished epochs."""

@@ -128,6 +128,8 @@ class local_sgd(ExchangeMethod):
     - Residuals are pruned and checkpointed. A resume on another number of ranks adds their mean to the weights. A
       resume without compression drops them, which loses about one round of progress.
     - `sign` would move pruned weights, so it is refused with `sparsity`.
+    - Beside `scalp`, `norm`, `bn_lasso` and the rule `threshold` of `shrinknets`, the error of `sign` stays in each
+      rank's own weights. The consensus is then free of it, so the weights of unused units can vanish there.
     - It needs 10 bytes per weight on the device, 4 more with `outer_momentum`, and up to three messages. Without NCCL,
       two messages are pinned in host memory. On a GPU, encoding briefly takes about 0.3 bytes per weight.
 

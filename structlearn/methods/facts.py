@@ -60,6 +60,11 @@ class MethodFacts:
         return self.has_auto_strength
 
     @property
+    def removes_vanished_units(self) -> bool:
+        """Whether it removes a unit only once its penalty has brought the unit's weights close to zero."""
+        return False
+
+    @property
     def is_asynchronous(self) -> bool:
         """Whether the exchange sends messages between single ranks, which only MPI carries."""
         return False

@@ -66,6 +66,18 @@ class scalp(UnitPruning, Scaled):
         """Whether there is a `target`. Under SGD, scaled layers have learned too little when their units are judged."""
         return self.target is not None
 
+    def optimizer_warning(self, optimizer: "Optimizer") -> str:
+        """Warn of a `target` under Alrao-SGD. A unit's outgoing weights have the rates of all units that it feeds."""
+        from structlearn import alrao
+
+        if self.target is None or not isinstance(optimizer, alrao.SGD):
+            return ""
+        return (
+            "Alrao's low and clipped rates slow down the penalty of scalp, so a target raises its strength until "
+            "needed weights shrink too, and the score can fall far until fine-tuning; allow more steps, or use the "
+            "optimizer auto or the method budget"
+        )
+
     def shrinks(self, *, sgd: bool) -> bool:
         """Return whether the method takes proximal steps."""
         return self.proximal

@@ -50,6 +50,11 @@ class shrinknets(UnitPruning):
     undecayed = "the switches"
     decay_option = "weight_strength"
 
+    @property
+    def removes_vanished_units(self) -> bool:
+        """Whether the rule is `threshold`. The others also turn off a switch that hovers around zero."""
+        return self.rule == "threshold"
+
     def unused_options(self, trained: "Callable[[], bool]") -> "Iterator[tuple[str, str]]":
         """Yield `init` if no switches are drawn."""
         yield from super().unused_options(trained)

@@ -75,6 +75,10 @@ class UnitRemoval(Method):
         """Whether the validation score decides when pruning ends."""
         return self.size_target is None
 
+    def optimizer_warning(self, optimizer: "Optimizer") -> str:
+        """Return why the method prunes badly under this optimizer; mostly nothing."""
+        return ""
+
     def own_problems(self, context: Context) -> OptionProblems:
         """Refuse options that name no size, or contradict each other."""
         if self.size_target is not None:
@@ -122,6 +126,11 @@ class UnitPruning(UnitRemoval):
     pretrained model, units that are not negligible are ranked as by `budget`. Fine-tuning without the penalty follows.
     Not with `patience`, `until_epoch`, `every_epochs`, `fine_tuning` or `min_lr`. null: the size follows from
     `strength`, and a method that is on course to remove nothing warns early."""
+
+    @property
+    def removes_vanished_units(self) -> bool:
+        """True: units are judged by the size of their penalized weights."""
+        return True
 
     @property
     def size_target(self) -> SizeTarget | None:

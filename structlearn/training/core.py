@@ -299,6 +299,9 @@ class TrainingCore:
                 ranks=self.replicas.to("hear the latency of rank 0"),
             )
             self.pruner = method.prune(self.structure, setting, optimizer)
+        warning = method.optimizer_warning(optimizer)
+        if warning:
+            warn(warning)
         adapt_step_hook(self.pruner)
         if isinstance(self.pruner, StepPruner) and method.size_target is not None:
             self.cuts = StepCuts(self.pruner, method.size_target)

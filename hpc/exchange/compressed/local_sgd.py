@@ -3,9 +3,13 @@
 A round is applied after a fixed number of steps, and a pause only completes its transfer. If it were applied on arrival
 or at a pause, results would depend on timing and on checkpoints.
 
-The mean of the compressed blocks is non-blocking, with error feedback. Rejected: leaving the error in the weights, as
-gossip does. That saves 6 bytes a weight, but the CNN of experiments/methods/slow_link needs 9 % more steps (nine
-seeds).
+The mean of the compressed blocks is non-blocking, with error feedback. The error usually waits in a residual. If it
+stays in the weights, as under gossip, the CNN of experiments/methods/slow_link needs 9 % more steps (nine seeds).
+
+A pruner that waits for weights to vanish needs it there all the same. A sign moves each weight by the magnitude of its
+block, so the weights of unused units would stay about a step away from zero, equally on all ranks. Rejected: adding the
+residuals only where units are judged, with which ScaLP needed three to five times the strength (three seeds); and
+keeping the error of a shard's sum in the residual, which on 4 and 8 ranks was no better than keeping all of it there.
 """
 
 from collections.abc import Iterator, Mapping
@@ -146,7 +150,10 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
     A round is applied after a fixed step, not when it arrives, and a pause only completes its transfer. Results
     therefore depend neither on timing nor on checkpoints. Only a cut applies a round early.
 
-    The arguments are those of :class:`LocalSgdStrategy`.
+    With ``error_in_weights``, applying a round also moves the rank's residual into its weights, where it is a part of
+    the next change. The mean of the ranks' weights then has no error of compression at any time.
+
+    The other arguments are those of :class:`LocalSgdStrategy`.
     """
 
     def __init__(
@@ -158,9 +165,11 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         pause_schedule: PauseSchedule,
         *,
         seed: int,
+        error_in_weights: bool = False,
     ) -> None:
         super().__init__(comm, model, optimizer, config, pause_schedule, seed=seed)
         self._codec, self._group = CODECS[config.compress], comm.open_all_to_all()
+        self._error_in_weights = error_in_weights
         self._needs_anchor |= comm.size > 1
         self._delay = 1 if config.delay is None and config.has_outer_step else config.delay
         self._residual: Tensor | None = None
@@ -234,6 +243,10 @@ class CompressedLocalSgdStrategy(LocalSgdStrategy):
         self._outer.step(bucket, move)
         for chunk in self._weights.chunks(move):
             move[chunk].sub_(self._change[bucket.rows][chunk])
+        if self._error_in_weights:
+            assert self._residual is not None
+            move.add_(self._residual[bucket.rows])
+            self._residual[bucket.rows].zero_()
         return move
 
     def _complete_transfer(self) -> None:

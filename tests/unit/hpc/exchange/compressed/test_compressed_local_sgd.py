@@ -45,9 +45,10 @@ def progress(weights, step, rank):
 
 
 class Rank:
-    def __init__(self, comm, model=None, **options):
+    def __init__(self, comm, model=None, pruning=None, **options):
         self.comm, self.model, self.step, self.made = comm, model or net(), 0, 0.0
-        config = validate_config({"exchange": {"name": "persyn", "consensus_every": None, **options}})
+        exchange = {"name": "persyn", "consensus_every": None, **options}
+        config = validate_config({"exchange": exchange, "pruning": pruning or {"name": "none"}})
         optimizer = torch.optim.SGD(self.model.parameters())
         self.exchange = build_exchange(config, comm, self.model, optimizer, PauseSchedule(1000, None, comm.size))
 
@@ -121,6 +122,38 @@ def test_all_progress_arrives_in_the_end_and_the_anchors_have_the_same_bits(size
         assert torch.equal(anchor, anchors[0])
 
 
+@pytest.mark.parametrize(("size", "delay"), [(2, None), (5, None), (3, 0)])
+@pytest.mark.parametrize(
+    "pruning", [{"name": "scalp"}, {"name": "norm"}, {"name": "bn_lasso"}, {"name": "shrinknets", "rule": "threshold"}]
+)
+def test_signs_leave_no_noise_in_the_mean_that_a_penalty_prunes(size, delay, pruning):
+    ranks = together(size, lambda comm: Rank(comm, pruning=pruning, tau=1, compress="sign", delay=delay).train(7))
+    mean = torch.stack([vector(rank.model) for rank in ranks]).mean(0)
+    torch.testing.assert_close(mean, vector(net()) + sum(rank.made for rank in ranks) / size, rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("pruning", "compress"),
+    [({"name": "budget", "flops": 0.5}, "sign"), ({"name": "shrinknets"}, "sign"), ({"name": "scalp"}, "int8")],
+)
+def test_other_pruners_and_codecs_keep_the_error_in_the_residual(pruning, compress):
+    found = together(2, lambda comm: vector(Rank(comm, pruning=pruning, tau=1, compress=compress).train(5).model))
+    torch.testing.assert_close(torch.stack(found), by_hand(2, 5, 1, compress, 1), rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize("pruning", [None, {"name": "scalp"}], ids=["error in residual", "error in weights"])
+def test_a_penalty_resumes_without_loss_wherever_the_saved_error_is(pruning):
+    def body(comm):
+        first = Rank(comm, pruning=pruning, tau=1, compress="sign").train(4)
+        model, state = first.saved()
+        resumed = Rank(comm, model, {"name": "scalp"}, tau=1, compress="sign")
+        resumed.exchange.load_state_dict(state)
+        resumed.step = 4
+        return vector(resumed.train(1, scale=0).model) - first.made
+
+    torch.testing.assert_close(torch.stack(together(3, body)).mean(0), vector(net()), rtol=0, atol=1e-6)
+
+
 @pytest.mark.parametrize("size", [2, 3, 12])
 def test_a_rank_sends_less_than_twice_its_encoded_weights_among_any_number_of_ranks(size):
     class Counting(channel.Rank):
@@ -174,13 +207,14 @@ def test_other_ranks_inherit_the_residuals_and_the_pending_round(size, delay):
         torch.testing.assert_close(found, expected, rtol=0, atol=1e-6)
 
 
-def test_a_cut_keeps_the_residuals_and_the_pending_round_of_the_remaining_weights():
+@pytest.mark.parametrize("pruning", [None, {"name": "scalp"}])
+def test_a_cut_keeps_the_residuals_and_the_pending_round_of_the_remaining_weights(pruning):
     structures = [Structure(net(), torch.zeros(2, 40, dtype=torch.float64)) for _ in range(3)]
     (name,) = structures[0].widths
 
     def body(comm):
         structure = structures[comm.rank]
-        rank = Rank(comm, structure.model, tau=1, compress="sign").train(5)
+        rank = Rank(comm, structure.model, pruning, tau=1, compress="sign").train(5)
         shift = {"2.weight": torch.full((24, 48), 3.0, dtype=torch.float64)}
         rank.model[2].weight.detach().add_(3.0)
         rank.exchange.restructure(CutTransform(structure.apply(Plan({name: tuple(range(0, 48, 2))})), shift))
