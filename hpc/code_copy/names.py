@@ -2,6 +2,7 @@
 
 A name is a module with a colon after it, the path of a file, or ``PYTHONPATH=FOLDERS``. It need not exist.
 ``>FILE`` says that a shell writes a file of that name, whose copy must therefore not be used.
+``>FILE<PATH`` excepts the file of the same name from which it is made.
 """
 
 import re
@@ -11,6 +12,7 @@ from typing import Any, Final
 
 SEARCH_PATH: Final = "PYTHONPATH="
 GENERATED: Final = ">"
+MADE_FROM: Final = "<"
 YAML_SUFFIXES: Final = (".yaml", ".yml")
 SETTINGS_SUFFIXES: Final = (*YAML_SUFFIXES, ".json", ".jsonnet", ".toml", ".ini", ".cfg", ".conf", ".gin", ".args")
 _FILE_SUFFIXES: Final = (".py", ".sh", ".bash", ".R", ".jl", *SETTINGS_SUFFIXES)
@@ -73,7 +75,12 @@ def _shell_targets(text: str) -> Iterator[str]:
     variables = dict(re.findall(r"\b(\w+)=([^\s;]+)", unquoted))
     for match in _SHELL_TARGET.finditer(unquoted):
         target: str = match[1] or match[2]
-        yield GENERATED + variables.get(target.strip("${}"), target).rpartition("/")[2]
+        target = variables.get(target.strip("${}"), target)
+        name = target.rpartition("/")[2]
+        before = unquoted[: match.start(1 if match[1] else 2)].rstrip("> ").rpartition(" ")[2]
+        source = variables.get(before.strip("${}"), before)
+        is_saved_elsewhere = source != target and source.rpartition("/")[2] == name  # cp a.yaml $OUT/a.yaml
+        yield GENERATED + name + (MADE_FROM + source if is_saved_elsewhere else "")
 
 
 def _names_in_word(word: str, option: str) -> Iterator[str]:

@@ -19,7 +19,14 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from structlearn.hpc.code_copy.names import GENERATED, SEARCH_PATH, SETTINGS_SUFFIXES, YAML_SUFFIXES, names_in_text
+from structlearn.hpc.code_copy.names import (
+    GENERATED,
+    MADE_FROM,
+    SEARCH_PATH,
+    SETTINGS_SUFFIXES,
+    YAML_SUFFIXES,
+    names_in_text,
+)
 from structlearn.hpc.code_copy.overlay import canonical_path, effective_path, read_original
 from structlearn.hpc.run_folder import CONFIG_FILE, LOGS_DIR, SWEEP_DIR
 
@@ -38,6 +45,8 @@ _LOADS_CODE: Final = re.compile(
     rb"importlib|__import__|runpy|pkgutil|pydoc|sys\.path|addsitedir|subprocess|os\.system|hydra|jsonargparse"
     rb"|LightningCLI|hub\.load|fromfile|(?<![.\w])(exec|eval)\("
 )
+_SETTINGS_PATH: Final = re.compile(r"conf|cfg|settings|param", re.IGNORECASE)
+_SECRET_NAME: Final = re.compile(r"secret|credential", re.IGNORECASE)
 _OWN_PACKAGE: Final = Path(__file__).parents[2]
 _LIBRARIES: Final = (
     Path(sysconfig.get_path("stdlib")).resolve(),
@@ -71,7 +80,8 @@ class CodeScanner:
         self._bytes = 0
         self._computes_names = False
         self._folders = [root, *(root / folder for folder in sys.path)]
-        self._generated: set[str] = set()
+        self._generated: dict[str, set[Path]] = {}  # by name, the files from which they are made
+        self._settings_in_code: set[Path] = set()
         self._references = cache(self._parse)
         self._module_files = cache(self._find_module)
         self._is_library = cache(self._check_library)
@@ -82,32 +92,47 @@ class CodeScanner:
         for name in names:
             self._folders[:0] = self._search_path(name)
         found = {name: self._follow(name) for name in names}
-        self.contents = {file: content for file, content in self.contents.items() if file.name not in self._generated}
+        self.contents = {file: content for file, content in self.contents.items() if not self._shell_writes(file)}
         return {name: [file for file in files if file in self.contents] for name, files in found.items()}
 
+    @property
+    def has_further_settings(self) -> bool:
+        """Whether the code may load YAML files that are behind no name."""
+        return self._has_hydra() or bool(self._settings_in_code - self.contents.keys())
+
     def read_further_code(self) -> bool:
-        """If the code computes what it loads, read the project's other modules too. Return whether all of them fit."""
+        """Read the files that the code may load, although they are behind no name. Return whether all of them fit."""
+        self._read_further(sorted(self._settings_in_code))
         if not self._computes_names:
-            return True
-        has_hydra = any(b"hydra" in content for content in self.contents.values())
-        suffixes = (".py", *YAML_SUFFIXES) if has_hydra else (".py",)
+            return not self.excess
+        suffixes = (".py", *YAML_SUFFIXES) if self._has_hydra() else (".py",)
         outside = {file.parent for file in self.contents if file.suffix == ".py" and self.root not in file.parents}
         waiting, listed = deque([self.root, *sorted(outside)]), 0
         while waiting and listed < _MAX_LISTED and not self.excess:
             folder = waiting.popleft()
             with contextlib.suppress(OSError), os.scandir(folder) as listing:
                 entries = {entry.name: entry for entry in islice(listing, 2 * MAX_FILES)}
-                code = sorted(name for name in entries if name.endswith(suffixes) and name not in self._generated)
+                code = sorted(name for name in entries if name.endswith(suffixes))
                 listed += len(entries)
                 is_data = not code and len(entries) > _MAX_DATA_ENTRIES
                 if folder != self.root and (is_data or _is_generated(folder, set(entries))):
                     continue
-                for name in code:
-                    self._read(folder / name)
+                self._read_further(folder / name for name in code)
                 for name in sorted(entries):
                     if entries[name].is_dir(follow_symlinks=False) and not name.startswith((".", "__pycache__")):
                         waiting.append(folder / name)
         return not waiting and not self.excess
+
+    def _read_further(self, files: Iterable[Path]) -> None:
+        for file in files:
+            if not self._shell_writes(file) and not _SECRET_NAME.search(file.name):
+                self._read(file)
+
+    def _has_hydra(self) -> bool:
+        return any(b"hydra" in content for content in self.contents.values())
+
+    def _shell_writes(self, file: Path) -> bool:
+        return any(source != file for source in self._generated.get(file.name, ()))
 
     def _follow(self, name: str) -> list[Path]:
         folders, found = list(self._folders), set[Path]()
@@ -131,7 +156,8 @@ class CodeScanner:
             folders[:0] = self._search_path(name)
             return []
         if name.startswith(GENERATED):
-            self._generated.add(name.removeprefix(GENERATED))
+            target, _, source = name.removeprefix(GENERATED).partition(MADE_FROM)
+            self._generated.setdefault(target, set()).add(Path(canonical_path(self.root / source)))
             return []
         if name.endswith(":"):
             top = name[:-1].partition(".")[0]
@@ -228,6 +254,9 @@ class CodeScanner:
                     args=[ast.Constant(value=str(module))],
                 ):
                     found.names.append(f"{module}:")
+                case ast.Constant(value=str(text)) if text.endswith(YAML_SUFFIXES) and _SETTINGS_PATH.search(text):
+                    existing = filter(os.path.isfile, (self.root / text, file.parent / text))
+                    self._settings_in_code.update(Path(canonical_path(path)) for path in existing)
                 case ast.Assign(targets=[ast.Name(id="__all__")]) if file.name == "__init__.py":
                     found.relative_imports += [(file.parent, module) for module in _texts(node)]
                 case ast.Assign() | ast.AugAssign() | ast.Expr(value=ast.Call()) if extends_path:

@@ -102,6 +102,41 @@ def test_a_file_that_runs_write_to_is_read_as_it_is():
     assert Path("count.json").read_text() == "2"
 
 
+@pytest.mark.parametrize(
+    ("line", "copied"),
+    [
+        ('cp base.yaml "$OUT/base.yaml"; cp train.py out/train.py', True),
+        ("sed s/a/b/ base.yaml > $OUT/base.yaml", True),
+        ("cp other/base.yaml base.yaml", False),
+        ("cp $OTHER/base.yaml base.yaml", False),
+        ("cp base.yaml old/base.yaml; sed -i s/a/b/ base.yaml", False),
+    ],
+)
+def test_a_file_that_a_shell_saves_elsewhere_is_still_copied(line, copied):
+    Path("run.sh").write_text(f"{line}\npython train.py --config=base.yaml")
+    snapshot, _ = copy(["sh", "run.sh"])
+    assert "train.py" in snapshot.checksums
+    assert ("base.yaml" in snapshot.copies) == copied
+
+
+def test_hydra_gets_no_copy_of_secrets():
+    Path("train.py").write_text("import hydra")
+    Path("secrets.yaml").write_text("key: 1")
+    snapshot, _ = copy(["python", "train.py"])
+    assert [file for file in snapshot.copies if file.endswith(".yaml")] == ["base.yaml"]
+
+
+def test_the_settings_that_only_the_code_names_are_copied_but_not_its_secrets():
+    Path("train.py").write_text("print(open('config.yaml').read(), open('keys.yaml').read())")
+    for name in ("config.yaml", "keys.yaml"):
+        Path(name).write_text("old")
+    snapshot, env = copy([sys.executable, "train.py"])
+    assert snapshot.checksums.keys() == {"train.py"}  # a default may never be read
+    for name in ("config.yaml", "keys.yaml"):
+        Path(name).write_text("new")
+    assert run([sys.executable, "train.py"], env).split() == ["old", "new"]
+
+
 @pytest.mark.slow
 def test_a_compiled_function_may_open_a_file():
     Path("train.py").write_text(
