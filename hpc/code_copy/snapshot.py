@@ -111,7 +111,7 @@ class CodeStore:
         return read_names(self.path / OUTPUTS_FILE)
 
     def index(self) -> dict[str, str]:
-        """Return the id of each run's snapshot."""
+        """Return the id of each run's snapshot, in the order in which they were assigned."""
         try:
             return dict(json.loads((self.path / "index.json").read_bytes()))
         except (OSError, ValueError, TypeError):
@@ -120,7 +120,8 @@ class CodeStore:
     def assign(self, identifier: str, runs: Iterable[str]) -> None:
         """Let runs use a snapshot from their next start on."""
         if identifier:
-            index = self.index() | dict.fromkeys(runs, identifier)
+            assigned = dict.fromkeys(runs, identifier)
+            index = {run: other for run, other in self.index().items() if run not in assigned} | assigned
             write_atomically(self.path / "index.json", json.dumps(index) + "\n")
 
 

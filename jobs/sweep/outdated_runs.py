@@ -3,7 +3,7 @@
 import json
 import shutil
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -54,6 +54,7 @@ class CodeReview:
         self._released: dict[tuple[str, ...], set[str]] = {}
         self._unrecorded: dict[str, set[str]] = {}
         self._receivers = [LATEST]
+        self._variants: set[str] = set()
         self.restarted: list[str] = []
 
     def find_restarted(self, states: Sequence[RunStatus]) -> set[str]:
@@ -74,7 +75,9 @@ class CodeReview:
             else:
                 changed = self._changed_since_release(run, state)
             is_waiting = state.kind == "pending" and not state.starts
-            if takes_current_code(state) or (self._retrain and is_waiting):
+            # While a study or a search has jobs, even the runs that this submission adds are pending.
+            is_added = is_waiting and not state.job and run.id not in index
+            if takes_current_code(state) or is_added or (self._retrain and is_waiting):
                 self._receivers.append(run.id)
             if not changed or (self._retrain and is_waiting):
                 continue
@@ -86,6 +89,7 @@ class CodeReview:
         if not self._retrain:
             return list(states)
         self.restarted = list(trained)
+        self._variants = {run.variant.name for run in runs if run.variant}
         return [RunStatus(state.id, state.label, "new") if state.id in trained else state for state in states]
 
     def apply(self) -> None:
@@ -95,11 +99,16 @@ class CodeReview:
             for run, files in self._unrecorded.items():
                 warning = f"the code of {list_files(files)} has changed since this run began"
                 save_warnings(self._folder.run_dir(run), [warning], "run")
-        if not self.restarted:
+        replaced = list(self._outdated_replaced_runs()) if self._retrain else []
+        if not self.restarted and not replaced:
             return
         while (aside := self._folder.metadata / OUTDATED_DIR / time.strftime("%Y%m%d-%H%M%S")).exists():
             time.sleep(0.2)
         aside.mkdir(parents=True)
+        if replaced:
+            self._folder.replace_runs(replaced, unlisted=replaced)
+        for run in replaced:
+            self._folder.run_dir(run).rename(aside / run)
         for run in self.restarted:
             run_dir = self._folder.run_dir(run)
             run_dir.rename(aside / run)
@@ -107,6 +116,14 @@ class CodeReview:
             with suppress(FileNotFoundError):
                 shutil.copy(aside / run / VARIANT_FILE, run_dir)
         print_notice(f"the old results are in {aside}")
+
+    def _outdated_replaced_runs(self) -> Iterator[str]:
+        """Yield the runs of earlier winners whose old results would return to the tables if they won again."""
+        for run in self._folder.runs().values():
+            if run.variant and run.variant.stage == "replaced" and run.variant.name in self._variants:
+                code = RunCode.read(self._folder.run_dir(run.id))
+                if code and self._changed_files(code.root, code.files):
+                    yield run.id
 
     def _report(self, trained: dict[str, set[str]], active: dict[str, set[str]]) -> None:
         if trained:

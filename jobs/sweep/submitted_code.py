@@ -42,6 +42,11 @@ class CurrentCode:
                 f"{root} is too large to copy every module that the code might load by a computed name; a run reads "
                 f"the others as they are at that time, and records their checksums"
             )
+        if not copy and scanner.has_further_settings:
+            print_notice(
+                "--no-code-copy: the code may load YAML files that the sweep does not name; runs do not notice if "
+                "these are edited"
+            )
         # A compiled program only gets a checksum: nothing would read its copy.
         self._contents = {file: content for file, content in scanner.contents.items() if copy and b"\0" not in content}
 
@@ -88,15 +93,27 @@ def _stored_names(run_dir: Path) -> Sequence[str]:
     return ()
 
 
+def _newest_code_of(store: CodeStore, run_dir: Path) -> str:
+    """Return the id of the newest snapshot that has a run's code. Other sweep files may share the folder."""
+    index = store.index()
+    own = store.load(index.get(run_dir.name, ""))
+    needed = own.names.keys() & _stored_names(run_dir) if own else set()
+    for identifier in dict.fromkeys([index.get(LATEST, ""), *reversed(index.values())]):
+        snapshot = store.load(identifier)
+        if snapshot and needed <= snapshot.names.keys() and (own is None or own.root == snapshot.root):
+            return identifier
+    return ""
+
+
 @contextmanager
-def creating_runs(folder: SweepFolder, like: str = LATEST) -> Iterator[Callable[[Iterable[str]], None]]:
-    """Let a job build runs from the code of the run `like`, or else of the last submission.
+def creating_runs(folder: SweepFolder, like: str = "") -> Iterator[Callable[[Iterable[str]], None]]:
+    """Let a job build runs from the code of the last `submit` or `retry`, or the last with that of the run `like`.
 
     It yields a function that takes the ids of the new runs, and gives them that code. Call it before a job can take
     them. The caller must hold the sweep's lock, and submit no job inside, which would inherit the overlay.
     """
     store = CodeStore(folder.path)
-    identifier = store.index().get(like, "")
+    identifier = _newest_code_of(store, folder.run_dir(like)) if like else store.index().get(LATEST, "")
     snapshot = store.load(identifier)
     with overlaid(str(store.snapshot_file(identifier))) if snapshot and snapshot.copies else nullcontext():
         yield partial(store.assign, identifier)

@@ -186,7 +186,7 @@ def test_the_runs_that_a_search_draws_later_get_the_submitted_code(while_queued)
     assert all(pytest.approx(2) in result for result in results)
 
 
-def test_a_winner_gets_the_code_of_its_trial_and_is_chosen_again_after_a_fix(while_queued, capsys):
+def test_a_winner_gets_the_submitted_code_and_is_chosen_again_after_a_fix(while_queued, capsys):
     values = TRAINING | {
         "monitor": "valid_loss",
         "sweep": {"seeds": 1, "variants": {"mine": {"tune": {"optimizer.lr": [0.1, 0.2]}}}},
@@ -226,6 +226,14 @@ def test_a_sweep_of_an_earlier_release_knows_its_outdated_runs():
     assert ["own_loss" in "".join(state.warnings) for state in states()] == [True, False]
     submit(TRAINING | {"sweep": {"seeds": 2}}, outdated=True)
     assert (losses(), losses("runs/sweep/outdated")) == ([5, 5], [1])
+
+
+@pytest.mark.parametrize("argument", ["", "config.yaml"])
+def test_without_a_copy_submit_says_that_unnamed_settings_are_not_watched(argument, capsys):
+    Path("train.py").write_text("open('config.yaml')")
+    Path("config.yaml").touch()
+    submit({"command": f"python train.py {argument}"}, dry_run=True, copy_code=False)
+    assert ("--no-code-copy" in capsys.readouterr().err) == (not argument)
 
 
 def test_too_much_code_is_refused_before_anything_is_written(monkeypatch):

@@ -3,10 +3,13 @@
 import json
 import math
 import random
+from pathlib import Path
 
 import h5py
 import pytest
 
+from structlearn.hpc.code_copy.run_code import RunCode
+from structlearn.hpc.code_copy.snapshot import CodeStore
 from structlearn.hpc.config import yaml_io
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError
@@ -304,3 +307,62 @@ def test_a_damaged_state_is_rebuilt_from_the_records(lab):
     lab.folder.tuning_file.unlink()
     lab.send()
     assert (lab.jobs, lab.runs()) == ({}, seeds_of(0.1))
+
+
+class ScriptLab(Lab):
+    """Its script's text is the best rate. The versions with which runs have trained are in their statuses."""
+
+    def _train(self, run_dir, _):
+        rate, store = yaml_io.load_yaml(run_dir / "config.yaml")["optimizer"]["lr"], CodeStore(run_dir.parent)
+        if self.outcome(rate) == "failed":
+            super()._train(run_dir, _)
+            return
+        snapshot = store.load(store.index()[run_dir.name])
+        code = RunCode(snapshot.root, {file: [checksum] for file, checksum in snapshot.checksums.items()})
+        code.write(run_dir)
+        self.starts[run_dir.name] += 1
+        best = float(store.copy_of(snapshot, *code.files).read_text())
+        h5py.File(run_dir / "record.h5", "w").close()
+        status = {"state": "done", "logged": {"val/acc": -abs(rate - best)}, "code_checksum": code.checksum}
+        (run_dir / "status.json").write_text(json.dumps(status | {"version": best}))
+
+    def send_version(self, best, script="a.sh", *, outdated=False):
+        Path(script).write_text(str(best))
+        sweep = {"seeds": 1, "variants": {script: {"tune": {"optimizer.lr": RATES}}}}
+        values = {"run_dir": "runs", "command": f"sh {script} {{optimizer}} {{seed}}", "optimizer": {"lr": 1}}
+        self.file.write_text(json.dumps(values | {"sweep": sweep}))
+        assert submit_sweep(self.file, [], "slurm", dry_run=False, as_json=False, outdated=outdated) == 0
+
+    def final_versions(self):
+        finals = [run for cell in Study.read(self.folder).cells for run in cell.final]
+        return sorted(read_status(self.folder.run_dir(run))["version"] for run in finals)
+
+
+@pytest.fixture
+def script_lab(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return ScriptLab(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize("other_file", [False, True])
+def test_a_winner_gets_the_fix_with_which_another_trial_was_retried(script_lab, other_file):
+    script_lab.outcome = lambda rate: "failed" if rate == 1 else "epochs"
+    script_lab.send_version(0.1)
+    script_lab.finish()
+    script_lab.outcome = lambda _: "epochs"
+    Path("a.sh").write_text("0.11")
+    script_lab.retry(failed=True)
+    Path("a.sh").write_text("0.12")
+    if other_file:
+        script_lab.send_version(2, "b.sh")
+    script_lab.finish()
+    assert script_lab.final_versions() == ([0.11, 2] if other_file else [0.11])
+
+
+def test_a_replaced_winner_that_wins_again_after_a_fix_trains_the_fix(script_lab):
+    for best in (0.1, 1, 0.11):
+        script_lab.send_version(best, outdated=True)
+        script_lab.jobs = dict(reversed(script_lab.jobs.items()))  # the earlier winner finishes before the trials
+        assert script_lab.finish().keys() == {"done"}
+        assert script_lab.final_versions() == [best]
+    assert len(list(script_lab.folder.path.rglob("record.h5"))) == script_lab.starts.total()
