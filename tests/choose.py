@@ -1,7 +1,8 @@
 """Write ``tests/costly.txt``, the cases that ``make test`` leaves out, from what ``make test-costs`` has measured.
 
-Cheap cases and required ones stay. The rest of the budget goes to the cases that add the most for a CPU-second: a case
-adds each source line that it runs, and the line counts less with every chosen test function that runs it already.
+Cheap cases, required ones and one case of nearly each file stay. The rest of the budget goes to the cases that add the
+most for a CPU-second: a case adds each source line that it runs, and the line counts less with every chosen test
+function that runs it already.
 """
 
 import heapq
@@ -25,8 +26,31 @@ LAST_MAIN = ROOT / "build/costs/main"
 BUDGET_S = 520
 """CPU-seconds for all cases of ``make test``. Installing and importing come on top."""
 CHEAP_S = 0.1
-REQUIRED = ()
-"""Patterns of the cases that stay whatever they cost, because a user's first steps and stored files depend on them."""
+FIRST_OF_FILE_S = 2.5
+"""A file mostly tests one feature, so its cheapest case stays unless it costs more than this."""
+NEWEST_RELEASE = "0.2.0"
+REQUIRED = (
+    # a user's first steps, and the manual
+    "*::test_make_demo_*",
+    "*::test_the_page_runs?sweeps?",
+    "*::test_the_reference_is_current",
+    # stored files
+    f"*::test_a_program_runs_*{NEWEST_RELEASE}*",
+    f"*::test_a_stopped_run_reaches_*{NEWEST_RELEASE}*",
+    f"*::test_a_finished_run_gives_*{NEWEST_RELEASE}-alrao?",
+    f"*::test_the_paused_runs_of_*{NEWEST_RELEASE}*",
+    # real ranks
+    "*::test_sync_on_two_ranks_follows_one_rank_with_twice_the_batch??",
+    "*::test_an_interrupted_run_ends_bit_identical?sync, ScaLP-2-kill?",
+    "*::test_an_interrupted_run_ends_bit_identical?persyn, budget-2-term?",
+    "*::test_every_rank_holds_one_structure_*async_mean-2-scalp?",
+    "*::test_auto_trains_exports_and_resumes_as_without_shards",
+    # checks of lines that many other cases run without checking them
+    "tests/unit/hpc/exchange/test_spectral_norms.py::*",
+    "*::test_a_record_that_is_due_does_not_wait_*",
+    "*::test_each_batch_script_is_kept_*",
+)
+"""Patterns of the cases that stay whatever they cost. A question mark stands for a bracket."""
 CENTRAL = {
     "methods": [
         f"structlearn/{folder}/"
@@ -78,6 +102,8 @@ def read_costs(folders, corrections):
         for name in entry["fixtures_used"]:
             case.fixtures |= {f"{scope}::{name}" for scope in scopes[name] if case.name.startswith(scope)}
     for entry in read_cases(corrections):
+        for fixture, seconds in entry["fixture_seconds"].items():
+            fixture_seconds[fixture] = min(fixture_seconds.get(fixture, seconds), seconds)
         if entry["case"] in cases and entry["outcome"] == "passed":
             cases[entry["case"]].seconds = min(cases[entry["case"]].seconds, entry["seconds"])
     return cases, fixture_seconds
@@ -144,6 +170,15 @@ class Choice:
             if case.name not in self.names and self.cost(case) < CHEAP_S:
                 self.add(case)
 
+    def add_first_of_files(self, cases):
+        by_file = defaultdict(list)
+        for case in cases:
+            by_file[case.name.partition("::")[0]].append(case)
+        for members in by_file.values():
+            cheapest = min(members, key=self.cost)
+            if self.names.isdisjoint(case.name for case in members) and self.cost(cheapest) <= FIRST_OF_FILE_S:
+                self.add(cheapest)
+
     def add(self, case):
         if case.name in self.names:
             return
@@ -169,6 +204,8 @@ def choose(cases, weights, fixture_seconds, budget_s=BUDGET_S, required=REQUIRED
         for case in matches:
             choice.add(case)
     choice.add_cheap(cases)
+    choice.add_first_of_files(cases)
+    choice.add_cheap(cases)  # those whose fixtures are paid for now
 
     # A gain only falls as cases are added, so only the first of the queue needs to be looked at again.
     queue = sorted((-choice.gain_per_second(case), index) for index, case in enumerate(cases))

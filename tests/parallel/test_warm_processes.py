@@ -35,7 +35,7 @@ import parent
 server = parent.Parent(sys.argv[1], os.getpid())
 asker = socket.socket(socket.AF_UNIX)
 asker.connect(parent.address(sys.argv[1]))
-text = marshal.dumps({"descriptors": [0]})
+text = marshal.dumps({"descriptors": [0], "environ": {}})
 socket.send_fds(asker, [len(text).to_bytes(8, "big") + text], [0])
 parent.suits = lambda request: True
 child = server.fork()

@@ -125,7 +125,7 @@ def _decide_cells(study: Study, file: int, cells: list[Cell]) -> None:
         for cell in cells:
             earlier = set(cell.final)
             try:
-                best = cell.trials[cell.best_trial(folder) or 0]
+                best = cell.trials[cell.best_trial(folder) or 0]  # trials may name different modules
                 with creating_runs(folder, like=best.runs[0]) as give_code:
                     chooser = chooser or WinnerChooser(study, stored.parse(folder.path), planned)
                     finals = chooser.decide(cell)
