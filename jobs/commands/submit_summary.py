@@ -3,6 +3,7 @@
 import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 from structlearn.hpc.runtime.console import format_count, print_line
@@ -40,6 +41,8 @@ def submission_summary(
     billed += [PlannedRun(run.id, run.label, run.resources) for run in to_come]
     runs, trials = len(expanded.runs) + len(to_come), sum(len(cell.trial_runs) for cell in cells)
     stages = {"cells": len(cells), "tuning": trials, "final": runs - trials, "final_to_come": len(to_come)}
+    # In a study, a run without a job seems pending as soon as it is listed. This submission gives it its job.
+    states = [replace(state, kind="new") if _is_unassigned(state) else state for state in states]
     return {
         "folder": str(expanded.folder),
         "cluster": cluster,
@@ -58,6 +61,10 @@ def submission_summary(
         "gpu_hours": _device_hours(billed, count_job_gpus) if cluster == "slurm" else None,
         "core_hours": _device_hours(billed, _count_job_cores) if cluster == "slurm" else None,
     }
+
+
+def _is_unassigned(state: RunStatus) -> bool:
+    return bool(state.stage) and state.kind == "pending" and not state.job
 
 
 def _count_job_cores(resources: Resources) -> int:
