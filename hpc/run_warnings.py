@@ -21,15 +21,10 @@ MAX_WARNINGS: Final = 20
 """The limit for each scope. The run's log has all warnings."""
 
 
-def read_warnings(run_dir: Path) -> tuple[str, ...]:
-    """Return a run's warnings."""
+def read_warnings_and_notes(run_dir: Path) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return a run's warnings, and its notes."""
     stored = _load(run_dir)
-    return (*stored["attempt"], *stored["run"])
-
-
-def read_notes(run_dir: Path) -> tuple[str, ...]:
-    """Return a run's notes."""
-    return tuple(_load(run_dir)["notes"])
+    return (*stored["attempt"], *stored["run"]), tuple(stored["notes"])
 
 
 def show_and_save(run_dir: Path, rank: int, notify: Callable[[str], None], scope: Scope, text: str) -> None:

@@ -12,7 +12,7 @@ from structlearn.hpc.config.halving_rung import paused_epoch
 from structlearn.hpc.files.heartbeat import have_all_ranks_fallen_silent
 from structlearn.hpc.files.host_markers import describe_lost_hosts, marked_hosts
 from structlearn.hpc.run_folder import CONFIG_FILE, is_locked, process_state, read_status
-from structlearn.hpc.run_warnings import read_notes, read_warnings
+from structlearn.hpc.run_warnings import read_warnings_and_notes
 from structlearn.jobs.clusters.backends import query_pending_reasons, query_schedulers
 from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.halving_state import HalvingState
@@ -101,7 +101,8 @@ class SingleRunWatcher:
         doing, status = process_state(self._run_dir), read_status(self._run_dir)
         run, attempts = PlannedRun(str(status.get("run_id", "")), "", Resources()), read_attempts(self._run_dir)
         state = derive_run_state(run, "", status, attempts, None, known=False, now=time.time(), doing=doing)
-        state = replace(state, warnings=read_warnings(self._run_dir), notes=read_notes(self._run_dir))
+        warnings, notes = read_warnings_and_notes(self._run_dir)
+        state = replace(state, warnings=warnings, notes=notes)
         if state.kind == "stopped" and paused_epoch(status):
             state = replace(state, kind="paused")
         elif state.kind == "new":  # outside a sweep, only a launch creates a run folder

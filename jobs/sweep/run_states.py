@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 
 from structlearn.hpc.config.sections.metrics import metric_scores
 from structlearn.hpc.run_folder import process_state, read_status, watch_locks
-from structlearn.hpc.run_warnings import read_notes, read_warnings
+from structlearn.hpc.run_warnings import read_warnings_and_notes
 from structlearn.jobs.sweep.attempts import (
     CANCELLED,
     RETRIED,
@@ -158,7 +158,8 @@ def read_run_states(
             line = read_last_line(log, 0)
             if line.startswith("structlearn: resources."):  # its job could not set up the environment to resume it
                 return replace(state, error=line)
-        return replace(state, warnings=read_warnings(run_dir), notes=read_notes(run_dir)) if status else state
+        warnings, notes = read_warnings_and_notes(run_dir) if status else ((), ())
+        return replace(state, warnings=warnings, notes=notes) if warnings or notes else state
 
     def if_done(run: PlannedRun) -> RunStatus | None:
         """Return the state of a finished run, which locks cannot change; for any other, start watching its locks."""

@@ -6,7 +6,7 @@ from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
 from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.run import build_components
-from structlearn.hpc.run_warnings import clear_warnings, read_notes, read_warnings, save_warnings
+from structlearn.hpc.run_warnings import clear_warnings, read_warnings_and_notes, save_warnings
 from structlearn.hpc.runtime.stop_signals import StopRequest
 from structlearn.jobs.commands.status_summary import run_notes
 from structlearn.jobs.sweep.run_states import RunStatus
@@ -24,14 +24,14 @@ def test_dropped_rows_and_unread_files_are_kept_as_notes(tmp_path) -> None:
     )
     freeze_config(config)
     build_components(config, SingleProcess(), StopRequest(), lambda _: None)
-    shown = run_notes([RunStatus("a", "", "done", notes=read_notes(run_dir))]).plain
+    shown = run_notes([RunStatus("a", "", "done", notes=read_warnings_and_notes(run_dir)[1])]).plain
     assert "13 rows" in shown
     assert "extra.csv" in shown
-    assert read_warnings(run_dir) == ()
+    assert read_warnings_and_notes(run_dir)[0] == ()
 
 
 def test_notes_join_the_warnings_of_an_earlier_release_and_outlast_an_attempt(tmp_path) -> None:
     (tmp_path / "warnings.json").write_text(json.dumps({"attempt": ["too short"], "run": ["diverged once"]}))
     save_warnings(tmp_path, ["left out 7 rows"], "notes")
     clear_warnings(tmp_path, "attempt")
-    assert (read_warnings(tmp_path), read_notes(tmp_path)) == (("diverged once",), ("left out 7 rows",))
+    assert read_warnings_and_notes(tmp_path) == (("diverged once",), ("left out 7 rows",))

@@ -9,7 +9,7 @@ import pytest
 
 from structlearn import analysis, methods
 from structlearn.analysis.html_report.page_content import template_context
-from structlearn.hpc.run_warnings import clear_warnings, read_warnings, save_warnings
+from structlearn.hpc.run_warnings import clear_warnings, read_warnings_and_notes, save_warnings
 from structlearn.hpc.runtime.errors import ConfigError
 from structlearn.jobs.commands.status import print_status
 from structlearn.jobs.sweep.collected_file import write_collected_file
@@ -125,7 +125,7 @@ def test_a_new_attempt_keeps_only_the_warnings_about_the_whole_run(tmp_path) -> 
     save_warnings(tmp_path, ["too short"], "attempt")
     save_warnings(tmp_path, ["diverged once", "diverged once"], "run")
     clear_warnings(tmp_path, "attempt")
-    assert read_warnings(tmp_path) == ("diverged once",)
+    assert read_warnings_and_notes(tmp_path) == (("diverged once",), ())
 
 
 @pytest.mark.slow
