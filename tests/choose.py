@@ -23,9 +23,10 @@ MEASURED = [ROOT / "build/measured/unit", ROOT / "build/measured/ranks"]
 LAST_MAIN = ROOT / "build/costs/main"
 """Recording lines inflates the costs, so those of the last ``make test`` count where they are lower."""
 
-BUDGET_S = 520
-"""CPU-seconds for all cases of ``make test``. Installing and importing come on top."""
-CHEAP_S = 0.1
+BUDGET_S = 360
+"""CPU-seconds for all cases of ``make test``, on a machine that imports torch in 1.4 seconds. Imports and collection
+come on top, and the whole command must stay within 800 on a machine that is half as slow again."""
+CHEAP_S = 0.05
 FIRST_OF_FILE_S = 2.5
 """A file mostly tests one feature, so its cheapest case stays unless it costs more than this."""
 NEWEST_RELEASE = "0.2.0"
