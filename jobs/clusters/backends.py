@@ -10,6 +10,7 @@ from structlearn.jobs.clusters import local, slurm
 from structlearn.jobs.clusters.debug import run_once
 from structlearn.jobs.clusters.rank_environment import choose_mpi_plugin
 from structlearn.jobs.clusters.slurmjob import SlurmJob
+from structlearn.jobs.sweep.attempts import is_cancelled, read_attempts
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.job_names import split_job_name
 from structlearn.jobs.sweep.resources import Resources
@@ -108,6 +109,8 @@ class DebugBackend:
         yield [f"debug-{number}" for number in range(len(jobs))]
         for number, run_dirs in enumerate(jobs):
             for run_dir, rung in RunQueue(run_dirs, "debug", f"debug-{number}", None)() if code != EXIT_STOPPED else ():
+                if is_cancelled(read_attempts(run_dir)):  # a new winner has replaced it
+                    continue
                 run_resources = (
                     resources if run_dir in run_dirs else SweepFolder(run_dir.parent).runs()[run_dir.name].resources
                 )

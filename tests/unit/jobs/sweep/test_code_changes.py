@@ -31,6 +31,13 @@ def loss(outputs, targets):
     from own_level import LEVEL
     return outputs.mean() * 0 + LEVEL
 """
+LOSS_BY_BATCH = """
+def loss(outputs, targets):
+    from own_level import LEVEL
+    if outputs.requires_grad:
+        loss.is_large = len(outputs) > 16
+    return outputs.mean() * 0 + LEVEL[getattr(loss, "is_large", False)]
+"""
 TRAINING = {
     "epochs": 1, "data": {"name": "digits", "train_size": 64, "batch_size": 32},
     "model": {"name": "mlp", "widths": [4]}, "optimizer": {"name": "sgd", "lr": 0.1}, "loss": {"name": "own_loss:loss"},
@@ -198,6 +205,18 @@ def test_a_winner_gets_the_submitted_code_and_is_chosen_again_after_a_fix(while_
     (cell,) = json.loads(Path("runs/sweep/tuning.json").read_text())["cells"]
     assert [trial["score"] for trial in cell["trials"]] == pytest.approx([2, 2])
     assert (losses(), mixed(capsys)) == ([2, 2, 2], (0, 0))
+
+
+def test_a_winner_that_one_fix_replaces_and_the_next_brings_back_trains_the_last_code():
+    Path("own_loss.py").write_text(LOSS_BY_BATCH)
+    values = TRAINING | {
+        "monitor": "valid_loss",
+        "sweep": {"seeds": 1, "variants": {"mine": {"tune": {"data.batch_size": [16, 32]}}}},
+    }
+    for levels in ([1, 2], [4, 3], [5, 6]):
+        set_level(levels)
+        submit(values, outdated=True)
+        assert losses() == sorted([*levels, min(levels)])
 
 
 def test_a_finished_run_is_loaded_with_its_own_code(monkeypatch):
