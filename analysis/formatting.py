@@ -98,7 +98,7 @@ _COLUMN_FORMATS = {
     "state": ColumnFormat("state"),
     "ended_by": ColumnFormat("ended by"),
     "group": ColumnFormat("setting"),
-    "seed": ColumnFormat("seed", format_number),
+    "seed": ColumnFormat("seed", "{:.16g}".format),
     "runs": ColumnFormat("runs", format_count),
     "finished": ColumnFormat("finished", format_count),
     "left_out": ColumnFormat("left out"),

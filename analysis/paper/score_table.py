@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from structlearn.analysis.paper.comparison import Comparison
+    from structlearn.analysis.records.sweep_files import PublishedRow
 
 _SIZES: Final = ("parameters", "flops")
 _COUNTS: Final = (*_SIZES, "bytes_sent", "samples")
@@ -67,7 +68,7 @@ def build_table(comparison: Comparison, scores: str | Sequence[str]) -> ScoreTab
             if beside:
                 published = _published_numbers(beside, score)
                 name = "Published" if score == block_scores[0] else f"Publ. {heading}"
-                columns.append(TableColumn(block, name, _published_cells(published, rows, factor, marks)))
+                columns.append(TableColumn(block, name, _published_cells(beside, score, rows, factor, marks)))
                 summary = summary.merge(published, on="setting", how="left")
             numbers.append(summary)
             for row, count in runs.loc[runs[score].isna(), ROW].value_counts(sort=False).items():
@@ -99,7 +100,9 @@ def _describe_columns(
     """Return the sentences that say what a heading cannot."""
     sentences = []
     if marks:
-        sources = "; ".join(f"{source.removesuffix('.')}{mark}" for source, mark in marks.items())
+        sources = "; ".join(
+            f"{source.removesuffix('.') or 'an unnamed source'}{mark}" for source, mark in marks.items()
+        )
         sentences.append(f"Published values stand to the right of ours, and are from {sources}.")
     if goals:
         reached = " or ".join(dict.fromkeys(map(str, goals.values())))
@@ -142,15 +145,26 @@ def _published_numbers(placed: Sequence[PlacedValues], score: str) -> pd.DataFra
     return pd.DataFrame(rows, columns=["setting", "published", "published_spread", "source"]).drop_duplicates()
 
 
-def _published_cells(published: pd.DataFrame, rows: list[str], factor: float, marks: dict[str, str]) -> list[str]:
-    """Format published values in our unit, but with their own digits. A cell may have several sources."""
+def _published_cells(
+    placed: Sequence[PlacedValues], score: str, rows: list[str], factor: float, marks: dict[str, str]
+) -> list[str]:
+    """Return the published values of each row. A cell may have several sources."""
     texts: dict[str, list[str]] = {}
-    for row, value, spread, source in published.itertuples(index=False):
-        text = f"{factor * value:,.7g}".replace("-", "−")
-        if math.isfinite(spread):
-            text += f" ± {factor * spread:,.7g}"
-        texts.setdefault(row, []).append(text + marks[source])
-    return ["; ".join(texts.get(row, [formatting.MISSING])) for row in rows]
+    for values in placed:
+        text = _format_published(values.published, score, factor)
+        texts.setdefault(values.row, []).append(text + marks[values.published.source])
+    return ["; ".join(dict.fromkeys(texts.get(row, [formatting.MISSING]))) for row in rows]
+
+
+def _format_published(published: PublishedRow, score: str, factor: float) -> str:
+    """Format a published value in our unit, but with its own digits. The last zeros of a count say nothing."""
+    numbers = [factor * known[score] for known in (published.scores, published.spreads) if score in known]
+    texts = [f"{number:,.7g}" for number in numbers]
+    for position, stored in enumerate(published.decimals.get(score, [])[: len(numbers)]):
+        decimals = stored - round(math.log10(factor))
+        if score not in _COUNTS and 0 < decimals <= _MAX_DECIMALS:
+            texts[position] = f"{numbers[position]:,.{decimals}f}"
+    return " ± ".join(texts).replace("-", "−")
 
 
 def _goal_column(

@@ -77,6 +77,7 @@ class PublishedRow:
     point: dict[str, Any]
     scores: dict[str, float]
     spreads: dict[str, float]
+    decimals: dict[str, list[int]]
     source: str
     prefix: str
 
@@ -142,6 +143,7 @@ def _parse_published(row: dict[str, Any], prefix: str) -> PublishedRow:
         point=dict(row["point"]),
         scores={name: float(value) for name, value in row["scores"].items()},
         spreads={name: float(value) for name, value in row.get("spreads", {}).items()},
+        decimals={name: list(map(int, counts)) for name, counts in row.get("decimals", {}).items()},
         source=one_line(row["source"]),
         prefix=prefix,
     )

@@ -230,7 +230,7 @@ def _progress_cells(state: RunStatus) -> _Row:
     epoch = f"{state.epoch}/{state.epochs}" if state.epochs else str(state.epoch or "")
     return {
         "run": state.id,
-        "label": printable(state.label),
+        "label": printable(state.label) + (" (replaced)" if state.stage == "replaced" else ""),
         "state": _FAILURE_LABELS.get(state.failed, state.failed) or displayed_state(state),
         "ranks": str(state.ranks),
         "epoch": "" if state.steps else epoch,

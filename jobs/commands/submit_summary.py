@@ -103,7 +103,7 @@ def print_summary(about: dict[str, Any], *, as_json: bool) -> None:
             f"end, by {format_count(search['workers'], 'job')}"
         )
     if stages := about.get("stages"):
-        later = f", of which {stages['final_to_come']:,} follow their trials" if stages["final_to_come"] else ""
+        later = f", of which {stages['final_to_come']:,} will follow the trials" if stages["final_to_come"] else ""
         _print_line(
             f"tuning: {format_count(stages['tuning'], 'run')} in {format_count(stages['cells'], 'cell')}; "
             f"final: {format_count(stages['final'], 'run')}{later}"

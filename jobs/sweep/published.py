@@ -10,6 +10,7 @@
 | `point` | dotted keys with their values, as the runs' configurations hold them; an absent key matches every run |
 | `scores` | numbers, with the names and units of the columns of `Records.runs`: `{"test_accuracy": 0.9856}` |
 | `spreads` | the number after ± for the scores that have one, in the same units |
+| `decimals` | for each score, the published decimals of its value and any spread, in the same units |
 | `source` | where the values were published |
 """
 
@@ -59,6 +60,7 @@ class PublishedRow:
     scores: dict[str, float]
     spreads: dict[str, float]
     source: str
+    decimals: dict[str, list[int]] = field(default_factory=dict, compare=False)
 
 
 def read_published(path: Path, runs: Sequence[Run]) -> tuple[list[PublishedRow], list[str]]:
@@ -285,9 +287,10 @@ def _read_rows(lines: Sequence[Line], columns: _Columns, sweep: _SweepValues) ->
             hint = _suggestion(typed, sweep.points)
             warnings.append(f"line {number}: the sweep has no variant {typed}, so it gets a row of its own{hint}")
         named.add(variant)
-        scores = {name: pair[0] for name, pair in numbers.items()}
-        spreads = {name: pair[1] for name, pair in numbers.items() if len(pair) > 1}
-        row = PublishedRow(variant, point, scores, spreads, cells[columns.source])
+        scores = {name: float(pair[0]) for name, pair in numbers.items()}
+        spreads = {name: float(pair[1]) for name, pair in numbers.items() if len(pair) > 1}
+        decimals = {name: [-int(part.as_tuple().exponent) for part in pair] for name, pair in numbers.items()}
+        row = PublishedRow(variant, point, scores, spreads, cells[columns.source], decimals)
         first, earlier = rows.setdefault(repr((variant, point)), (number, row))
         if earlier != row:
             raise ConfigError(

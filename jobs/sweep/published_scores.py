@@ -80,7 +80,7 @@ def find_score(heading: str, known: Collection[str]) -> ScoreColumn | None:
 
 def read_scores(
     column: ScoreColumn, cells: Mapping[int, str], marks: set[str], *, is_script: bool
-) -> tuple[dict[int, list[float]], list[str]]:
+) -> tuple[dict[int, list[Decimal]], list[str]]:
     """Return (the value and any spread by line, warnings) for the cells of a column. Raises ConfigError.
 
     `marks` are the decimal marks of the file.
@@ -114,7 +114,7 @@ def read_scores(
             raise ConfigError(f"line {line}: {column.name}: got {cells[line]!r}, but {problem}")
         if column.is_error:
             numbers[0] = 1 - numbers[0]
-        scores[line] = [float(number) for number in numbers]
+        scores[line] = numbers
     return scores, warnings
 
 

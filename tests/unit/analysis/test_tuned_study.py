@@ -216,6 +216,7 @@ def test_the_report_compares_final_runs_and_lists_all(study, tmp_path) -> None:
     assert pd.read_csv(tmp_path / "pareto_size.csv")["test_accuracy"].tolist() == [0.81, 0.61, 0.41]
     assert "| SGD | **81.0 ± 1.4** |" in (tmp_path / "results.md").read_text()
     assert len(pd.read_csv(tmp_path / "runs.csv")) == 18
+    assert (tmp_path / "runs.md").read_text().count("| 1000000 |") == 6
 
 
 @pytest.mark.usefixtures("unrendered")
@@ -267,6 +268,14 @@ def test_published_values_stand_beside_ours_or_are_said_to_be_absent(copy, tmp_p
     assert pd.read_csv(tmp_path / "t.csv")["published"].dropna().tolist() == [0.9856] * 4
     assert "SGD, SVHN" in caplog.text
     assert "test_f1" in caplog.text
+
+
+def test_published_values_keep_their_last_zeros_and_may_lack_a_source(copy, tmp_path) -> None:
+    row = {"variant": "SGD", "point": {}, "scores": {"test_accuracy": 0.98}, "spreads": {"test_accuracy": 0.001}}
+    row |= {"decimals": {"test_accuracy": [3, 4]}, "source": ""}
+    (copy / "sweep" / "published.json").write_text(json.dumps({"rows": [row]}))
+    assert accuracies(copy, out=tmp_path / "t.tex")[0][2] == "98.0 ± 0.10"
+    assert "unnamed source" in (tmp_path / "t.tex").read_text()
 
 
 @pytest.mark.parametrize(("cost", "per_epoch"), [("seconds", 600), ("samples", 40 * 32 * 2), ("bytes_sent", 1000)])

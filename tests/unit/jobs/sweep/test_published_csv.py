@@ -59,7 +59,9 @@ def test_all_forms_store_the_same_values(read: Read, tmp_path: Path, text: str, 
         "spreads": {"test_accuracy": 0.001},
         "source": "Müller, 2020",
     }
-    assert json.loads((tmp_path / "sweep/published.json").read_text()) == {"rows": [row]}
+    (stored,) = json.loads((tmp_path / "sweep/published.json").read_text())["rows"]
+    assert stored.pop("decimals")["test_accuracy"] == [4, 3]
+    assert stored == row
     assert not warnings
     save_published(tmp_path, [])
     assert not (tmp_path / "sweep/published.json").exists()

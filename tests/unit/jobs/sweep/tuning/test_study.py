@@ -157,6 +157,7 @@ def test_added_values_and_seeds_train_only_what_is_missing_and_a_new_winner_repl
     lab.finish()
     assert (lab.runs(), lab.runs("replaced")) == (seeds_of(0.1), seeds_of(0.01))
     assert lab.status(capsys, as_json=True)["tuning"]["cells"][0]["edges"] == []
+    assert lab.status(capsys).count("(replaced)") == 2
     lab.send(rates=[3, *RATES], seeds=3, name="renamed")
     lab.finish()
     assert lab.runs() == seeds_of(0.1, "renamed", range(3))
