@@ -4,7 +4,6 @@ import re
 import socket
 import subprocess
 import sys
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -38,11 +37,11 @@ def without_mpi(environment):
     return run
 
 
-@pytest.mark.slow
-def test_three_ranks_of_mpi(ranks, tmp_path):
-    done = ranks(3, str(BODIES), str(tmp_path))
+@pytest.mark.parametrize("name", NAMES)
+def test_three_ranks_of_mpi(ranks, tmp_path, name):
+    done = ranks(3, str(BODIES), str(tmp_path), name)
     assert done.returncode == 0, done.stderr
-    assert Counter(done.stdout.splitlines()) == {f"passed {name}": 3 for name in NAMES}
+    assert done.stdout.splitlines() == [f"passed {name}"] * 3
 
 
 @pytest.mark.slow

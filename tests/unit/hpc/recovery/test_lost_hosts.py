@@ -1,0 +1,44 @@
+"""What a rank does about a silent host, on a stand-in for its links. ``tests/hosts`` cuts real ones."""
+
+from queue import Queue
+from unittest.mock import Mock
+
+import pytest
+
+from structlearn.hpc.recovery import lost_hosts
+from structlearn.hpc.runtime.errors import HostLostError
+
+
+@pytest.fixture
+def watch(monkeypatch, tmp_path):
+    """Start a rank's watch, and return it with a queue of the ranks that it excludes and the error that it raises."""
+    events, started = Queue(), []
+    for name in ("SETTLE_S", "HEAD_START_S", "_POLL_S"):
+        monkeypatch.setattr(lost_hosts, name, 0.001)
+    monkeypatch.setattr(lost_hosts, "atexit", Mock())
+    monkeypatch.setattr(lost_hosts, "exclude_ranks", lambda _, ranks: events.put(ranks))
+
+    def start(hosts, silent):
+        monkeypatch.setattr(lost_hosts, "HostLinks", lambda *_: Mock(silent=set(silent), ended=set(), connect=list))
+        comm = Mock(rank=0, mark_failed=lambda _: False)
+        started.append(lost_hosts.HostWatch(tmp_path, comm, list(hosts), 60, events.put))
+        return started[0], events
+
+    yield start
+    started[0].close()
+    started[0]._thread.join(60)
+
+
+def test_the_ranks_of_a_silent_host_are_excluded_before_the_run_ends_with_its_name(watch):
+    _, events = watch("aabbc", silent="b")
+    assert events.get(timeout=60) == [2, 3]
+    error = events.get(timeout=60)
+    assert isinstance(error, HostLostError)
+    assert "host b is lost" in str(error)
+
+
+@pytest.mark.parametrize(("first", "second"), [([1, 2, 3], [0]), ([0, 3], [1, 2]), ([0, 1, 2], [3])])
+def test_after_a_split_the_larger_side_acts_first_or_else_that_with_the_lowest_rank(watch, first, second):
+    host_watch, _ = watch("abcd", silent="")
+    assert host_watch._goes_first(lost=second)
+    assert not host_watch._goes_first(lost=first)
