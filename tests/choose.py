@@ -35,6 +35,7 @@ REQUIRED = (
     "*::test_make_demo_*",
     "*::test_the_page_runs?sweeps?",
     "*::test_the_reference_is_current",
+    "*::test_what_the_scripts_import_from_the_package_exists",
     # stored files
     f"*::test_a_program_runs_*{NEWEST_RELEASE}*",
     f"*::test_a_stopped_run_reaches_*{NEWEST_RELEASE}*",

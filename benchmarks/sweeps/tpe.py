@@ -16,7 +16,8 @@ from typing import Any
 from benchmarks.measure import format_median, publish_section
 from structlearn.jobs.sweep.expansion import parse_sweep
 from structlearn.jobs.sweep.random_search import sample_settings
-from structlearn.jobs.sweep.search.drawing import advance_search, expand_settings, take_waiting_run
+from structlearn.jobs.sweep.run_queue import RunQueue
+from structlearn.jobs.sweep.search.drawing import advance_search, expand_settings, open_runs
 from structlearn.jobs.sweep.search.planning import new_search
 from structlearn.jobs.sweep.search.state import DrawnSetting, SearchState
 from structlearn.jobs.sweep.search.tpe import Result, suggest_setting
@@ -94,7 +95,8 @@ def time_decision(folder: SweepFolder) -> float:
         search = SearchState.read(folder)
         assert search is not None
         created = advance_search(search, None)
-        assert take_waiting_run(search, "local", "job", None)
+        waiting = [run for run, waits in open_runs(search, None).items() if waits]
+        assert RunQueue([], "local", "job", None).take_waiting_run(folder, waiting)
     seconds = time.process_time() - began
     search.results |= dict.fromkeys(created, Result("done", 1, 1.0))
     search.save()

@@ -108,7 +108,7 @@ class RunQueue:
                 assignment = assigned.popleft(), 0
             if search and not (assignment or search.halved):
                 waiting = [run for run, waits in open_runs(search, None).items() if waits]
-                run_dir = self._take_waiting_run(folder, waiting)
+                run_dir = self.take_waiting_run(folder, waiting)
                 assignment = (run_dir, 0) if run_dir else None
             needing_jobs = runs_needing_workers(search, state) if search else state and runs_needing_jobs(state, due)
         if self.resources and needing_jobs:
@@ -125,13 +125,13 @@ class RunQueue:
             study = Study.read(folder)
             has_decided = study is not None and advance_study(study, last_id)
             waiting = study.waiting_runs() if study else []
-            run_dir = run_dir or self._take_waiting_run(folder, waiting)
+            run_dir = run_dir or self.take_waiting_run(folder, waiting)
         is_any_left = any(folder.run_dir(run) != run_dir for run in waiting)
         if self.resources and is_any_left and (has_decided or run_dir is None):
             self._request_jobs(folder)
         return (run_dir, 0) if run_dir else None
 
-    def _take_waiting_run(self, folder: SweepFolder, waiting: Sequence[str]) -> Path | None:
+    def take_waiting_run(self, folder: SweepFolder, waiting: Sequence[str]) -> Path | None:
         """Assign the first of these runs that has this job's resources to it; return its folder, or None."""
         planned = folder.runs() if waiting and not folder.halted_file.exists() else {}
         for run in waiting:
