@@ -4,6 +4,7 @@ import gc
 import threading
 import traceback
 
+from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.recovery import stack_sampler
 
 
@@ -14,3 +15,11 @@ def test_no_garbage_is_collected_while_frames_are_read(monkeypatch):
     assert stack_sampler._describe_thread(threading.get_ident())[1] is False
     assert set(collecting) == {False}
     assert gc.isenabled()
+
+
+def test_the_thread_ends_with_its_block(tmp_path):
+    before = set(threading.enumerate())
+    with stack_sampler._sampler_thread(tmp_path, SingleProcess(), deadline_s=600):
+        (thread,) = [each for each in threading.enumerate() if each not in before and each.name == "stack sampler"]
+    thread.join(30)
+    assert not thread.is_alive()
