@@ -33,6 +33,7 @@ for step in range(20):
     optimizer.step()
     optimizer.zero_grad()
 torch.save([run.state_dict()["model"], optimizer.rates], f"{sys.argv[1]}/{rank}.pt")
+distributed.barrier()
 distributed.destroy_process_group()
 """
 
@@ -59,6 +60,7 @@ for step in range(32):
     optimizer.zero_grad()
 assert run.acting[0].health.recoveries == 1
 torch.save([run.model.state_dict(), run.export_model().state_dict()], f"{sys.argv[1]}/{rank}.pt")
+distributed.barrier()
 distributed.destroy_process_group()
 """
 
@@ -91,6 +93,7 @@ for step in range(20):
     optimizer.zero_grad()
 assert not run.model[0].weight.equal(before)
 torch.save([run.model.state_dict(), run.state_dict()["model"]], f"{sys.argv[1]}/{rank}.pt")
+distributed.barrier()
 distributed.destroy_process_group()
 """
 
@@ -119,6 +122,7 @@ for step in range(20):
     optimizer.zero_grad()
 rules = {"max_cuts": torch.tensor(run.pruner.schedule.max_cuts)}
 torch.save([dict(run.model.named_parameters()), rules], f"{sys.argv[1]}/{rank}.pt")
+distributed.barrier()
 distributed.destroy_process_group()
 """
 
@@ -153,6 +157,7 @@ def assert_both_ranks_save_the_same(program, tmp_path, environment):
     finally:
         for each in ranks:
             each.kill()
+            each.wait(timeout=60)
     first, second = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2))
     for one, other in zip(first, second, strict=True):
         assert all(torch.equal(one[name], other[name]) for name in one)
