@@ -91,10 +91,10 @@ class Results:
             rows.append(row)
         print(*(f"{name}={value}" for name, value in row.items() if name != "curve"), flush=True)
 
-    def best_baseline(self, task: str, ranks: int, **fixed: object) -> Run | None:
+    def best_baseline(self, task: str, ranks: int, steps: int = STEPS, **fixed: object) -> Run | None:
         """Return the all-reduce with the lowest validation loss at seed 0; None if there is none yet."""
-        tried = self.find(task=task, ranks=ranks, mode="baseline", steps=STEPS, slow=False, seed=0, **fixed)
+        tried = self.find(task=task, ranks=ranks, mode="baseline", steps=steps, slow=False, seed=0, **fixed)
         if not tried:
             return None
         best = min(tried, key=lambda row: float(row["valid_loss"]))
-        return Run(task, ranks, float(best["rate"]), lookahead=int(best["lookahead"]))
+        return Run(task, ranks, float(best["rate"]), steps=steps, lookahead=int(best["lookahead"]))

@@ -29,13 +29,13 @@ ADAM_EXPONENT = 0.25
 """The case adam_rate multiplies the rate by this power of the number of ranks."""
 
 
-def all_reduce_rate(task: str, ranks: int, folder: Path) -> float:
+def all_reduce_rate(task: str, ranks: int, steps: int, folder: Path) -> float:
     """Return the tuned rate from a folder of results, or else from the published ones. `auto` chooses its own."""
     if task == AUTO_TASK:
         return 1.0
-    best = Results(folder).best_baseline(task, ranks) or Results(RESULTS).best_baseline(task, ranks)
+    best = Results(folder).best_baseline(task, ranks, steps) or Results(RESULTS).best_baseline(task, ranks, steps)
     if best is None:
-        sys.exit(f"all-reduce is not tuned for {task} on {ranks} ranks; run tune.py --ranks {ranks}, or give --rate")
+        sys.exit(f"all-reduce is not tuned for {task} yet; run tune.py --ranks {ranks} --steps {steps}, or give --rate")
     return best.rate
 
 
@@ -49,7 +49,7 @@ def missing_runs(options: argparse.Namespace, ranks: int) -> list[Run]:
     runs, results = [], Results(options.results)
     for seed, (task, side, case) in itertools.product(options.seeds, settings(options)):
         slow, factor = CASES[case]
-        rate = options.rate or all_reduce_rate(task, ranks, options.results)
+        rate = options.rate or all_reduce_rate(task, ranks, options.steps, options.results)
         if case == "adam_rate":
             rate = round(rate * ranks**ADAM_EXPONENT, 4)
         run = Run(task, ranks, rate, side, options.mode, round(factor * options.steps), slow, seed=seed)

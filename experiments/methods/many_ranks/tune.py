@@ -15,7 +15,7 @@ sys.path.append(str(Path(__file__).resolve().parents[3]))
 import torch
 
 from experiments._shared.tuning import climb
-from experiments.methods.many_ranks.plan import AUTO_TASK, FIRST_RATES, LOOKAHEAD, Results, Run
+from experiments.methods.many_ranks.plan import AUTO_TASK, FIRST_RATES, LOOKAHEAD, STEPS, Results, Run
 from experiments.methods.many_ranks.tasks import load_splits
 from experiments.methods.many_ranks.training import train_baseline
 
@@ -49,20 +49,24 @@ def main() -> None:
     parser.add_argument("--tasks", nargs="+", choices=FIRST_RATES, default=list(FIRST_RATES))
     parser.add_argument("--ranks", nargs="+", type=int, default=[1, 4, 16, 64])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
+    parser.add_argument("--steps", type=int, default=STEPS)
     parser.add_argument("--results", type=Path, default=Path(__file__).parent / "results")
     options = parser.parse_args()
     torch.set_num_threads(1)
     logging.getLogger("structlearn").setLevel(logging.WARNING)
     results = Results(options.results)
     for ranks, task in itertools.product(options.ranks, options.tasks):
-        first = Run(task, ranks, FIRST_RATES[task])
+        first = Run(task, ranks, FIRST_RATES[task], steps=options.steps)
         tune_rate(first, options.data, results)
         if task != AUTO_TASK:
             tune_rate(first._replace(lookahead=LOOKAHEAD), options.data, results)
-        runs = [results.best_baseline(task, ranks), results.best_baseline(task, ranks, lookahead=0)]
+        runs = [
+            results.best_baseline(task, ranks, first.steps),
+            results.best_baseline(task, ranks, first.steps, lookahead=0),
+        ]
         if task == AUTO_TASK:
             runs.append(first._replace(rate=1.0))
-        if ranks == MAIN_RANKS:
+        if ranks == MAIN_RANKS and first.steps == STEPS:
             runs.append(runs[0]._replace(slow=True))
         for run, seed in itertools.product(runs, options.seeds):
             validation_loss(run._replace(seed=seed), options.data, results)
