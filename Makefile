@@ -179,7 +179,9 @@ $(DEMO_INSTALLED): pyproject.toml constraints.txt
 $(LOWEST)/.installed: pyproject.toml
 	$(PYTHON) -m venv --clear $(LOWEST)
 	$(PYTHON) tests/lowest.py > $(LOWEST)/constraints.txt
-	$(LOWEST)/bin/python $(PIP_INSTALL) -c $(LOWEST)/constraints.txt -e ".[all]"
+	grep -v '^rich==' $(LOWEST)/constraints.txt > $(LOWEST)/with-tools.txt  # import-linter wants a newer rich
+	$(LOWEST)/bin/python $(PIP_INSTALL) -c $(LOWEST)/with-tools.txt -e ".[all]"
+	$(LOWEST)/bin/python $(PIP_INSTALL) -c $(LOWEST)/constraints.txt rich
 	touch $@
 
 $(NEWEST)/.installed-$(NEWEST_TORCH): pyproject.toml constraints.txt

@@ -2,10 +2,15 @@
 # Sources: docs.cscs.ch (2026-08): PyTorch, Slurm, Daint and OpenMPI.
 #
 # Import an NGC PyTorch image as the page PyTorch describes, name it in alps.toml, and copy that file to the path below.
-# Then install from your clone, which must be in a mounted folder:
+# Then install from your clone, which must be in a mounted folder. pins.txt replaces the image's stricter pins:
 #   srun -A PROJECT --environment=$SCRATCH/alps.toml python -m venv --system-site-packages $SCRATCH/structlearn
-#   srun -A PROJECT --environment=$SCRATCH/alps.toml $SCRATCH/structlearn/bin/pip install '.[train]'
+#   srun -A PROJECT --environment=$SCRATCH/alps.toml pip list --format=freeze | grep -E '^(torch|numpy)==' > pins.txt
+#   srun -A PROJECT --environment=$SCRATCH/alps.toml env PIP_CONSTRAINT=$PWD/pins.txt \
+#       $SCRATCH/structlearn/bin/pip install '.[train]'
 #   pip install .            # in an environment of the login node
+#
+# The Open MPI 4 of NVIDIA's images cannot use Slingshot, so gossip, async_mean and the servers send over TCP.
+# NCCL, which carries all-reduce, is not affected. `structlearn doctor --test-job` measures MPI's bandwidth.
 account: PROJECT             # change it
 partition: normal            # up to 24 hours; whole nodes, so give runs of one GPU side_by_side: 4
 cpus_per_rank: 72            # one of a node's four Grace CPUs

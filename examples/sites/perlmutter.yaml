@@ -2,9 +2,14 @@
 # Sources: submit_pm.sh of github.com/NERSC/sc25-dl-tutorial, and github.com/NERSC/nersc-ml-images, which has mpi4py.
 # `mpi` follows users' public job scripts. `qos` is not checked against docs.nersc.gov.
 #
-# Install from your clone:
-#   shifter --image=nersc/pytorch:25.06.01 --env PYTHONUSERBASE=$SCRATCH/structlearn pip install --user '.[train]'
+# Install from your clone. pins.txt replaces the image's stricter pins:
+#   shifter --image=nersc/pytorch:25.06.01 pip list --format=freeze | grep -E '^(torch|numpy)==' > pins.txt
+#   shifter --image=nersc/pytorch:25.06.01 --env PYTHONUSERBASE=$SCRATCH/structlearn \
+#       env PIP_CONSTRAINT=$PWD/pins.txt pip install --user '.[train]'
 #   pip install .            # in an environment of the login node
+#
+# If the image has NVIDIA's Open MPI 4, which cannot use Slingshot, gossip, async_mean and the servers send over TCP.
+# NCCL, which carries all-reduce, is not affected. `structlearn doctor --test-job` measures MPI's bandwidth.
 account: PROJECT             # change it
 constraint: gpu
 qos: regular                 # whole nodes: for runs of one GPU, take qos: shared or side_by_side: 4

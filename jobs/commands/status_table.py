@@ -109,8 +109,11 @@ def table_in_order(states: Sequence[RunStatus], width: int, levels: str) -> Tabl
     table = Table(pad_edge=False, **style)
     for name, size in widths.items():
         folds = name == "label"
+        # Before 14.3, rich adds padding to a fixed width even at the table's edge, and then cuts a column.
+        fits_itself = name == list(widths)[-1] and not folds
         table.add_column(
-            Text(_header(name)), justify="left" if name in _TEXT_COLUMNS else "right", width=size,
+            Text(_header(name)), justify="left" if name in _TEXT_COLUMNS else "right",
+            width=None if fits_itself else size,
             overflow="fold" if folds else "crop", no_wrap=not folds, style="dim" if name == "run" else "",
         )  # fmt: skip
     for state, row in zip(states, rows, strict=True):
