@@ -41,8 +41,8 @@ TRIAL_TIMEOUT_S: Final = 120.0
 _NAMES: Final = {"nccl": "NCCL", "gloo": "gloo"}
 _CPU: Final = torch.device("cpu")
 _HIDDEN_GPUS: Final = (
-    "the ranks of a node cannot see each other's GPUs, which rules out direct copies between them: add "
-    "--gpu-bind=none to srun"
+    "the ranks of a node cannot see each other's GPUs, which rules out direct copies between them: ask SLURM "
+    "with --gpus-per-node, and without --gpus-per-task or --gpu-bind"
 )
 
 _PROBE_DEADLINE_S: Final = 60.0

@@ -50,7 +50,7 @@ def select_device(config: Compute, comm: Communicator) -> torch.device:
         same = [rank for rank, other in enumerate(identities) if other == identity]
         raise RunError(
             f"ranks {same} would all use the CUDA device {identity}; give each rank one (for example "
-            f"srun --gpus-per-task=1), start fewer ranks, or set compute.share_devices: true"
+            f"srun --gpus-per-node=N), start fewer ranks, or set compute.share_devices: true"
         )
     if cuda and (failure := check_gpu(device.index)):
         raise RunError(f"compute.device: {failure.problem}; {failure.remedy}, or set compute.device: cpu")

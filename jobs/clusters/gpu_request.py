@@ -73,8 +73,8 @@ def job_gpu_options(resources: Resources) -> dict[str, str | bool]:
     return {**unused, **{option.name: option.value for option in options}}
 
 
-def step_gpu_options(resources: Resources, ranks_per_task: int = 1) -> list[str]:
-    """Return srun's options for the GPUs of one run."""
+def step_gpu_options(resources: Resources, ranks_per_task: int, variables: Mapping[str, str]) -> list[str]:
+    """Return srun's options for the GPUs of one run. `variables` is the job's environment, which srun reads too."""
     given = _given_options(resources)
     options = []
     if resources.side_by_side > 1:  # a step inherits the job's options, and so would take all its GPUs
@@ -83,12 +83,15 @@ def step_gpu_options(resources: Resources, ranks_per_task: int = 1) -> list[str]
                 share = {gpu_type: count // resources.side_by_side for gpu_type, count in option.counts.items()}
                 options.append(GpuOption(option.name, share))
     # GPUs of a node are visible to all ranks of the step there, and each takes its own.
-    by_node = resources.gpus_per_rank == 1 and _asks_per_node(given)
+    # A job that an earlier version has queued may have asked by task, which its steps inherit.
+    by_node = resources.gpus_per_rank == 1 and _asks_per_node(given) and "SLURM_GPUS_PER_TASK" not in variables
     if resources.gpus_per_rank and not by_node:
         options.append(_per_task(resources, given, ranks_per_task))
     words = [f"--{option.name}={option.value}" for option in options]
-    if resources.ranks_see_node_gpus and ranks_per_task == 1 and not by_node:
-        words.append("--gpu-bind=none")  # --gpus-per-task alone hides the other tasks' GPUs, also from NCCL and MPI
+    inherits_binding = "gres/gpu" in variables.get("SLURM_TRES_BIND", "") and "--tres-bind" not in resources.srun_names
+    if inherits_binding and ranks_per_task > 1 and resources.gpus_per_rank:
+        # The job's binding is for one rank. From SLURM 25.11, it would hide the other ranks' GPUs from their launcher.
+        words.append(f"--gpu-bind=per_task:{ranks_per_task * resources.gpus_per_rank}")
     return words
 
 
@@ -97,14 +100,28 @@ def _asks_per_node(options: list[GpuOption]) -> bool:
 
 
 def _per_task(resources: Resources, given: list[GpuOption], ranks_per_task: int = 1) -> GpuOption:
-    """Return `gpus_per_rank` as an option, with the type that the job's other options name."""
+    """Return `gpus_per_rank` as an option for each task."""
+    return GpuOption("gpus-per-task", {_common_type(resources, given): ranks_per_task * resources.gpus_per_rank})
+
+
+def _per_node(resources: Resources, given: list[GpuOption]) -> GpuOption:
+    """Return `gpus_per_rank` as an option for each node. SLURM rejects one that contradicts the job's other options."""
+    shares = [_count_in_job(option, resources) // resources.nodes for option in given]
+    count = max([resources.tasks_per_node * resources.gpus_per_rank, *shares])
+    return GpuOption("gpus-per-node", {_common_type(resources, given): count})
+
+
+def _common_type(resources: Resources, given: list[GpuOption]) -> str:
+    """Return the type of GPU that the job's options name, or else `gpu_type`."""
     types = {gpu_type for option in given for gpu_type in option.counts}
-    gpu_type = types.pop() if len(types) == 1 else resources.gpu_type or ""
-    return GpuOption("gpus-per-task", {gpu_type: ranks_per_task * resources.gpus_per_rank})
+    return types.pop() if len(types) == 1 else resources.gpu_type or ""
 
 
 def _given_options(resources: Resources) -> list[GpuOption]:
-    """Return the options for GPUs in `resources.sbatch` and, without `gpus_per_rank`, in sbatch's variables."""
+    """Return the options for GPUs in `resources.sbatch` and, without `gpus_per_rank`, in sbatch's variables.
+
+    Ranks that share a node also get an option for each node, if there is none.
+    """
     options, per_node = [], {"": resources.tasks_per_node * resources.gpus_per_rank}
     for name in _OPTIONS:
         inherited = None if resources.gpus_per_rank else os.environ.get(f"SBATCH_{name.upper().replace('-', '_')}")
@@ -114,9 +131,11 @@ def _given_options(resources: Resources) -> list[GpuOption]:
         elif value:
             options.append(_parse_option(name, str(value)))
     options = [option for option in options if option.count]
-    if resources.side_by_side > 1 and resources.ranks_see_node_gpus and not _asks_per_node(options):
-        # --gpu-bind=none would unset CUDA_VISIBLE_DEVICES, and without cgroups all runs would take the first GPUs.
-        options.append(GpuOption("gpus-per-node", per_node))
+    if resources.gpus_per_rank and resources.ranks > resources.nodes and not _asks_per_node(options):
+        # With --gpus-per-task, SLURM 22.05 refuses a launcher's task the GPUs of several ranks. It also hides the other
+        # ranks' GPUs from NCCL. Rejected: adding --gpu-bind=none. Up to 23.02 that unsets CUDA_VISIBLE_DEVICES, so
+        # without cgroups all jobs on a node would take its first GPUs.
+        options.append(_per_node(resources, options))
     return [_with_type(option, resources.gpu_type) for option in options]
 
 

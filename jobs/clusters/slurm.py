@@ -255,6 +255,11 @@ def _squeue_rows(names: Sequence[str], form: str, *options: str) -> list[list[st
 def _explain_reason(job: str, reason: str, start: str) -> str:
     if reason == "BeginTime":
         return f"it resumes at {start.replace('T', ' ')}"
+    if reason == "PartitionTimeLimit" or "MaxWallDurationPerJob" in reason:
+        return (
+            f"{reason}: the job asks for more time than is allowed, so it will not start; run structlearn cancel, "
+            f"lower resources.timeout_min, and submit again"
+        )
     if "held" in reason.lower():
         number, cluster = split_job_name(job)
         return f"{reason}: scontrol {f'--clusters={cluster} ' if cluster else ''}release {number}"

@@ -34,6 +34,7 @@ _THREAD_VARIABLES: Final = ("SBATCH_HINT", "SLURM_HINT", "SBATCH_THREADS_PER_COR
 _OPTION_VARIABLES: Final = {
     "array": ("SBATCH_ARRAY_INX",), "bb": ("SBATCH_BURST_BUFFER",), "clusters": ("SBATCH_CLUSTERS", "SLURM_CLUSTERS"),
     "cpu-freq": ("SBATCH_CPU_FREQ_REQ",), "cpus-per-task": ("SBATCH_CPUS_PER_GPU",),
+    "gpus-per-node": ("SBATCH_GPUS_PER_NODE", "SBATCH_GPUS_PER_TASK"),
     "hint": _THREAD_VARIABLES, "mem": _MEMORY_VARIABLES,
     "mem-per-cpu": _MEMORY_VARIABLES, "mem-per-gpu": _MEMORY_VARIABLES, "segment": ("SBATCH_SEGMENT_SIZE",),
     "switches": ("SBATCH_REQ_SWITCH", "SBATCH_WAIT4SWITCH"), "threads-per-core": _THREAD_VARIABLES,

@@ -32,7 +32,7 @@ def srun_prefix(needs: Resources, mpi: str, variables: Variables = os.environ, n
         variables: the job's environment.
         name: tells the step from those of the runs beside it.
     """
-    options = _step_options(needs, mpi, name, ranks_per_task=1)
+    options = _step_options(needs, mpi, name, variables, ranks_per_task=1)
     if needs.side_by_side > 1:
         options.append(f"--ntasks-per-node={needs.ranks // needs.nodes}")
     return _with_user_options(options, needs, variables)
@@ -40,7 +40,7 @@ def srun_prefix(needs: Resources, mpi: str, variables: Variables = os.environ, n
 
 def srun_on_each_node(needs: Resources, variables: Variables = os.environ, name: str = "") -> list[str]:
     """Return srun and its options for one task on each node, with the cores and GPUs of all ranks there."""
-    options = _step_options(needs, "none", name, ranks_per_task=needs.ranks // needs.nodes)
+    options = _step_options(needs, "none", name, variables, ranks_per_task=needs.ranks // needs.nodes)
     return _with_user_options([*options, "--ntasks-per-node=1"], needs, variables)
 
 
@@ -58,7 +58,7 @@ def rank_python(needs: Resources, variables: Variables = os.environ) -> list[str
     return [_expand(word, "python", variables).replace(_LITERAL_DOLLAR, "$") for word in words]
 
 
-def _step_options(needs: Resources, mpi: str, name: str, ranks_per_task: int) -> list[str]:
+def _step_options(needs: Resources, mpi: str, name: str, variables: Variables, ranks_per_task: int) -> list[str]:
     options = [
         f"--ntasks={needs.ranks // ranks_per_task}",
         f"--nodes={needs.nodes}",
@@ -66,7 +66,7 @@ def _step_options(needs: Resources, mpi: str, name: str, ranks_per_task: int) ->
         *([f"--mpi={mpi}"] if mpi else []),
         "--kill-on-bad-exit=1",
         "--unbuffered",
-        *step_gpu_options(needs, ranks_per_task),
+        *step_gpu_options(needs, ranks_per_task, variables or {}),
     ]
     if needs.side_by_side > 1:
         options.append("--exact")

@@ -43,6 +43,7 @@ _RESERVED_SRUN_OPTIONS: Final = {
 _QUOTED_VALUE: Final = re.compile(r"""^(?P<name>--[\w-]+=)?(?P<quote>["'])(?P<value>[^"']*)(?P=quote)$""")
 _SHELL_SUBSTITUTION: Final = re.compile(r"\$\(|`|\$\{(?!\w+\})")
 _MEMORY_OPTIONS: Final = ("mem-per-cpu", "mem-per-gpu")
+_BINDING_OPTIONS: Final = ("gpu-bind", "tres-bind", "gpus-per-task")
 _LONGEST_SIGNAL_S: Final = 65535
 """Largest number of seconds in sbatch's --signal (its manual, 20.11 to 26.05)."""
 PRESET_VARIABLE: Final = "STRUCTLEARN_SITE"
@@ -80,9 +81,10 @@ class Resources:
     hyperthreading; `sbatch: {threads-per-core: 1}` asks for whole cores."""
     gpus_per_rank: Natural = 0
     """GPUs of each rank. With one, the ranks of a node see each other's, which NCCL needs for direct copies, and each
-    takes its own; `sbatch: {gpu-bind: 'per_task:1'}` hides them. The job asks for them with --gpus-per-task, or in the
-    form that `sbatch: {gres: true}` or `{gpus-per-node: true}` chooses. A number there, as in `gres: 'gpu:4'`, is that
-    of the whole job. If torch finds none of a job's GPUs, its runs fail unless they have `compute.device: cpu`."""
+    takes its own; `sbatch: {gpu-bind: 'per_task:1'}` hides them. The job asks with --gpus-per-node if a run's
+    ranks share nodes, and otherwise with --gpus-per-task. `sbatch: {gres: true}` or `{gpus-per-node: true}` chooses
+    the form. A number there, as in `gres: 'gpu:4'`, is that of the whole job. If torch finds none of a job's GPUs, its
+    runs fail unless they have `compute.device: cpu`."""
     gpu_type: Text | None = None
     """SLURM only: the GPU model by the site's name for it, such as a100; null: any."""
     mem_gb: NonNegative | None = None
@@ -186,8 +188,8 @@ class Resources:
 
     @property
     def ranks_see_node_gpus(self) -> bool:
-        """Whether srun is told not to bind each rank to its GPU. Each then takes the one of its local rank."""
-        bound = any(name in self.sbatch_options or f"--{name}" in self.srun_names for name in ("gpu-bind", "tres-bind"))
+        """Whether ranks share a node and see each other's GPUs. Each then takes the one of its local rank."""
+        bound = any(self.sbatch_options.get(name) or f"--{name}" in self.srun_names for name in _BINDING_OPTIONS)
         return self.gpus_per_rank == 1 and self.ranks > self.nodes and not bound
 
     def problems(self) -> list[str]:

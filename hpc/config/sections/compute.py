@@ -12,8 +12,8 @@ class Compute:
 
     No GPU has run this code. What follows about NCCL is tested through gloo and simulated devices.
 
-    - NCCL needs a GPU for each rank. For direct copies, the ranks of a node must see each other's GPUs: give
-      `srun --gpus-per-task=1` also `--gpu-bind=none`, as sweeps do.
+    - NCCL needs a GPU for each rank. For direct copies, the ranks of a node must see each other's GPUs: ask SLURM
+      with `--gpus-per-node`, as sweeps do, and not with `--gpus-per-task`.
     - Under MPI, NCCL and gloo need no `MASTER_ADDR`: rank 0 listens on a free port, on loopback if there is one node.
       `NCCL_SOCKET_IFNAME` and `GLOO_SOCKET_IFNAME` choose the network between nodes.
     - With NCCL, the CUDA stream waits for gradients and the host does not.

@@ -67,7 +67,7 @@ def test_the_path_and_its_reason(values, state, other, said, machine):
 
 def test_nccl_by_name_does_not_fall_back(machine):
     machine(visible=False, error=RuntimeError("invalid device ordinal"))
-    with pytest.raises(RunError, match=r"got nccl, but its trial failed \(invalid device ordinal\).*--gpu-bind=none"):
+    with pytest.raises(RunError, match=r"got nccl, but its trial failed \(invalid device ordinal\).*--gpus-per-node"):
         select_backend(validate_config({"compute": {"backend": "nccl"}}), Two(), CUDA)
 
 
@@ -121,4 +121,7 @@ def test_a_wheel_on_slingshot_is_a_problem_and_the_library_of_the_site_is_none(t
     (tmp_path / "cxi0").touch()
     assert "Slingshot" in cores_and_mpi.slingshot_problem("MPICH Version: 5.0.2", tmp_path)
     assert not cores_and_mpi.slingshot_problem("MPICH Version: 4.2.3", tmp_path)
+    assert "Slingshot" in cores_and_mpi.slingshot_problem("Open MPI v4.1.7rc1, package: Open MPI", tmp_path)
+    assert not cores_and_mpi.slingshot_problem("Open MPI v4.1.7rc1", tmp_path / "no-adapter")
+    assert not cores_and_mpi.slingshot_problem("Open MPI v5.0.7", tmp_path)
     assert not cores_and_mpi.slingshot_problem("MPI VERSION : CRAY MPICH version 8.1.28", tmp_path)

@@ -76,7 +76,7 @@ def test_two_ranks_on_one_device_are_refused_and_named(cuda):
     cuda("A")
     with pytest.raises(RunError, match=r"ranks \[0, 2\] would all use the CUDA device A") as caught:
         device_setup.select_device(Compute(), Rank(rank=0, others=("B", "A"), local_rank=0))
-    assert "--gpus-per-task=1" in str(caught.value)
+    assert "--gpus-per-node" in str(caught.value)
     assert "compute.share_devices: true" in str(caught.value)
 
 

@@ -14,7 +14,7 @@ from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.jobs.clusters.rank_environment import CHOSEN_IN_JOB, check_rank_environment
 from structlearn.jobs.clusters.setup_lines import checked_setup_lines
 from structlearn.jobs.clusters.slurmjob import SlurmJob
-from structlearn.jobs.clusters.srun_step import rank_python, srun_prefix
+from structlearn.jobs.clusters.srun_step import rank_python, srun_on_each_node, srun_prefix
 from structlearn.jobs.commands.submit import submit_sweep
 from structlearn.jobs.sweep.halving_state import resources_key
 from structlearn.jobs.sweep.resources import Resources
@@ -43,7 +43,8 @@ def dry_run(tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("keys", "option", "gpus"),
     [
-        ("gpus_per_rank: 1, gpu_type: a100", "gpus-per-task=a100:1", 4),
+        ("gpus_per_rank: 1, gpu_type: a100", "gpus-per-node=a100:2", 4),
+        ("gpus_per_rank: 2, gpu_type: a100", "gpus-per-node=a100:4", 8),
         ("gpus_per_rank: 1, sbatch: {gres: true}", "gres=gpu:2", 4),
         ("gpus_per_rank: 1, gpu_type: a100, sbatch: {gpus-per-node: true}", "gpus-per-node=a100:2", 4),
         ("gpus_per_rank: 1, sbatch: {gpus_per_node: 4}", "gpus-per-node=4", 8),
@@ -93,6 +94,7 @@ def test_the_sweeps_memory_replaces_the_presets(dry_run, keys, preset, option):
     [
         ("mem_gb: 1, sbatch: {mem-per-cpu: 1G}", "mem_gb and sbatch.mem-per-cpu"),
         ("gpu_type: a100, sbatch: {gres: 'gpu:v100:1'}", "name the type once"),
+        ("ranks: 3, nodes: 2, gpus_per_rank: 1", "cannot be spread evenly"),
         ("gpu_type: 'a100:2'", "it is one model"),
         ("ranks: 2, gpus_per_rank: 1, sbatch: {gres: 'gpu:1'}", "its ranks need 2"),
         ("side_by_side: 3, sbatch: {gres: 'gpu:4'}", "cannot share evenly"),
@@ -125,6 +127,15 @@ def test_a_job_asks_for_all_its_runs_and_each_step_for_one(dry_run):
 def test_runs_of_several_ranks_side_by_side_keep_their_visible_devices(dry_run):
     text = dry_run("side_by_side: 2, ranks: 2, gpus_per_rank: 1")
     assert re.findall(r"--gpu\S+", text) == ["--gpus-per-node=4", "--gpus-per-node=2"]
+
+
+@pytest.mark.parametrize("gpus", [1, 2])
+def test_a_launcher_does_not_inherit_the_binding_of_one_rank(gpus):
+    exported = {"SLURM_GPUS_PER_TASK": str(gpus), "SLURM_TRES_BIND": f"gres/gpu:per_task:{gpus}"}
+    needs = Resources(ranks=8, nodes=2, gpus_per_rank=gpus)
+    options = [word for word in srun_on_each_node(needs, exported) if "gpu" in word]
+    assert options == [f"--gpus-per-task={4 * gpus}", f"--gpu-bind=per_task:{4 * gpus}"]
+    assert [word for word in srun_prefix(needs, "pmi2", exported) if "gpu" in word] == [f"--gpus-per-task={gpus}"]
 
 
 def test_a_login_node_needs_neither_torch_nor_the_containers_modules(dry_run, monkeypatch):

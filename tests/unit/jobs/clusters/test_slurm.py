@@ -68,7 +68,7 @@ def test_what_sbatch_would_get_is_shown_where_there_is_no_slurm(tmp_path, monkey
     )  # fmt: skip
     text = preview_scripts(needs, tmp_path, "n", 5)
     for line in (
-        "array=0-4%5", "nodes=2", "ntasks-per-node=2", "cpus-per-task=3", "gpus-per-task=1", "mem=1536M", "time=30",
+        "array=0-4%5", "nodes=2", "ntasks-per-node=2", "cpus-per-task=3", "gpus-per-node=2", "mem=1536M", "time=30",
         "signal=USR2@90", "partition=p", "account=a", "qos=q", "constraint=c", "exclusive", "wckey=w", "requeue",
         "job-name=n", "open-mode=append",
     ):  # fmt: skip
@@ -146,6 +146,12 @@ def test_jobs_wait_or_run_or_are_gone(fake) -> None:
     assert query_job_states(["7_0"]) is None
 
 
+@pytest.mark.parametrize("reason", ["PartitionTimeLimit", "QOSMaxWallDurationPerJobLimit"])
+def test_a_job_that_asks_for_too_much_time_names_the_key(fake, reason) -> None:
+    fake(squeue=f"echo '7|{reason}|N/A'")
+    assert "resources.timeout_min" in query_pending_reasons(["7"])["7"]
+
+
 def test_why_jobs_wait_is_told_with_what_to_do(fake) -> None:
     rows = ("7_0|Resources|N/A", "7_1|BeginTime|2026-11-22T12:28:30", "8|launch_failed_requeued_held|N/A", "9|None|N/A")
     fake(squeue=f"printf '{chr(10).join(rows)}'")
@@ -177,6 +183,7 @@ def test_a_scheduler_that_does_not_answer_is_not_waited_for(fake, monkeypatch) -
         ("SBATCH_EXCLUSIVE", {"sbatch": {"exclusive": False}}, False),
         ("SLURM_CLUSTERS", {"sbatch": {"clusters": "b"}}, False),
         ("SBATCH_RESERVATION", {}, True),
+        ("SBATCH_GPUS_PER_TASK", {"gpus_per_rank": 1, "ranks": 2}, False),
     ],
 )
 def test_a_variable_is_hidden_if_the_script_decides_its_option(fake, pair, monkeypatch, variable, needs, passed):

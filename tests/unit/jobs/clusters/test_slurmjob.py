@@ -201,14 +201,15 @@ def test_a_job_leaves_a_run_alone_that_a_newer_one_was_made_for(fake, pair, note
 )
 def test_ranks_of_a_node_see_each_others_gpus_unless_they_are_bound(keys, unbound) -> None:
     needs = Resources(**{"ranks": 2, "gpus_per_rank": 1, **keys})
-    assert ("--gpu-bind=none" in srun_prefix(needs, "pmix")) == unbound
+    assert needs.ranks_see_node_gpus == unbound
+    assert "--gpu-bind=none" not in srun_prefix(needs, "pmix")
 
 
 def test_ranks_are_started_as_their_needs_say(pair) -> None:
-    needs = Resources(ranks=4, nodes=2, cpus_per_rank=3, gpus_per_rank=1)
+    needs = Resources(ranks=4, nodes=2, cpus_per_rank=3, gpus_per_rank=2)
     job = SlurmJob([pair.run_dir("a")], needs, "pmix")
     line = " ".join(job.command(pair.run_dir("a")))
-    for option in ("--ntasks=4", "--nodes=2", "--cpus-per-task=3", "--mpi=pmix", "--gpus-per-task=1"):
+    for option in ("--ntasks=4", "--nodes=2", "--cpus-per-task=3", "--mpi=pmix", "--gpus-per-task=2"):
         assert option in line
     assert line.endswith(f"{sys.executable} -m structlearn.hpc.rank {pair.run_dir('a')} --progress plain")
     env = job.environment({"SUBMITIT_EXECUTOR": "slurm", "HOME": "/h", "SLURM_JOB_ID": "1"})
