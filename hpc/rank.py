@@ -28,6 +28,7 @@ from structlearn.hpc.recovery.stack_sampler import sampling_stack
 from structlearn.hpc.run_folder import read_status
 from structlearn.hpc.runtime.errors import ConfigError, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.startup.custom_mpi import custom_code_uses_mpi
 from structlearn.hpc.startup.process_setup import set_up_process
 from structlearn.hpc.startup.rank_frame import rank_process, run_connected
 
@@ -67,12 +68,24 @@ def run_rank(config: Config, stop: StopRequest, *, progress: str = "auto", as_js
         exit_on_device_failure(error, config, comm)
         return abort_all_ranks(error, config, comm, holding=holding, began=began)
 
+    # Under `shrink`, ranks revoke and mark others as failed while the progress thread polls.
+    concurrent_calls = config.compute.fault_tolerance == "shrink"
     with contextlib.suppress(ConfigError, ImportError):  # raised again when the ranks connect
         if (launch := detect_launch()) is not None and not may_start_mpi(launch):  # connecting imports torch
             set_up_process(optimizer=True)
+        if launch is not None and launch.ranks > 1:
+            concurrent_calls = concurrent_calls or custom_code_uses_mpi(config)
     needs_mpi = config.exchange.is_asynchronous or config.compute.backend == "mpi"
     kind = _communicator_class(config)
-    return run_connected(train, abort, config.compute.deadline_s, kind, run_dir=run_dir, needs_mpi=needs_mpi)
+    return run_connected(
+        train,
+        abort,
+        config.compute.deadline_s,
+        kind,
+        run_dir=run_dir,
+        needs_mpi=needs_mpi,
+        concurrent_calls=concurrent_calls,
+    )
 
 
 def abort_before_joining(error: Exception) -> int:

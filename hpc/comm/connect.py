@@ -3,6 +3,7 @@
 import os
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.deadlines import Watchdog
@@ -20,6 +21,7 @@ def connect_ranks(
     *,
     run_dir: Path | None = None,
     needs_mpi: bool = False,
+    concurrent_calls: bool = False,
 ) -> Communicator:
     """Return the communicator of all ranks that the launcher started, or a single-process one.
 
@@ -35,6 +37,7 @@ def connect_ranks(
         kind: the communicator's class if there are other ranks; None: ``MpiCommunicator``.
         run_dir: where the tasks of srun find each other if they have neither MPI nor MASTER_ADDR.
         needs_mpi: try MPI even if srun has no plugin for it. A library that links SLURM's own PMI needs none.
+        concurrent_calls: see :func:`start_mpi`.
 
     Raises:
         ConfigError: MPI's world size differs from the launcher's, or mpi4py cannot be loaded.
@@ -47,14 +50,14 @@ def connect_ranks(
         return _connect_without_mpi(launch, launch.torch_launcher, deadline_s, None)
     step = launch.srun_step
     if step is None or (run_dir is None and not step.has_master_address):
-        return _connect_with_mpi(launch, deadline_s, reason, kind)
+        return _connect_with_mpi(launch, deadline_s, reason, kind, concurrent_calls)
     if find_spec("mpi4py") is None:
         obstacle = "without mpi4py"
     elif not step.has_mpi_plugin and not needs_mpi:  # Open MPI would abort the process
         obstacle = "without an MPI plugin"
     else:
         try:
-            return _connect_with_mpi(launch, deadline_s, reason, kind)
+            return _connect_with_mpi(launch, deadline_s, reason, kind, concurrent_calls)
         except WorldSizeMismatchError:
             obstacle = "without the --mpi plugin of their MPI library"
         except ConfigError:
@@ -69,8 +72,27 @@ def may_start_mpi(launch: LaunchInfo) -> bool:
     return not launch.torch_launcher
 
 
+def start_mpi(*, concurrent_calls: bool = False) -> Any:
+    """Start MPI unless it has been started, and return the module ``mpi4py.MPI``. Collective.
+
+    It asks for MPI_THREAD_SERIALIZED. At mpi4py's default, MPI_THREAD_MULTIPLE, Open MPI drops a UCX that was built
+    without threads, and with it the fast network (Open MPI issue 6680). A level that the user has set holds, whether in
+    ``mpi4py.rc`` or in MPI4PY_RC_THREAD_LEVEL, which mpi4py prefers to that.
+
+    Args:
+        concurrent_calls: keep mpi4py's default, because code that does not take our lock may call MPI.
+    """
+    from mpi4py import rc
+
+    if not concurrent_calls and "thread_level" not in vars(rc):  # the default is an attribute of the class
+        rc.thread_level = "serialized"
+    with short_pmi_lines():
+        from mpi4py import MPI
+    return MPI
+
+
 def _connect_with_mpi(
-    launch: LaunchInfo, deadline_s: float, reason: str, kind: type[MpiCommunicator] | None
+    launch: LaunchInfo, deadline_s: float, reason: str, kind: type[MpiCommunicator] | None, concurrent_calls: bool
 ) -> Communicator:
     who = f"rank {launch.rank}: " if launch.rank is not None else ""
     timeout_message = (
@@ -79,16 +101,15 @@ def _connect_with_mpi(
     )
     with Watchdog(deadline_s, timeout_message):
         try:
-            with short_pmi_lines():
-                from mpi4py import MPI
+            mpi = start_mpi(concurrent_calls=concurrent_calls)
         except (ImportError, RuntimeError) as error:
             raise ConfigError(
                 f"{launch.variable}={launch.ranks}: started as one of {launch.ranks} ranks, but MPI cannot be loaded "
                 f"({error}); install an MPI library, for example with pip install 'structlearn[mpich]'"
             ) from None
-        if launch.ranks != MPI.COMM_WORLD.size:
-            raise world_size_mismatch(launch, MPI.COMM_WORLD.size)
-        return (kind or MpiCommunicator)(MPI, MPI.COMM_WORLD.Dup(), deadline_s)
+        if launch.ranks != mpi.COMM_WORLD.size:
+            raise world_size_mismatch(launch, mpi.COMM_WORLD.size)
+        return (kind or MpiCommunicator)(mpi, mpi.COMM_WORLD.Dup(), deadline_s)
 
 
 def _connect_without_mpi(launch: LaunchInfo, launcher: str, deadline_s: float, run_dir: Path | None) -> Communicator:

@@ -21,6 +21,7 @@ import numpy as np
 from structlearn.hpc.comm.allreduce import BruckMean, PairwiseMean, should_use_bruck
 from structlearn.hpc.comm.communicator import AllToAll, Channel, Communicator, PendingMax, PendingMean
 from structlearn.hpc.comm.deadlines import rank_timeout
+from structlearn.hpc.comm.mpi_lock import MPI_LOCK, call_mpi, locked_for_abort
 from structlearn.hpc.comm.transfer import MpiAllToAll, split_for_mpi, start_large_message
 from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi, usable_cores
 from structlearn.hpc.runtime.errors import ConfigError
@@ -52,11 +53,11 @@ class _MpiRequest:
         self._request, self._buffers = request, buffers  # keep the buffers alive while MPI uses them
 
     def done(self) -> bool:
-        return bool(self._request.Test())
+        return bool(call_mpi(self._request.Test))
 
     def cancel(self) -> None:
-        self._request.Cancel()
-        self._request.Wait()
+        call_mpi(self._request.Cancel)
+        call_mpi(self._request.Wait)
 
 
 class _MpiReceive:
@@ -72,6 +73,10 @@ class _MpiReceive:
         self._sender: int | None = None
 
     def done(self) -> bool:
+        with MPI_LOCK:
+            return self._poll()
+
+    def _poll(self) -> bool:
         if self._request is None:
             status = self._mpi.Status()
             for _ in range(_PROBES_PER_POLL):
@@ -105,7 +110,7 @@ class MpiChannel:
 
     def send(self, message: Buffer, to: int) -> _MpiRequest:
         """Start sending a message. MPI reads the buffer until the request is done."""
-        return _MpiRequest(start_large_message(self._mpi, self._comm.Isend, message, to), message)
+        return _MpiRequest(call_mpi(start_large_message, self._mpi, self._comm.Isend, message, to), message)
 
     def receive(self, into: Buffer) -> _MpiReceive:
         """Start receiving a message from any rank."""
@@ -117,15 +122,15 @@ class MpiChannel:
 
     def all_reduce_(self, values: Buffer) -> _MpiRequest:
         """Start an in-place sum over ranks."""
-        return _MpiRequest(self._comm.Iallreduce(self._mpi.IN_PLACE, values), values)
+        return _MpiRequest(call_mpi(self._comm.Iallreduce, self._mpi.IN_PLACE, values), values)
 
     def count_incoming(self, sent: Buffer, expected: Buffer) -> _MpiRequest:
         """Start a reduce-scatter of ``sent``: each rank gets its own entry of the sum."""
-        return _MpiRequest(self._comm.Ireduce_scatter_block(sent, expected), sent, expected)
+        return _MpiRequest(call_mpi(self._comm.Ireduce_scatter_block, sent, expected), sent, expected)
 
     def barrier(self) -> _MpiRequest:
         """Start a non-blocking barrier."""
-        return _MpiRequest(self._comm.Ibarrier())
+        return _MpiRequest(call_mpi(self._comm.Ibarrier))
 
 
 class MpiCommunicator(Communicator):
@@ -168,7 +173,7 @@ class MpiCommunicator(Communicator):
             self._start_reduction(values, label, 1).wait()
             return
         for piece in split_for_mpi(values.numpy()):
-            self._wait(self._comm.Iallreduce(self._mpi.IN_PLACE, piece), label)
+            self._wait(call_mpi(self._comm.Iallreduce, self._mpi.IN_PLACE, piece), label)
 
     def start_mean(self, values: torch.Tensor, label: str) -> PendingMean:
         """Start a mean with its own pair of tags, because one rank may be two means ahead of another."""
@@ -200,28 +205,28 @@ class MpiCommunicator(Communicator):
     def broadcast_(self, values: torch.Tensor, label: str, root: int = 0) -> None:
         """Broadcast the values without a conversion."""
         for piece in split_for_mpi(values.numpy()):
-            self._wait(self._comm.Ibcast(piece, root), label)
+            self._wait(call_mpi(self._comm.Ibcast, piece, root), label)
 
     def start_max(self, value: int, label: str) -> PendingMax:
         """Start computing the maximum. The handle keeps the request and its buffer alive."""
         buffer = np.array([value], np.int64)
-        request = self._comm.Iallreduce(self._mpi.IN_PLACE, buffer, self._mpi.MAX)
+        request = call_mpi(self._comm.Iallreduce, self._mpi.IN_PLACE, buffer, self._mpi.MAX)
         return PendingMax(buffer, lambda: self._wait(request, label))
 
     def all_gather(self, value: Any, label: str) -> list[Any]:
         """Exchange values as JSON text, lengths first: mpi4py's own gather pickles, and blocks without a deadline."""
         text = np.frombuffer(json.dumps(value).encode(), np.uint8)
         lengths = np.zeros(self.size, np.int64)
-        self._wait(self._comm.Iallgather(np.array([text.size], np.int64), lengths), label)
+        self._wait(call_mpi(self._comm.Iallgather, np.array([text.size], np.int64), lengths), label)
         everything = np.zeros(int(lengths.sum()), np.uint8)
         counts = [int(length) for length in lengths]
-        self._wait(self._comm.Iallgatherv(text, [everything, counts]), label)
+        self._wait(call_mpi(self._comm.Iallgatherv, text, [everything, counts]), label)
         parts = np.split(everything, np.cumsum(counts)[:-1])
         return [json.loads(part.tobytes()) for part in parts]
 
     def barrier(self, label: str) -> None:
         """Wait for all ranks, with the deadline."""
-        self._wait(self._comm.Ibarrier(), label)
+        self._wait(call_mpi(self._comm.Ibarrier), label)
 
     def subgroup(self, members: list[int]) -> Communicator:
         """Create the communicator. MPI has no call for it that does not block."""
@@ -238,7 +243,7 @@ class MpiCommunicator(Communicator):
         if self.local_size < self.size:
             # Open MPI connects two ranks at their first message, and fails if the link is down for a moment just then.
             sent, received = np.zeros((2, self.size), np.uint8)
-            self._wait(self._comm.Ialltoall(sent, received), "connect all pairs of ranks")
+            self._wait(call_mpi(self._comm.Ialltoall, sent, received), "connect all pairs of ranks")
         return MpiChannel(self._mpi, self._duplicate_comm())
 
     def open_all_to_all(self) -> AllToAll:
@@ -250,7 +255,7 @@ class MpiCommunicator(Communicator):
         self._wait(SimpleNamespace(Test=done), label)
 
     def _duplicate_comm(self) -> Any:
-        copy, request = self._comm.Idup()
+        copy, request = call_mpi(self._comm.Idup)
         self._wait(request, "open a channel")
         return copy
 
@@ -281,13 +286,14 @@ class MpiCommunicator(Communicator):
         """
         time.sleep(_OUTPUT_FLUSH_S)
         signal.alarm(_ABORT_DEADLINE_S)  # the call waits for the launcher, whose host may be lost
-        self._mpi.COMM_WORLD.Abort(code)
+        with locked_for_abort():
+            self._mpi.COMM_WORLD.Abort(code)
 
     def _wait(self, request: Any, label: str) -> None:
-        if request.Test():
+        if call_mpi(request.Test):
             return
         start = time.monotonic()
-        while not request.Test():
+        while not call_mpi(request.Test):
             waited = time.monotonic() - start
             if waited > self._deadline_s:
                 raise rank_timeout(waited, label, self._deadline_s)

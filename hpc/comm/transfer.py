@@ -13,6 +13,8 @@ from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from structlearn.hpc.comm.mpi_lock import MPI_LOCK, call_mpi
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
@@ -66,11 +68,14 @@ class Transfer(ABC):
         self, tag: int, into: Mapping[int, torch.Tensor], out: Mapping[int, torch.Tensor]
     ) -> Callable[[], bool]:
         """Start receiving and sending flat tensors, keyed by peer rank. Return a completion test."""
-        receives = [
-            self._comm.Irecv(piece, rank, tag) for rank, flat in into.items() for piece in _as_byte_chunks(flat)
-        ]
-        sends = [self._comm.Isend(piece, rank, tag) for rank, flat in out.items() for piece in _as_byte_chunks(flat)]
-        return partial(self._mpi.Request.Testall, receives + sends)
+        with MPI_LOCK:
+            receives = [
+                self._comm.Irecv(piece, rank, tag) for rank, flat in into.items() for piece in _as_byte_chunks(flat)
+            ]
+            sends = [
+                self._comm.Isend(piece, rank, tag) for rank, flat in out.items() for piece in _as_byte_chunks(flat)
+            ]
+        return partial(call_mpi, self._mpi.Request.Testall, receives + sends)
 
 
 def _as_byte_chunks(values: torch.Tensor) -> list[Any]:

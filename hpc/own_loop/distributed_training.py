@@ -102,7 +102,8 @@ class DistributedTraining(Training):
         (method,) = (method for method in methods if isinstance(method, ExchangeMethod))
         compute = Compute(deadline_s=self.default_deadline_s if deadline_s is None else deadline_s)
         self._config = Config(exchange=method, compute=compute)
-        self._world = connect_ranks(self._config.compute.deadline_s, needs_mpi=method.is_asynchronous)
+        # The script may import mpi4py later, or start a second exchange, while the progress thread of this one polls.
+        self._world = connect_ranks(compute.deadline_s, needs_mpi=method.is_asynchronous, concurrent_calls=True)
         self._guard = ExitGuard(self._world, has_run=setting.has_run)
         self._guard.arm()
         check_exchange_options(self._config, methods, self._world.size)

@@ -35,6 +35,7 @@ def run_connected(
     *,
     run_dir: Path | None = None,
     needs_mpi: bool = False,
+    concurrent_calls: bool = False,
 ) -> int:
     """Connect to the other ranks, do this rank's work, and return its exit code. Collective.
 
@@ -46,10 +47,13 @@ def run_connected(
         kind: the communicator's class under MPI.
         run_dir: see `connect_ranks`.
         needs_mpi: see `connect_ranks`.
+        concurrent_calls: see `connect_ranks`.
     """
     comm: Communicator = SingleProcess()
     try:
-        comm = connect_ranks(deadline_s, kind=kind, run_dir=run_dir, needs_mpi=needs_mpi)
+        comm = connect_ranks(
+            deadline_s, kind=kind, run_dir=run_dir, needs_mpi=needs_mpi, concurrent_calls=concurrent_calls
+        )
         code = work(comm)
         comm.set_exit_deadline()
     except BaseException as error:  # noqa: BLE001 - any error that ends one rank must end all ranks

@@ -158,7 +158,10 @@ and `reason`), and `unknown`: folders that the sweep does not list, which are le
 DOCTOR: Final = unwrap("""
 The test job asks for two ranks, on two nodes where there are two. It checks that the ranks find each other, that
 compute nodes see this folder, and whether flock holds between them. It measures latency and bandwidth for
-`structlearn forecast`, and runs a small kernel on each GPU. Ctrl-C cancels it.
+`structlearn forecast`, and sends messages as the asynchronous exchanges do. Ctrl-C cancels it.
+
+With GPUs, it has two ranks on each node if the sweep's ranks share nodes or, without a sweep, if the nodes have room.
+It runs a small kernel on each GPU, and checks that each rank gets its own, and sees no more than the job holds.
 """)
 
 FORECAST: Final = unwrap("""

@@ -139,7 +139,7 @@ def clean(
 def doctor(
     context: typer.Context,
     test_job: Annotated[
-        bool, typer.Option("--test-job", help="Also submit a two-rank SLURM job, and measure the interconnect.")
+        bool, typer.Option("--test-job", help="Also submit a small SLURM job, and measure the interconnect.")
     ] = False,
     sweep: Annotated[Path | None, typer.Option(help="A sweep file whose resources the test job requests.")] = None,
     wait: Annotated[float, typer.Option(help="Minutes to wait before cancelling the test job.", min=0.1)] = 10,

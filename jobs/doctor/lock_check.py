@@ -1,4 +1,4 @@
-"""Check whether a folder lock excludes the other rank of the SLURM test job."""
+"""Check whether a folder lock excludes another rank of the SLURM test job."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -11,11 +11,11 @@ from structlearn.hpc.run_folder import LOCK_FILE
 from structlearn.jobs.doctor.machine_checks import Finding
 
 
-def try_locks(folder: Path, rank: int, barrier: Callable[[], object]) -> dict[str, Any]:
-    """Lock a folder as a run does, first on rank 0 and then on rank 1; return this rank's result. Collective."""
+def try_locks(folder: Path, rank: int, barrier: Callable[[], object], other: int = 1) -> dict[str, Any]:
+    """Lock a folder as a run does, first on rank 0 and then on rank `other`; return this rank's result. Collective."""
     found: dict[str, Any] = {}
     with ExitStack() as stack:
-        for turn in range(2):
+        for turn in (0, other):
             if turn == rank:
                 try:
                     lease = stack.enter_context(Lease(folder / LOCK_FILE))

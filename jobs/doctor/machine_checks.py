@@ -183,7 +183,7 @@ def _check_mpi() -> Iterator[Finding]:
     else:
         advice = (
             "asynchronous exchanges need exchange.progress: inline, and on GPUs use persyn instead of sync; or install "
-            "an MPI built for MPI_THREAD_MULTIPLE"
+            "an MPI built for MPI_THREAD_SERIALIZED"
         )
         yield Finding("mpi", "warn", message, advice)
     if problem := slingshot_problem(found["library"]):

@@ -1,4 +1,4 @@
-"""Measure latency and bandwidth between the two ranks of the SLURM test job, and recommend an exchange strategy."""
+"""Measure latency and bandwidth between two ranks of the SLURM test job, and recommend an exchange strategy."""
 
 from collections.abc import Mapping, Sequence
 from statistics import median
@@ -15,20 +15,21 @@ _MEASURE_S: Final = 0.5
 _MIN_REPEATS: Final = 3
 
 
-def measure_link(world: Any) -> dict[str, float]:
-    """Measure the fields of the `Link` between the two ranks of an mpi4py communicator. Collective.
+def measure_link(world: Any, last: int = 1) -> dict[str, float]:
+    """Measure the fields of the `Link` between the ranks 0 and `last` of an mpi4py communicator, which both call it.
 
     Both ranks send at the same time, as in an all-reduce. The calls block; the test job's alarm is their timeout.
     """
+    other = last - world.rank
     return {
-        "latency_s": _time_sendrecv(world, 1),
-        "bandwidth": LARGE_MESSAGE_BYTES / _time_sendrecv(world, LARGE_MESSAGE_BYTES),
+        "latency_s": _time_sendrecv(world, other, 1),
+        "bandwidth": LARGE_MESSAGE_BYTES / _time_sendrecv(world, other, LARGE_MESSAGE_BYTES),
     }
 
 
-def _time_sendrecv(world: Any, size: int) -> float:
+def _time_sendrecv(world: Any, other: int, size: int) -> float:
     """Return the median time in seconds to swap `size` bytes. The first byte tells the peer whether to continue."""
-    out, into, other = bytearray(b"\1") * size, bytearray(b"\1") * size, 1 - world.rank
+    out, into = bytearray(b"\1") * size, bytearray(b"\1") * size
     world.Sendrecv(out, other, recvbuf=into, source=other)  # the first message of a size may set up a connection
     times: list[float] = []
     until = perf_counter() + _MEASURE_S

@@ -1,4 +1,4 @@
-"""``doctor --test-job``: submit a two-rank SLURM job, to check that the cluster starts ranks and that they connect.
+"""``doctor --test-job``: submit a small SLURM job, to check that the cluster starts ranks and that they connect.
 
 It is submitted like a sweep's jobs: as a batch script through submitit, in which srun starts the ranks.
 """
@@ -101,9 +101,11 @@ class JobStatus(NamedTuple):
 
 
 def resources_for_test_job(path: Path | None, overrides: Sequence[str]) -> Resources:
-    """Return the test job's resources: those of a sweep file's runs, but with two ranks and a short time limit.
+    """Return the test job's resources: those of a sweep file's runs, but with few ranks and a short time limit.
 
     The ranks are placed on two nodes if a job can get two. An explicit `resources.nodes` selects one node or two.
+    There are two ranks, or two on each node if ranks with GPUs share nodes. Without a file or `resources.ranks`, they
+    do so where the nodes have room.
 
     Args:
         path: the sweep file; None: all defaults.
@@ -116,23 +118,37 @@ def resources_for_test_job(path: Path | None, overrides: Sequence[str]) -> Resou
         if word.startswith("--") and not word.startswith("--resources."):
             raise ConfigError(f"{word}: not understood; the test job takes --resources.KEY VALUE, as a sweep file does")
     asked, given = load_resources(path, overrides)
-    nodes = (
-        min(2, asked.nodes) if "nodes" in given else min(2, _usable_nodes(asked.partition, requested_clusters(asked)))
-    )
+    partitions = _find_partitions(asked)
+    usable_nodes = max(1, min((partition.usable_nodes for partition in partitions), default=1))
+    nodes = min(2, asked.nodes if "nodes" in given else usable_nodes)
     resources = replace(asked, ranks=2, nodes=nodes, side_by_side=1, timeout_min=TIME_LIMIT_MIN, signal_s=60)
     if problems := resources.problems():
         raise ConfigError(problems)
     slurm.check_request(resources)
+    share_nodes = asked.ranks > asked.nodes
+    if path is None and "ranks" not in given:
+        share_nodes = bool(partitions) and all(_fits_two_ranks(partition, asked) for partition in partitions)
+    if share_nodes and asked.gpus_per_rank:
+        with contextlib.suppress(ConfigError):  # a number of GPUs under `sbatch` may allow no more than two ranks
+            doubled = replace(resources, ranks=2 * nodes)
+            slurm.check_request(doubled)
+            return doubled
     return resources
 
 
-def _usable_nodes(name: str | None, clusters: str) -> int:
-    """Return how many nodes a job can get in a partition (None: the default one); 1 if that is unknown."""
+def _fits_two_ranks(partition: slurm_partitions.Partition, asked: Resources) -> bool:
+    gpus = min(map(slurm_partitions.leading_number, partition.gpus), default=0)
+    cpus = slurm_partitions.leading_number(partition.cores)
+    return gpus >= 2 * asked.gpus_per_rank and cpus >= 2 * asked.cpus_per_rank
+
+
+def _find_partitions(asked: Resources) -> list[slurm_partitions.Partition]:
+    """Return the partitions in which the job may run; none if they are unknown."""
+    name, clusters = asked.partition, requested_clusters(asked)
     found = slurm_partitions.parse_partitions(
         probes.run_with_timeout(slurm_partitions.SINFO_COMMAND, QUERY_TIMEOUT_S, cluster_environment(clusters)).out
     )
-    chosen = [each for each in found if (each.name in name.split(",") if name else each.default)]
-    return max(1, min((each.usable_nodes for each in chosen), default=1))
+    return [each for each in found if (each.name in name.split(",") if name else each.default)]
 
 
 def run_test_job(resources: Resources, limit_s: float) -> list[Finding]:

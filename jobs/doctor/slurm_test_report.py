@@ -15,7 +15,6 @@ from structlearn.jobs.doctor.machine_checks import Finding, gpu_findings, transp
 from structlearn.jobs.sweep.log_tail import last_line
 from structlearn.jobs.sweep.resources import Resources
 
-NUM_RANKS: Final = 2
 _TCP_ADVICE: Final = (
     "try plain TCP with these settings: resources.setup: ['export MPIR_CVAR_CH4_NETMOD=ofi FI_PROVIDER=tcp'] "
     "(MPICH) or ['export OMPI_MCA_pml=ob1 OMPI_MCA_btl=tcp,self'] (Open MPI)"
@@ -51,6 +50,7 @@ _RANK_ADVICE: Final[Mapping[str, str]] = {
 }
 """Advice for errors that srun and the ranks print."""
 _CONSTRAIN_DEVICES: Final = "the nodes do not hide other jobs' devices: ask the staff about ConstrainDevices"
+_NOT_BOUND: Final = "srun does not bind them here: ask the staff about gres.conf and cgroups"
 _SEE_OUTPUT: Final = "see the ranks' output"
 _ASK_STAFF: Final = "show this to the cluster's staff"
 
@@ -108,15 +108,15 @@ def rank_findings(output: str, code: int, mpi: str, resources: Resources) -> lis
     if all(task["size"] == 1 for task in reports):
         return [_isolated_ranks_finding(reports, mpi)]
     locations = ", ".join(f"rank {task['rank']} on {task['node']}" for task in reports)
-    if len(reports) < NUM_RANKS or any(task["size"] != NUM_RANKS for task in reports):
-        message = f"{NUM_RANKS} were started, but only this came up: {locations}; {last}"
+    if len(reports) < resources.ranks or any(task["size"] != resources.ranks for task in reports):
+        message = f"{resources.ranks} were started, but only this came up: {locations}; {last}"
         return [Finding("ranks", "fail", message, find_advice(output, _RANK_ADVICE, _SEE_OUTPUT))]
-    if any(task.get("sum") != NUM_RANKS for task in reports):
+    if any(task.get("sum") != resources.ranks for task in reports):
         return [
             Finding("ranks", "fail", f"they find each other ({locations}), but no message comes through", _TCP_ADVICE)
         ]
     library, cores = reports[0]["library"], reports[0]["cores"]
-    message = f"world size {NUM_RANKS} {how}: {locations}; {library}; {format_count(cores, 'core')} each"
+    message = f"world size {resources.ranks} {how}: {locations}; {library}; {format_count(cores, 'core')} each"
     found = [Finding("ranks", "ok", message)]
     if reports[0].get("without_mpi"):
         message = "without MPI, gossip, async_mean and the servers do not train, and the network is not measured"
@@ -125,13 +125,35 @@ def rank_findings(output: str, code: int, mpi: str, resources: Resources) -> lis
     if len({task["node"] for task in reports}) < resources.nodes:
         message = f"{resources.nodes} were asked for, and all ranks are on one"
         found.append(Finding("nodes", "warn", message, "see whether resources.sbatch has an option that changes that"))
-    found += lock_check.lock_findings(reports) + network_benchmark.network_findings(reports, _TCP_ADVICE)
+    pair = [reports[0], reports[-1]]
+    found += lock_check.lock_findings(pair) + network_benchmark.network_findings(pair, _TCP_ADVICE)
+    found += _channel_findings(reports, last)
     broken = [str(task.get("problem", last)) for task in reports if "torch" not in task]
     if broken:
         message = f"it does not load on the nodes: {broken[0]}"
         return [*found, Finding("torch", "fail", message, find_advice(broken[0], _RANK_ADVICE, _SEE_OUTPUT))]
     found.append(Finding("torch", "ok", f"torch {reports[0]['torch']}"))
     return [*found, *_device_findings(reports, resources), *_transport_findings(reports[0])]
+
+
+def _channel_findings(reports: Sequence[Mapping[str, Any]], last_output: str) -> list[Finding]:
+    """Return the finding for the reports of all ranks; an empty list if they did not reach the check.
+
+    Args:
+        reports: what each rank printed. Its `channel` is None while the check is in progress.
+        last_output: the last line of the job's output, which may explain a crash.
+    """
+    if any("channel" not in task for task in reports):
+        return []
+    results = [task["channel"] for task in reports]
+    if all(result == "" for result in results):
+        return [Finding("messages", "ok", "those of the asynchronous exchanges arrive")]
+    problem = next(filter(None, results), f"a rank has crashed or hung ({last_output})")
+    remedy = (
+        "gossip, async_mean and the servers need an MPI library with MPI_Improbe and MPI_THREAD_SERIALIZED: load a "
+        "newer one (Cray MPICH: at least 8.1.28), or use a synchronous exchange"
+    )
+    return [Finding("messages", "warn", f"those of the asynchronous exchanges fail: {problem}", remedy)]
 
 
 def _transport_findings(report: Mapping[str, Any]) -> Iterator[Finding]:
@@ -172,16 +194,38 @@ def _device_findings(reports: Sequence[Mapping[str, Any]], resources: Resources)
         failed.append(Finding("gpus", "fail", f"{message}: a test kernel has crashed or hung", _SEE_OUTPUT))
     if any(finding.status == "fail" for finding in failed):
         return failed
+    if conflict := _conflict_finding(reports, wanted, message):
+        return [*failed, conflict]
     if resources.ranks_see_node_gpus:
-        return [*failed, _sharing_finding(reports, resources.ranks // resources.nodes, message)]
+        return [*failed, _sharing_finding(reports, resources, message)]
     return [*failed, _binding_finding(reports, wanted, message)]
 
 
-def _sharing_finding(reports: Sequence[Mapping[str, Any]], per_node: int, message: str) -> Finding:
-    """Check that each rank sees the devices of all ranks on its node, and no others."""
-    if any(len(task["devices"]) < per_node for task in reports):
-        remedy = "NCCL and MPI cannot copy directly between hidden GPUs: ask the staff why --gpu-bind=none is ignored"
+def _conflict_finding(reports: Sequence[Mapping[str, Any]], wanted: int, message: str) -> Finding | None:
+    """Check that no rank can take a GPU outside its job, and that no two ranks would take the same one."""
+    for task in reports:
+        held = task.get("job_gpus")
+        if held and len(task["devices"]) > len(held.split(",")):
+            problem = f"the job holds only the GPUs {held} of {task['node']}, so its ranks may take those of other jobs"
+            remedy = "remove gpu-bind from resources.sbatch and srun, and let neither setup nor a container change "
+            remedy += f"the visible devices; {_CONSTRAIN_DEVICES}"
+            return Finding("gpus", "fail", f"{message}: {problem}", remedy)
+    taken: dict[str, list[str]] = {}
+    for task in reports:
+        on_node = taken.setdefault(task["node"], [])
+        _, identity = task["devices"][len(on_node) % len(task["devices"])]  # by its local rank, as in a run
+        if wanted and identity and identity in on_node:
+            return Finding("gpus", "fail", f"{message}: the ranks share a device", _NOT_BOUND)
+        on_node.append(identity)
+    return None
+
+
+def _sharing_finding(reports: Sequence[Mapping[str, Any]], resources: Resources, message: str) -> Finding:
+    """Check that each rank sees the devices of all ranks on its node, and no more than the job has asked for."""
+    if any(len(task["devices"]) < resources.tasks_per_node for task in reports):
+        remedy = "NCCL and MPI cannot copy directly between hidden GPUs: ask the staff what binds each task to one"
         return Finding("gpus", "warn", f"{message}: the ranks do not see each other's", remedy)
+    per_node = count_job_gpus(resources) // resources.nodes
     if any(len(task["devices"]) > per_node for task in reports):
         return Finding(
             "gpus", "warn", f"{message}: more than the {per_node} that the job has there", _CONSTRAIN_DEVICES
@@ -195,8 +239,7 @@ def _binding_finding(reports: Sequence[Mapping[str, Any]], wanted: int, message:
         return Finding("gpus", "warn", f"{message}: more than the {wanted} that each has asked for", _CONSTRAIN_DEVICES)
     seen = [(task["node"], device) for task in reports for _, device in task["devices"] if device]
     if wanted and len(set(seen)) < len(seen):
-        remedy = "srun does not bind them here: ask the staff about gres.conf and cgroups"
-        return Finding("gpus", "fail", f"{message}: the ranks share a device", remedy)
+        return Finding("gpus", "fail", f"{message}: the ranks share a device", _NOT_BOUND)
     return Finding("gpus", "ok", message)
 
 

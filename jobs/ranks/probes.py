@@ -31,7 +31,8 @@ print(json.dumps(fused_kernels.compile_library(fused_kernels.SOURCE) is not None
 """
 
 MPI_PROBE: Final = """
-from mpi4py import MPI
+from structlearn.hpc.comm.connect import start_mpi
+MPI = start_mpi()
 from structlearn.hpc.machine.cores_and_mpi import is_cuda_aware_mpi
 levels = {MPI.THREAD_SINGLE: "MPI_THREAD_SINGLE", MPI.THREAD_FUNNELED: "MPI_THREAD_FUNNELED",
           MPI.THREAD_SERIALIZED: "MPI_THREAD_SERIALIZED", MPI.THREAD_MULTIPLE: "MPI_THREAD_MULTIPLE"}
@@ -42,12 +43,14 @@ print(json.dumps({"library": library, "standard": MPI.Get_version(), "level": le
 
 # One write of one short line, so that the lines of two ranks never interleave.
 RANK_PROBE: Final = """
-from mpi4py import MPI
+from structlearn.hpc.comm.connect import start_mpi
+MPI = start_mpi()
 os.write(1, json.dumps({"rank": MPI.COMM_WORLD.rank, "size": MPI.COMM_WORLD.size}).encode() + b"\\n")
 """
 
 TRANSPORT_PROBE: Final = """
-from mpi4py import MPI
+from structlearn.hpc.comm.connect import start_mpi
+MPI = start_mpi()
 from structlearn.hpc.accelerator.backend_selection import find_transport
 transport = find_transport(MPI)
 if MPI.COMM_WORLD.rank == 0:
@@ -55,7 +58,8 @@ if MPI.COMM_WORLD.rank == 0:
 """
 
 # The programs of the test job's ranks. Each result is printed at once, on its own line: a crash does not lose it.
-# Their argument is the folder in which locks are tried.
+# Their argument is the folder in which locks are tried. Locks and the link are tried between the first rank and the
+# last, which are on different nodes if there are two. SLURM_JOB_GPUS lists the job's GPUs on its first node only.
 _REPORTING: Final = """
 import socket
 from pathlib import Path
@@ -72,6 +76,7 @@ def check_torch():
         devices = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]
         say(torch=torch.__version__, chooser=visible_devices_variable(),
             cuda=os.environ.get(visible_devices_variable()),
+            job_gpus=os.environ.get("SLURM_JOB_GPUS") if os.environ.get("SLURM_NODEID") == "0" else None,
             devices=[[device.name, str(getattr(device, "uuid", ""))] for device in devices])
         say(failures=[failure._asdict() for failure in check_all_gpus()])
     except Exception as error:
@@ -86,9 +91,8 @@ def check_transport(world):
 """
 
 TEST_JOB_PROBE: Final = f"""{_REPORTING}
-from structlearn.hpc.comm.pmi_relay import short_pmi_lines
-with short_pmi_lines():
-    from mpi4py import MPI
+from structlearn.hpc.comm.connect import start_mpi
+MPI = start_mpi()
 import numpy
 world = MPI.COMM_WORLD
 introduce(world, library=" ".join(MPI.Get_library_version().split("\\n")[0].strip("\\x00 ").split()))
@@ -98,13 +102,18 @@ say(sum=float(values[-1]))
 check_torch()
 from structlearn.jobs.doctor.lock_check import try_locks
 from structlearn.jobs.doctor.network_benchmark import measure_link
-if world.size == 2:
-    say(locks=try_locks(Path(sys.argv[1]), world.rank, world.Barrier), link=None)
-    say(link=measure_link(world))
+if world.size > 1:
+    say(locks=try_locks(Path(sys.argv[1]), world.rank, world.Barrier, world.size - 1), link=None)
+    if world.rank in (0, world.size - 1):
+        say(link=measure_link(world, world.size - 1))
 from structlearn.hpc.machine.cores_and_mpi import slingshot_problem
 say(slingshot=slingshot_problem(MPI.Get_library_version()))
 world.Barrier()
 check_transport(MPI)
+from structlearn.hpc.comm.mpi_communicator import MpiCommunicator
+from structlearn.hpc.comm.channel_trial import DEADLINE_S, try_channel
+say(channel=None)
+say(channel=try_channel(MpiCommunicator(MPI, world, DEADLINE_S)))
 """
 
 TEST_JOB_PROBE_WITHOUT_MPI: Final = f"""{_REPORTING}
@@ -118,7 +127,7 @@ values = torch.ones(1 << 17)
 world.all_reduce_(values, "test a sum")
 say(sum=float(values[-1]))
 check_torch()
-say(locks=try_locks(Path(sys.argv[1]), world.rank, lambda: world.barrier("try the locks")))
+say(locks=try_locks(Path(sys.argv[1]), world.rank, lambda: world.barrier("try the locks"), world.size - 1))
 check_transport(world)
 """
 

@@ -81,11 +81,44 @@ def test_two_ranks_on_two_nodes_find_each_other(doctor, slurm, tmp_path):
     _, found, err = doctor(slurm, "--test-job")
     assert {each["status"] for each in found.values()} == {"ok"}, (found, err)
     assert "rank 0 on n1, rank 1 on n2" in found["ranks"]["finding"]
+    assert found["messages"]["status"] == "ok"
     assert found["locks"]["finding"] == "flock holds between n1 and n2"
     assert found["network"]["finding"].endswith("GB/s each way between n1 and n2")
     assert "structlearn forecast RUN_DIR --latency-us" in found["exchange"]["remedy"]
     assert "structlearn: job " in err
     assert (left(tmp_path), queue(slurm)) == ([], "")
+
+
+TORCH = """
+import os, numpy
+__version__ = "9.9"
+VISIBLE = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1,2,3").split(",")
+class device:
+    def __init__(self, kind, index): pass
+def ones(*shape, device): return numpy.ones(shape)
+class cuda:
+    device_count = staticmethod(lambda: len(VISIBLE))
+    class get_device_properties:
+        name = "sim"
+        def __init__(self, number): self.uuid = VISIBLE[number]
+"""
+"""What torch sees on a node with four GPUs and no cgroups."""
+
+
+def test_ranks_that_share_a_node_are_checked_for_the_gpus_of_their_job(doctor, cluster, tmp_path):
+    (tmp_path / "torch.py").write_text(TORCH)
+    options = ("--test-job", "--resources.gpus_per_rank=1", "--resources.mem_gb=1", "--resources.mpi=pmi2")
+    python = f"PYTHONPATH={tmp_path} {sys.executable}"
+    with cluster(gpus=4, cpus=4) as slurm:
+        slurm.wait_for(slurm.sbatch("sleep 600", "--nodes=2", "--gpus-per-node=2", "--mem=1G"), "RUNNING")
+        _, found, err = doctor(slurm, *options, f"--resources.python={python}")
+        assert "rank 0 on n1, rank 1 on n1, rank 2 on n2, rank 3 on n2" in found["ranks"]["finding"], (found, err)
+        assert {found[name]["status"] for name in ("gpus", "messages", "network", "locks")} == {"ok"}, found
+        assert found["gpus"]["finding"].count("CUDA_VISIBLE_DEVICES 2,3") == 4
+        assert found["network"]["finding"].endswith("between n1 and n2")
+        code, found, _ = doctor(slurm, *options, f"--resources.python=env -u CUDA_VISIBLE_DEVICES {python}")
+        assert (code, found["gpus"]["status"]) == (1, "fail")
+        assert "only the GPUs 2,3" in found["gpus"]["finding"]
 
 
 def test_accounts_are_told_where_there_is_accounting(doctor, slurm_accounting):

@@ -7,7 +7,7 @@ import json
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import Final, TextIO
 
 from structlearn.hpc.comm.communicator import Communicator, find_differing_ranks
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.config.frozen_config import load_frozen_config
 from structlearn.hpc.config.sections.compute import Compute
 from structlearn.hpc.locks.fence import write_fence
 from structlearn.hpc.locks.lease import Lease
@@ -23,6 +24,7 @@ from structlearn.hpc.run_folder import LOCK_FILE
 from structlearn.hpc.runtime.console import format_count, message_stream, print_line, print_notice
 from structlearn.hpc.runtime.errors import EXIT_STOPPED, RunError
 from structlearn.hpc.runtime.stop_signals import StopRequest
+from structlearn.hpc.startup.custom_mpi import custom_code_uses_mpi
 from structlearn.hpc.startup.process_setup import set_up_process
 from structlearn.hpc.startup.rank_frame import rank_process, run_connected
 from structlearn.hpc.trained.landscape.request import LandscapeRequest
@@ -61,7 +63,11 @@ def run_landscape_rank(
             raise error
         return abort_command(error, comm, folder)
 
-    return run_connected(measure, abort, compute.deadline_s)
+    concurrent_calls = False
+    with suppress(RunError, OSError):  # raised again once the ranks are connected
+        configs = [load_frozen_config(Path(run)) for run in request.runs]
+        concurrent_calls = any(custom_code_uses_mpi(config) for config in configs if config is not None)
+    return run_connected(measure, abort, compute.deadline_s, concurrent_calls=concurrent_calls)
 
 
 def _measure_landscape(

@@ -82,6 +82,7 @@ def mpi(monkeypatch):
     def install(found: int):
         world = SimpleNamespace(size=found, Dup=lambda: "the world's copy")
         package = ModuleType("mpi4py")
+        package.rc = SimpleNamespace()
         package.MPI = SimpleNamespace(COMM_WORLD=world)
         monkeypatch.setitem(sys.modules, "mpi4py", package)
         monkeypatch.setattr(module, "MpiCommunicator", lambda _mpi, comm, deadline_s: ("Mpi", comm, deadline_s))
@@ -144,3 +145,22 @@ def test_the_launcher_closest_to_the_process_counts(monkeypatch, mpi):
     monkeypatch.setenv("SLURM_NTASKS", "8")
     monkeypatch.setenv("PMI_SIZE", "2")
     assert connect_ranks(60)[0] == "Mpi"
+
+
+@pytest.mark.parametrize(
+    ("given", "concurrent_calls", "asked"),
+    [
+        (None, False, "serialized"),
+        (None, True, "multiple"),
+        ("multiple", False, "multiple"),
+        ("single", True, "single"),
+    ],
+)
+def test_the_thread_level_is_the_users_or_the_lowest_that_suffices(mpi, given, concurrent_calls, asked):
+    options = type(pytest.importorskip("mpi4py").rc)()
+    if given:
+        options.thread_level = given
+    mpi(2)
+    sys.modules["mpi4py"].rc = options
+    module.start_mpi(concurrent_calls=concurrent_calls)
+    assert options.thread_level == asked

@@ -78,7 +78,7 @@ def test_an_mpi_without_threads_is_a_warning(answers: Any, monkeypatch: Any) -> 
 
     monkeypatch.setattr(machine_checks, "find_mpiexec", nowhere)
     answers({MPI_PROBE: LEVEL | {"level": "MPI_THREAD_FUNNELED"}})
-    assert "MPI_THREAD_MULTIPLE" in found("mpi")["mpi"].remedy
+    assert "MPI_THREAD_SERIALIZED" in found("mpi")["mpi"].remedy
     assert (found("mpi")["mpiexec"].status, found("mpi")["mpiexec"].finding) == ("warn", "--ranks: no mpiexec")
 
 

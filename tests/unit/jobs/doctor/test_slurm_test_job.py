@@ -80,7 +80,12 @@ def device(number: int, identity: str, visible: str = "0") -> str:
         (device(0, "a") + rank(1, node="n1", devices=[["H", "a"]]), GPUS, "gpus", "fail", "share", "bind"),
         (rank(0, devices=[["H", "a"], ["H", "b"]]) + device(1, "a"), GPUS, "gpus", "warn", "more than the 1", "Cons"),
         (rank(0, devices=BOTH) + rank(1, devices=BOTH), ONE_NODE, "gpus", "ok", "rank 0: 2 devices", ""),
-        (device(0, "a") + device(1, "b"), ONE_NODE, "gpus", "warn", "do not see each other's", "--gpu-bind=none"),
+        (device(0, "a") + device(1, "b"), ONE_NODE, "gpus", "warn", "do not see each other's", "binds each task"),
+        (device(0, "a") + rank(1, node="n1", devices=[["H", "a"]]), ONE_NODE, "gpus", "fail", "share", "bind"),
+        (rank(0, devices=BOTH, job_gpus="1") + device(1, "a"), GPUS, "gpus", "fail", "other jobs", "gpu-bind"),
+        (rank(0, channel="") + rank(1, channel=""), TWO, "messages", "ok", "arrive", ""),
+        (rank(0, channel="") + rank(1, channel=None) + "Abort(5)", TWO, "messages", "warn", "Abort(5)", "Improbe"),
+        (rank(0, channel=None) + rank(1, channel="waited"), TWO, "messages", "warn", "waited", "Improbe"),
         (rank(0, transport="NCCL from GPU memory") + rank(1), TWO, "tensors", "ok", "go through NCCL", ""),
         (rank(0, slingshot="no provider") + rank(1), TWO, "network", "warn", "no provider", "Cray MPICH"),
     ],
@@ -168,6 +173,25 @@ def three_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_two_nodes_where_there_are_two(options: list[str], nodes: int) -> None:
     assert (resources_for_test_job(None, options).nodes, resources_for_test_job(None, options).ranks) == (nodes, 2)
+
+
+@pytest.mark.parametrize(
+    ("gpus", "options", "ranks"),
+    [
+        (4, [], 4),
+        (1, [], 2),
+        (4, ["cpus_per_rank=5"], 2),
+        (4, ["ranks=8", "nodes=8"], 2),
+        (4, ["ranks=32", "nodes=8"], 4),
+        (4, ["ranks=4", "nodes=1"], 2),
+        (4, ["sbatch={gres: 'gpu:1'}"], 2),
+    ],
+)
+def test_ranks_with_gpus_share_nodes_where_those_of_runs_may(monkeypatch, gpus, options, ranks) -> None:
+    partition = f"a*|up|1:00|1-infinite|0/9/0/9|8|4000|OFF|gpu:a100:{gpus}"
+    monkeypatch.setattr(slurm_test_job.probes, "run_with_timeout", lambda *_: ok(partition))
+    overrides = [f"--resources.{option}" for option in ("gpus_per_rank=1", *options)]
+    assert resources_for_test_job(None, overrides).ranks == ranks
 
 
 @pytest.mark.usefixtures("three_partitions")
@@ -358,12 +382,13 @@ done
 """
 MPI = """
 import os
-IN_PLACE = None
+IN_PLACE = MAX = COMM_TYPE_SHARED = None
 def Get_library_version(): return "MPICH Version: 9\\nmore\\0"
 class COMM_WORLD:
     rank, size = int(os.environ["SLURM_PROCID"]), 2
-    Allreduce = staticmethod(lambda _, values: values.__imul__(2))
-    Barrier = staticmethod(lambda: None)
+    Allreduce = staticmethod(lambda _, values, *op: values.__imul__(2))
+    Split_type = classmethod(lambda world, kind: world)
+    Barrier = Free = staticmethod(lambda: None)
     Sendrecv = staticmethod(lambda out, dest, recvbuf, source: recvbuf.__setitem__(slice(None), out))
 """
 TORCH = """
@@ -385,7 +410,7 @@ def test_the_ranks_say_which_devices_they_see(tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "srun").write_text(SRUN)
     (tmp_path / "bin" / "srun").chmod(0o755)
-    for name, text in (("mpi4py/MPI.py", MPI), ("mpi4py/__init__.py", ""), ("torch/__init__.py", TORCH)):
+    for name, text in (("mpi4py/MPI.py", MPI), ("mpi4py/__init__.py", "class rc: pass"), ("torch/__init__.py", TORCH)):
         (tmp_path / "lib" / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / "lib" / name).write_text(text)
     program = f"""
@@ -405,6 +430,7 @@ Trial(Path({str(tmp_path)!r}), Resources(ranks=2, nodes=2, gpus_per_rank=1), "pm
     assert outcome["code"] == 0
     assert "rank 0 on n0, rank 1 on n1; MPICH Version: 9" in found["ranks"].finding
     assert found["torch"].finding == "torch 9.9"
+    assert found["messages"].status == "warn"  # this library has no non-blocking calls
     assert "--gpu" in found["exchange"].remedy
     assert found["gpus"].status == "ok"
     assert found["gpus"].finding == (
