@@ -13,7 +13,6 @@ Experiments that choose their sweeps in code import `run_sweep` from here.
 """
 
 import argparse
-import shutil
 import signal
 import subprocess
 import sys
@@ -35,6 +34,10 @@ from structlearn.jobs.sweep.expansion import load_sweep
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
 from structlearn.jobs.sweep.sweep_section import Sweep
 from structlearn.jobs.sweep.training_runs import SweepRun
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from experiments._shared.store_record import store_record
 
 STRUCTLEARN = (sys.executable, "-m", "structlearn.jobs")
 """The ``structlearn`` command of this Python."""
@@ -91,7 +94,7 @@ def keep_records(file: Path, folder: Path, results: Path) -> None:
         for name, run_dir in missing.items():
             if read_status(run_dir).get("state") == "done":
                 (results / name).mkdir(parents=True, exist_ok=True)
-                shutil.copy(run_dir / "record.h5", results / name)
+                store_record(run_dir / "record.h5", results / name / "record.h5")
                 if not (link := folder.parent / name).exists():  # lets another file name this run's weights
                     link.unlink(missing_ok=True)
                     link.symlink_to(run_dir.relative_to(folder.parent))

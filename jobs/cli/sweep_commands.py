@@ -114,12 +114,15 @@ def logs(
 def collect(
     folder: Annotated[Path, typer.Argument(help="The sweep's folder: its run_dir.")],
     out: Annotated[Path | None, typer.Option(help="The output file; default: FOLDER.h5.")] = None,
+    strip_paths: Annotated[
+        bool, typer.Option("--strip-paths", help="For publishing: omit the absolute paths that structlearn has added.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Copy all records of a sweep into one HDF5 file, and list missing ones (exit code 1 if there are any)."""
     from structlearn.jobs.commands.collect import collect_sweep
 
-    raise typer.Exit(collect_sweep(folder, out, as_json=as_json))
+    raise typer.Exit(collect_sweep(folder, out, as_json=as_json, strip_paths=strip_paths))
 
 
 def clean(

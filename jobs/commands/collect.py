@@ -30,13 +30,14 @@ class IncompleteRun:
     reason: str
 
 
-def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
+def collect_sweep(path: Path, out: Path | None, *, as_json: bool, strip_paths: bool = False) -> int:
     """Write all records of a sweep into one file.
 
     Args:
         path: the sweep's folder.
         out: the file to write, replacing an earlier collected file. None: FOLDER.h5 next to the folder.
         as_json: print one JSON object.
+        strip_paths: leave out the absolute paths that structlearn has added.
 
     Returns:
         0 if every run is done or paused at a rung and its record is in the file; 1 if the file is incomplete,
@@ -57,7 +58,7 @@ def collect_sweep(path: Path, out: Path | None, *, as_json: bool) -> int:
     undrawn = search.remaining if (search := SearchState.read(folder)) else 0
     study = Study.read(folder)
     without_winner = [cell.label for cell in study.incomplete] if study else []
-    parts = write_collected_file(file, folder, query_run_states(folder))
+    parts = write_collected_file(file, folder, query_run_states(folder), strip_paths=strip_paths)
     missing = [
         IncompleteRun(part.state.id, part.state.label, part.state.kind, part.record, part.reason)
         for part in parts

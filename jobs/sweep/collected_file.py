@@ -36,6 +36,9 @@ The columns of `/sweep/runs` are `id`, `label`, `state`, `record`, `reason`, `ep
 
 A record is readable if HDF5 can read all of its numbers. One that is open in HDF5's SWMR mode is copied as it is at
 that moment, column by column.
+
+With `--strip-paths`, `folder` and each configuration's `run_dir` keep only their last part, and a submission's `folder`
+and `environment` are empty. `sha256` and `bytes` still describe the original record. The file has no packed copy.
 """
 
 import errno
@@ -110,7 +113,9 @@ def is_collected(path: Path) -> bool:
         return False
 
 
-def write_collected_file(out: Path, folder: SweepFolder, states: Sequence[RunStatus]) -> list[CollectedRun]:
+def write_collected_file(
+    out: Path, folder: SweepFolder, states: Sequence[RunStatus], *, strip_paths: bool = False
+) -> list[CollectedRun]:
     """Write the collected file atomically.
 
     Args:
@@ -118,6 +123,7 @@ def write_collected_file(out: Path, folder: SweepFolder, states: Sequence[RunSta
         folder: the sweep's folder, which is not modified.
         states: the states of its runs, in order. They must have been read before this call, so that a run whose state
             is done has its final record.
+        strip_paths: whether to leave out the absolute paths that structlearn has added.
 
     Returns:
         A :class:`CollectedRun` for each run.
@@ -126,16 +132,17 @@ def write_collected_file(out: Path, folder: SweepFolder, states: Sequence[RunSta
         RunError: the file cannot be written. An existing one is left unchanged.
     """
     from structlearn.hpc.files.hdf5_create import create_hdf5_file
+    from structlearn.jobs.sweep.strip_paths import rewrite_texts, strip_folders
 
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         # A copied object stays in the format in which it was written, which may be newer than that of our records.
-        with (
-            replacing_atomically(out) as temporary,
-            tempfile.TemporaryFile(dir=out.parent) as packed,
-            create_hdf5_file(temporary, "latest", packed) as file,
-        ):
-            return _write_contents(file, packed, folder, states)
+        with replacing_atomically(out) as temporary, tempfile.TemporaryFile(dir=out.parent) as packed:
+            with create_hdf5_file(temporary, "latest", packed) as file:
+                parts = _write_contents(file, packed, folder, states)
+            if strip_paths:
+                rewrite_texts(temporary, temporary, strip_folders)
+            return parts
     except OSError as error:
         raise RunError(
             f"{out} cannot be written ({error.strerror or error}); free some space, or choose another --out"

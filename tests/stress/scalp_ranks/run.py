@@ -27,6 +27,7 @@ from structlearn.structure import Plan
 
 sys.path.append(str(Path(__file__).resolve().parents[3]))
 
+from experiments._shared.store_record import store_record
 from experiments._shared.sweep import named_runs
 
 HERE = Path(__file__).parent
@@ -75,7 +76,7 @@ def main() -> None:
         paths = os.pathsep.join([str(HERE.parents[2]), *filter(None, [os.environ.get("PYTHONPATH")])])
         subprocess.run(line, check=True, env=rank_environment(ranks) | {"PYTHONPATH": paths})
         results.mkdir(parents=True, exist_ok=True)
-        shutil.copy(run_dir / "record.h5", results / "record.h5")
+        store_record(run_dir / "record.h5", results / "record.h5")
         shutil.copy(work / f"{name}.csv", results / "ranks.csv")
         rows = in_checkpoint(run_dir, ranks)
         save_measurements({"checkpoint": pd.DataFrame(rows)}, results)

@@ -29,6 +29,7 @@ def test_records_are_kept_by_name_and_not_made_again(tmp_path, environment):
         ["small-1-adam-x1-seed0", "done", "adam"],
     ]
     assert (work / "one" / "small-0-sgd-x1-seed0" / "checkpoints").is_dir()
+    assert bytes(tmp_path) not in (results / "small-0-sgd-x1-seed0" / "record.h5").read_bytes()
     shutil.rmtree(work)
     keep_records(file, work, results)
     assert not work.exists()

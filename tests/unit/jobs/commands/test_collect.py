@@ -24,6 +24,7 @@ from structlearn.jobs.sweep import collected_file
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_states import read_run_states
+from structlearn.jobs.sweep.strip_paths import strip_folders
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
 from structlearn.jobs.sweep.training_runs import SweepRun
 
@@ -156,6 +157,28 @@ def test_what_belongs_to_a_run_is_beside_its_record(folder, tmp_path) -> None:
         assert (group.attrs["label"], group.attrs["state"], group.attrs["reason"]) == (b"lr=1", b"done", b"")
         assert group.attrs["bytes"] == (folder.run_dir("run1") / "record.h5").stat().st_size
         assert file["run5"].attrs["error"] == b"rank 1: it broke"
+
+
+def test_strip_paths_removes_the_folders_and_keeps_the_records(folder, tmp_path) -> None:
+    origin = {"folder": f'{tmp_path}/a "b"', "environment": f"{tmp_path}/.venv", "python": "3"}
+    folder.append_submission(Submission(2.0, "debug", {}, origin))
+    out = tmp_path / "all.h5"
+    collect_sweep(folder.path, out, as_json=False, strip_paths=True)
+    assert bytes(tmp_path) not in out.read_bytes()
+    with h5py.File(out) as file, h5py.File(folder.run_dir("run1") / "record.h5") as record:
+        expected = yaml.safe_load(record.attrs["config"]) | {"run_dir": "run1"}
+        assert yaml.safe_load(file["run1/record.h5"].attrs["config"]) == expected
+        assert yaml.safe_load(b"\n".join(file["run1/config.yaml"]))["run_dir"] == "run1"
+        assert json.loads(file["sweep/submissions.jsonl"][-1])["origin"] == origin | {"folder": "", "environment": ""}
+        for name in record:
+            assert_same(file["run1/record.h5"][name], record[name])
+
+
+@pytest.mark.parametrize("parent", ["/home/zoë: #1", "/a long name" * 20], ids=["quoted", "folded"])
+def test_a_stripped_run_dir_stays_text_and_the_users_paths_stay(parent: str) -> None:
+    config = {"data": {"root": "/data/x"}, "run_dir": f"{parent}/012345", "seed": 1}
+    stripped = strip_folders("config", yaml.safe_dump(config).encode())
+    assert yaml.safe_load(stripped) == config | {"run_dir": "012345"}
 
 
 def test_the_table_has_all_runs_in_their_order(folder, tmp_path) -> None:
