@@ -1,7 +1,7 @@
 """Dropout in any model, of units or of weights.
 
-- :class:`Dropout` acts before layers (Michiardi's lecture slides; Srivastava et al. 2014).
-- :class:`DropConnect`: connections drop out, not units (Michiardi's lecture slides; Wan et al. 2013).
+- :class:`Dropout` acts before layers (Srivastava et al. 2014).
+- :class:`DropConnect`: connections drop out, not units (Wan et al. 2013).
 - :class:`TargetedDropout`: only small weights drop out, so that they can be pruned later (Gomez et al. 2019).
 """
 
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 class Dropout(Regularizer):
     """Dropout on the input of layers: each entry is 0 with probability `rate`, and otherwise divided by 1 - rate.
 
-    The expectation is the entry itself, so evaluation needs no change. (Michiardi's slides instead multiply weights by
-    the probability to stay at test time, which gives the same model.)
+    The expectation is the entry itself, so evaluation needs no change. (The original form instead multiplies weights
+    by the probability to stay at test time, which gives the same model.)
 
     Args:
         model: The model.
@@ -142,7 +142,7 @@ class DropConnect(Shadowed):
     """DropConnect: each weight is 0 with probability `rate`, and otherwise divided by 1 - rate.
 
     Each batch has one mask. In evaluation weights are unchanged, which is their expectation in training. (Wan and
-    others fit a normal distribution to each unit's input and draw from it; Michiardi's slides do not say.) Biases are
+    others fit a normal distribution to each unit's input and draw from it.) Biases are
     unchanged. Recurrent layers are refused, because they pass their weights to torch's kernels as a list that is made
     once.
 

@@ -1,6 +1,6 @@
 """Regularizers that add noise in training.
 
-Noise on inputs, weights and labels follows Michiardi's lecture slides. Noise behind BatchNorms undoes their stable
+Noise on inputs, weights and labels is a standard regularizer. Noise behind BatchNorms undoes their stable
 means and variances (Santurkar et al. 2018).
 """
 

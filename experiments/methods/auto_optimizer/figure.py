@@ -15,7 +15,7 @@ import pandas as pd
 from curves import final_score, merit, read_curve, sign
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
-from tasks import CHANGED_BY_RULE_3, SEEDS, TASKS, UNSEEN, Task, Workload
+from tasks import CHANGED_BY_RULE_3, SEEDS, STILL_UNSEEN, TASKS, Task, Workload
 from timing import seconds_after
 
 from structlearn.analysis.experiment import parse_figure_folders, publish_results
@@ -101,7 +101,7 @@ def add_times(sides: dict[str, Result], timed: pd.DataFrame | None) -> None:
 
 
 def task_title(name: str) -> str:
-    return TASKS[name].title + (" (unseen)" if name in UNSEEN else "")
+    return TASKS[name].title + (" (unseen)" if name in STILL_UNSEEN else "")
 
 
 def unit(task: Workload) -> str:
@@ -180,15 +180,20 @@ def format_share(share: float) -> str:
 
 
 def speed_table(results: Results) -> pd.DataFrame:
+    """Compare when the sides first have the recipe's final score, which the recipe itself may have before its end."""
     rows = {name: {"task": task_title(name)} for name in TASKS}
     medians = {"task": "median, from scratch"}
     for side, title in TITLES.items():
-        for column, heading in (("step", f"{title}: steps"), ("time", f"{title}: time")):
+        baseline = "its whole run" if side == "recipe" else "the recipe's"
+        for column, quantity in (("step", "steps"), ("time", "time")):
+            heading = f"{title}: {quantity} / {baseline}"
             from_scratch = []
             for name, sides in results.items():
                 rows[name][heading] = ""
                 if {side, "recipe"} <= sides.keys() and column in sides[side].curve:
                     share = share_to_reach(TASKS[name], sides[side], sides["recipe"], column)
+                    if side != "recipe":
+                        share /= share_to_reach(TASKS[name], sides["recipe"], sides["recipe"], column)
                     rows[name][heading] = format_share(share) + seed_note(sides[side])
                     if name in FROM_SCRATCH:
                         from_scratch.append(share)
@@ -241,7 +246,7 @@ def line_width(side: str) -> float:
 
 def draw_task(axes: Axes, name: str, sides: dict[str, Result]) -> None:
     """Draw each side's mean curve, and the recipe's final score."""
-    axes.set_title(TASKS[name].title + ("*" if name in UNSEEN else ""))
+    axes.set_title(TASKS[name].title + ("*" if name in STILL_UNSEEN else ""))
     axes.set_ylabel(unit(TASKS[name]))
     curves = {side: sides[side].curve for side in TITLES if side in sides}
     curves = {side: curve for side, curve in curves.items() if len(curve) and "time" in curve}
@@ -284,25 +289,6 @@ def figure(results: Results) -> Figure:
     return made
 
 
-def readme_figure(results: Results) -> Figure:
-    """Sort the tasks from scratch by `auto`'s time to the recipe's score, and draw the middle one of every three."""
-    shares = {
-        name: share_to_reach(TASKS[name], results[name]["auto"], results[name]["recipe"], "time")
-        for name in FROM_SCRATCH
-    }
-    ranked = sorted(shares, key=shares.__getitem__)
-    chosen = ranked[1::3]
-    with figure_style():
-        made = Figure(figsize=(PAGE_WIDTH, 2.5), layout="constrained")
-        for axes, name in zip(made.subplots(1, len(chosen)), chosen, strict=True):
-            draw_task(axes, name, {side: results[name][side] for side in ("recipe", "auto")})
-            outcome = f"in {100 * shares[name]:.0f} % of the time" if math.isfinite(shares[name]) else "not reached"
-            axes.set_title(f"{TASKS[name].title}\n{outcome}", fontsize=8)
-        add_legend(made, ["auto", "recipe"])
-        made.supxlabel("Training time on one CPU core, as a share of the tuned recipe's", fontsize=8.5)
-    return made
-
-
 def main() -> None:
     folder, out = parse_figure_folders(__doc__, HERE)
     results, timings = read_results(folder), read_timings(folder)
@@ -315,10 +301,7 @@ def main() -> None:
         "table-settings": settings_table(results),
         "table-timing": timing_table(timings),
     }
-    figures = {"figure": figure(results)}
-    if all(name in timings and "auto" in results[name] for name in FROM_SCRATCH):
-        figures["figure-readme"] = readme_figure(results)
-    publish_results(tables, figures, out)
+    publish_results(tables, {"figure": figure(results)}, out)
 
 
 if __name__ == "__main__":

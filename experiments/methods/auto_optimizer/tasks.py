@@ -285,6 +285,8 @@ UNSEEN: Final = {
         matrix_ndim=4,
     ),
 }
+STILL_UNSEEN: Final = ("adult", "lenet")
+"""The other held-out tasks helped to develop the default rule."""
 TASKS: Final = DEVELOPMENT | UNSEEN
 CHANGED_BY_RULE_3: Final = ("minilm", "resnet18", "trec", "imagenette")
 """On all other tasks, `auto` takes the same steps under its rules 2 and 3."""
