@@ -37,8 +37,9 @@ The columns of `/sweep/runs` are `id`, `label`, `state`, `record`, `reason`, `ep
 A record is readable if HDF5 can read all of its numbers. One that is open in HDF5's SWMR mode is copied as it is at
 that moment, column by column.
 
-With `--strip-paths`, `folder` and each configuration's `run_dir` keep only their last part, and a submission's `folder`
-and `environment` are empty. `sha256` and `bytes` still describe the original record. The file has no packed copy.
+With `--strip-paths`, `folder` and each configuration's `run_dir` keep only their last part. In the files of `/sweep`,
+the paths of the working directory, the environment and the site preset are empty. `sha256` and `bytes` still describe
+the original record. The file has no packed copy.
 """
 
 import errno
@@ -62,6 +63,7 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.sweep.attempts import ATTEMPTS_FILE
 from structlearn.jobs.sweep.published import PUBLISHED_FILE
 from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.strip_paths import rewrite_texts, strip_folders
 from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, SUBMISSIONS_FILE, SweepFolder
 
 VERSION_ATTRIBUTE: Final = "collected_version"
@@ -132,7 +134,6 @@ def write_collected_file(
         RunError: the file cannot be written. An existing one is left unchanged.
     """
     from structlearn.hpc.files.hdf5_create import create_hdf5_file
-    from structlearn.jobs.sweep.strip_paths import rewrite_texts, strip_folders
 
     try:
         out.parent.mkdir(parents=True, exist_ok=True)

@@ -12,29 +12,32 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-import h5py
-import numpy as np
 import yaml
 
-from structlearn.hpc.files.hdf5_create import create_hdf5_file
 from structlearn.hpc.locks.atomic_write import replacing_atomically
 from structlearn.hpc.locks.hdf5_unlocked import open_unlocked
 from structlearn.hpc.run_folder import CONFIG_FILE
-from structlearn.jobs.sweep.sweep_folder import SUBMISSIONS_FILE
+from structlearn.jobs.sweep.sweep_folder import RUNS_FILE, SUBMISSIONS_FILE
 
 _TEXT_SUFFIXES: Final = (".yaml", ".json", ".jsonl")
 _RUN_DIR: Final = re.compile(rb"^run_dir:.*(\n +.*)*", re.MULTILINE)
 """YAML may fold a long value over several lines."""
-_ORIGIN_FOLDER: Final = re.compile(rb'"(environment|folder)": "/(\\.|[^"\\\n])*"?')
-"""The closing quote is missing where a crash has truncated the line."""
+_JSON_PATH: Final = rb': ?"/(?:\\.|[^"\\\n])*"?'
+"""A key's absolute path. The closing quote is missing where a crash has truncated the line."""
+_ADDED_PATHS: Final = {
+    SUBMISSIONS_FILE: rb'"(environment|folder)"' + _JSON_PATH,
+    RUNS_FILE: rb'"(site)"' + _JSON_PATH,
+    # The next key tells the fields of a StoredFile from a script's options of the same names.
+    "tuning.json": rb'"(site|directory)"' + _JSON_PATH + rb'(?=,"(?:directory|kept_draws)")',
+}
 
 
 def strip_folders(name: str, text: bytes) -> bytes:
     """Return the attribute or text file `name` without the folders of the run, the sweep and its submission."""
     if name in ("config", CONFIG_FILE):
         return _RUN_DIR.sub(_shorten_run_dir, text)
-    if name == SUBMISSIONS_FILE:
-        return _ORIGIN_FOLDER.sub(rb'"\1": ""', text)
+    if name in _ADDED_PATHS:
+        return re.sub(_ADDED_PATHS[name], rb'"\1": ""', text)
     if name == "folder":
         return text.rpartition(b"/")[2]
     return text
@@ -56,6 +59,11 @@ def rewrite_texts(source: Path, target: Path, edit: Callable[[str, bytes], bytes
         target: the file to write, which may be `source`.
         edit: returns the new text, given the name and the text of a string attribute or a collected text file.
     """
+    import h5py
+    import numpy as np
+
+    from structlearn.hpc.files.hdf5_create import create_hdf5_file
+
     with (
         replacing_atomically(target) as temporary,
         open_unlocked(source) as old,

@@ -24,6 +24,7 @@ from structlearn.jobs.sweep import collected_file
 from structlearn.jobs.sweep.attempts import Attempt, append_attempt
 from structlearn.jobs.sweep.resources import Resources
 from structlearn.jobs.sweep.run_states import read_run_states
+from structlearn.jobs.sweep.stored_file import StoredFile
 from structlearn.jobs.sweep.strip_paths import strip_folders
 from structlearn.jobs.sweep.sweep_folder import Submission, SweepFolder
 from structlearn.jobs.sweep.training_runs import SweepRun
@@ -179,6 +180,13 @@ def test_a_stripped_run_dir_stays_text_and_the_users_paths_stay(parent: str) -> 
     config = {"data": {"root": "/data/x"}, "run_dir": f"{parent}/012345", "seed": 1}
     stripped = strip_folders("config", yaml.safe_dump(config).encode())
     assert yaml.safe_load(stripped) == config | {"run_dir": "012345"}
+
+
+def test_a_stripped_study_names_neither_its_directory_nor_its_preset(folder) -> None:
+    stored = StoredFile(True, "runs/a", {"directory": "/data/x"}, "/home/me/site.yaml", "/home/me", {})
+    text = json.dumps(stored._asdict(), separators=(",", ":")).encode()
+    stripped = json.loads(strip_folders(folder.tuning_file.name, text))
+    assert StoredFile(**stripped) == stored._replace(site="", directory="")
 
 
 def test_the_table_has_all_runs_in_their_order(folder, tmp_path) -> None:
