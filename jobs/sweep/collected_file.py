@@ -36,6 +36,10 @@ The columns of `/sweep/runs` are `id`, `label`, `state`, `record`, `reason`, `ep
 
 A record is readable if HDF5 can read all of its numbers. One that is open in HDF5's SWMR mode is copied as it is at
 that moment, column by column.
+
+With `--strip-paths`, `folder` and each configuration's `run_dir` keep only their last part. In the files of `/sweep`,
+the paths of the working directory, the environment and the site preset are empty. `sha256` and `bytes` still describe
+the original record. The file has no packed copy.
 """
 
 import errno
@@ -59,6 +63,7 @@ from structlearn.hpc.runtime.errors import RunError
 from structlearn.jobs.sweep.attempts import ATTEMPTS_FILE
 from structlearn.jobs.sweep.published import PUBLISHED_FILE
 from structlearn.jobs.sweep.run_states import RunStatus
+from structlearn.jobs.sweep.strip_paths import rewrite_texts, strip_folders
 from structlearn.jobs.sweep.sweep_folder import METADATA_DIR, RUNS_FILE, SUBMISSIONS_FILE, SweepFolder
 
 VERSION_ATTRIBUTE: Final = "collected_version"
@@ -110,7 +115,9 @@ def is_collected(path: Path) -> bool:
         return False
 
 
-def write_collected_file(out: Path, folder: SweepFolder, states: Sequence[RunStatus]) -> list[CollectedRun]:
+def write_collected_file(
+    out: Path, folder: SweepFolder, states: Sequence[RunStatus], *, strip_paths: bool = False
+) -> list[CollectedRun]:
     """Write the collected file atomically.
 
     Args:
@@ -118,6 +125,7 @@ def write_collected_file(out: Path, folder: SweepFolder, states: Sequence[RunSta
         folder: the sweep's folder, which is not modified.
         states: the states of its runs, in order. They must have been read before this call, so that a run whose state
             is done has its final record.
+        strip_paths: whether to leave out the absolute paths that structlearn has added.
 
     Returns:
         A :class:`CollectedRun` for each run.
@@ -130,12 +138,12 @@ def write_collected_file(out: Path, folder: SweepFolder, states: Sequence[RunSta
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         # A copied object stays in the format in which it was written, which may be newer than that of our records.
-        with (
-            replacing_atomically(out) as temporary,
-            tempfile.TemporaryFile(dir=out.parent) as packed,
-            create_hdf5_file(temporary, "latest", packed) as file,
-        ):
-            return _write_contents(file, packed, folder, states)
+        with replacing_atomically(out) as temporary, tempfile.TemporaryFile(dir=out.parent) as packed:
+            with create_hdf5_file(temporary, "latest", packed) as file:
+                parts = _write_contents(file, packed, folder, states)
+            if strip_paths:
+                rewrite_texts(temporary, temporary, strip_folders)
+            return parts
     except OSError as error:
         raise RunError(
             f"{out} cannot be written ({error.strerror or error}); free some space, or choose another --out"
