@@ -14,6 +14,7 @@ Entries may be added to the latest set until it is released.
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, Final
 
 from structlearn.hpc.config.dotted_keys import iter_sections, replace_dotted_key
@@ -159,6 +160,7 @@ def _changes_after(version: int) -> Iterator[Changed]:
     return (entry for entry in entries if isinstance(entry, Changed))
 
 
+@cache  # the identity of each run of a sweep asks for about fifty keys
 def first_change(key: str, choice: str) -> Changed | None:
     """Return the first change of a key's default, whose ``before`` is the original default; None if there is none."""
     return next((change for change in _changes_after(0) if change.key == key and change.applies_to(choice)), None)

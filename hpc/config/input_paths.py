@@ -19,7 +19,14 @@ _PATH_KEY: Final = re.compile(r"model\.(options\.)?weights|regularizers\.\d+\.te
 
 def input_paths(config: Config) -> dict[str, str]:
     """Return the paths, by their dotted keys."""
-    values = flatten_keys(asdict(config), into_lists=True)
+    # Only the sections of _PATH_KEY: `submit` calls this for every run, and converting them all is slow.
+    sections = {
+        "model": asdict(config.model),
+        "regularizers": [asdict(regularizer) for regularizer in config.regularizers],
+        "sparsity": None if config.sparsity is None else asdict(config.sparsity),
+        "exchange": asdict(config.exchange),
+    }
+    values = flatten_keys(sections, into_lists=True)
     return {key: value for key, value in values.items() if isinstance(value, str) and _PATH_KEY.fullmatch(key)}
 
 

@@ -101,7 +101,9 @@ def upgrade(monkeypatch):
     """Add a set in which Adam's `lr` was 0.5, and an added key, `accumulate`, was 3. Return the set before it."""
     changes = (Changed("optimizer.lr", before=0.5, names=("adam",)), Changed("accumulate", before=3))
     monkeypatch.setattr(default_sets, "DEFAULT_SETS", {**DEFAULT_SETS, LATEST + 1: changes})
-    return LATEST
+    default_sets.first_change.cache_clear()
+    yield LATEST
+    default_sets.first_change.cache_clear()
 
 
 def test_a_changed_default_is_for_new_runs_only(tmp_path, upgrade):
