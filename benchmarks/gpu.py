@@ -32,7 +32,7 @@ import numpy as np
 import torch
 from gpu_cases import BASELINE, EXCHANGES, METHODS, Case, Keys, case_config, list_cases
 from gpu_runs import Timing, time_cases
-from measure import RESULTS, format_table, is_rank, run_on_ranks
+from measure import RESULTS, describe_commit, format_table, is_rank, run_on_ranks
 from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
@@ -244,6 +244,7 @@ def main() -> None:
     except ConfigError as error:
         sys.exit(f"gpu.py: {error}")
     lines = [f"`{shlex.join(['gpu.py', *sys.argv[1:]])}`, with {torch.cuda.device_count()} GPU(s) visible"]
+    print(describe_commit(), flush=True)
 
     def publish(title: str, table: list[str]) -> None:
         section = ["", f"## {title}", "", *table]

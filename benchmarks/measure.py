@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+import structlearn
 from structlearn.hpc.startup.process_setup import keep_freed_memory
 from structlearn.hpc.trained.latency import processor_name
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
@@ -25,6 +26,9 @@ _WAYS = runpy.run_path(str(Path(__file__).parent.parent / "tests" / "support" / 
 TRANSPORTS: dict[str, dict[str, str]] = {"shared memory": _WAYS["TRANSPORTS"]["shm"], "TCP": _WAYS["TRANSPORTS"]["tcp"]}
 loopback: Callable[[], int] = _WAYS["loopback"]
 _CORES = "BENCHMARK_CORES"
+_CHECKOUT = Path(structlearn.__file__).resolve().parents[1]
+_SOURCE = ("structlearn", "hpc", "jobs", "analysis", "benchmarks", "tests", ":!*/results/*", ":!*.md")
+"""Git's pathspecs for the code that a benchmark can run. Some use the clusters and the simulated device of tests/."""
 
 
 def make_parser(doc: str | None, rounds: int) -> argparse.ArgumentParser:
@@ -99,7 +103,7 @@ def format_ratio(ours: Sequence[float], theirs: Sequence[float]) -> str:
 
 
 def publish_table(name: str, title: str, lines: Sequence[str]) -> None:
-    """Print a table with the machine it was measured on, and replace ``results/NAME.md`` with it."""
+    """Print a table with the machine and commit it was measured on, and replace ``results/NAME.md`` with it."""
     text = format_table(title, lines)
     print(text)
     (RESULTS / f"{name}.md").write_text(text, encoding="utf-8")
@@ -116,10 +120,29 @@ def publish_section(name: str, title: str, lines: Sequence[str]) -> None:
 
 
 def format_table(title: str, lines: Sequence[str]) -> str:
-    """Return a table under its title and the machine it was measured on."""
+    """Return a table under its title, and the machine and commit it was measured on."""
     gpu = torch.cuda.get_device_name() if torch.cuda.is_available() else "no GPU"
     machine = (
         f"{processor_name()}, {len(os.sched_getaffinity(0))} cores, {torch.get_num_threads()} thread(s), {gpu}; "
         f"torch {torch.__version__}, Python {platform.python_version()}"
     )
-    return "\n".join([f"# {title}", "", machine, "", *lines, ""])
+    return "\n".join([f"# {title}", "", machine, "", describe_commit(), "", *lines, ""])
+
+
+def describe_commit(checkout: Path = _CHECKOUT) -> str:
+    """Return a sentence that names the commit of the measured package, and says if its source differs from that."""
+
+    def git(*arguments: str) -> str:
+        return subprocess.check_output(["git", *arguments], cwd=checkout, text=True, timeout=60).strip()
+
+    unknown = f"Measured on version {structlearn.__version__}, at an unknown commit."
+    if not (checkout / ".git").exists():
+        return unknown
+    try:
+        commit = git("log", "-1", "--no-show-signature", "--abbrev=8", "--date=short", "--format=%h (%cd)")
+        changes = git("status", "--porcelain", "--untracked-files=all", "--", *_SOURCE)
+    except (OSError, subprocess.SubprocessError):  # a finished measurement must not be lost for want of git
+        return unknown
+    if changes:
+        return f"Measured on commit {commit}, with uncommitted changes to the source."
+    return f"Measured on commit {commit}."

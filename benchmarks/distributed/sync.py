@@ -5,8 +5,8 @@
 
 All sides live in the same two processes and train copies of one network on the same samples with the same update, in
 turn. A round of a side is some steps; its measure is the median of theirs, for a step that another process interrupted
-says nothing. DDP is as torch makes it, and with gradients as views of its buckets. "blocking" is what sync was before
-it had buckets: after backward, copy all gradients into one buffer, sum it, divide it, copy it back. "none" trains both
+says nothing. DDP is as torch makes it, and with gradients as views of its buckets. "blocking" has no buckets and
+no overlap: after backward, copy all gradients into one buffer, sum it, divide it, copy it back. "none" trains both
 ranks without exchange: what is left for it. ``--sweep`` compares sizes of buckets (exchange.bucket_mb) in place of
 the other sides; one bucket of the largest size holds all gradients of either network.
 """
@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_section
+from benchmarks.measure import format_median, format_ratio, format_table, interleave, make_parser, publish_section
 from structlearn import models
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.connect import connect_ranks
@@ -33,6 +33,7 @@ from structlearn.hpc.config.sections.exchange import Sync as SyncConfig
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.sync_ddp import SyncStrategy
 from structlearn.hpc.machine.launcher import detect_launch
+from structlearn.hpc.startup.process_setup import keep_freed_memory
 from structlearn.jobs.ranks.mpi_launch import find_mpiexec, mpiexec_command, rank_environment
 
 # (name, model, options, shape of an image, batch, steps in a round)
@@ -112,6 +113,7 @@ def main() -> None:
         line = mpiexec_command(find_mpiexec(), 2, [sys.executable, "-m", __spec__.name, *sys.argv[1:]])
         raise SystemExit(subprocess.run(line, env=rank_environment(2), check=False).returncode)
     torch.set_num_threads(1)
+    keep_freed_memory()  # as a rank does; for all sides
     comm = connect_ranks(300.0)
     os.sched_setaffinity(0, {sorted(os.sched_getaffinity(0))[comm.local_rank]})  # gloo's threads will follow
     port = comm.all_gather(20000 + int.from_bytes(os.urandom(2)) % 20000, "agree on a port")[0]
@@ -130,10 +132,14 @@ def main() -> None:
             lines.append(f"| {network}, batch {batch} | {name} | {format_median(found[name])} | {ratios} |")
             if comm.rank == 0:
                 print(lines[-1], flush=True)
-    if comm.rank == 0 and arguments.only is None:
+    if comm.rank == 0:
         lines += ["", f"Load at the end {os.getloadavg()[0]:.1f}."]
         title = "sync by the size of its buckets" if arguments.sweep else "sync"
-        publish_section("sync", f"{title} on two ranks, a core each: median [quartiles]", lines)
+        title += " on two ranks, a core each: median [quartiles]"
+        if arguments.only:
+            print(format_table(title, lines))
+        else:
+            publish_section("sync", title, lines)
     comm.barrier("end")
     dist.destroy_process_group()
 

@@ -14,7 +14,7 @@ One core, one thread. Three questions, and with ``--drop`` a fourth alone:
   and the looks at numbers that it takes in a step (is each loss finite, is each likelihood a number);
 - the whole step with 5,000 classes after all heads but the best were dropped, over that with ten heads.
 
-``--step`` prints the whole step of sFC with batches of 32 alone, and writes no file. It is measured with momentum, with
+``--step`` times only the whole step of sFC with batches of 32. It is measured with momentum, with
 the defaults of a run (``clip_units`` 1, no momentum), and with both. Its floor is a plain network with as many outputs
 as all heads have together, under ``alrao.SGD``: the products and the passes over the weights, without mixture or
 switch.
@@ -252,7 +252,7 @@ def main() -> None:
         lines.append(row(f"whole step, sFC, batch 32, {label}", steps("sFC", 32, *options), rounds, 20))
         lines.append(row("its floor", steps("sFC", 32, *options, floor=True), rounds, 20))
     if given.step:
-        print(*lines, sep="\n")
+        publish_section("alrao", "Alrao's whole step on sFC", lines)
         return
     for name in ("VGG19", "GoogLeNet"):
         for label, update in UPDATES.items():

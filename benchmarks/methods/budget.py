@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 
 import structlearn
-from benchmarks.measure import format_ratio, interleave, make_parser, pin_to_one_core, publish_table
+from benchmarks.measure import format_ratio, format_table, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn import methods, models
 from structlearn.budget.importance import GATHER_EVERY
 
@@ -146,10 +146,11 @@ def main() -> None:
     pin_to_one_core()
     torch.set_flush_denormal(True)
     lines = list(table(given.only or list(COLUMNS), given.rounds))
+    title = "The method budget: median [quartiles]"
     if given.only:
-        print(*lines, sep="\n")
+        print(format_table(title, lines))
     else:
-        publish_table("budget", "The method budget: median [quartiles]", lines)
+        publish_table("budget", title, lines)
 
 
 if __name__ == "__main__":

@@ -3,13 +3,14 @@
 python -m benchmarks.methods.int8 DATA    # the folder of Fashion-MNIST
 """
 
-import sys
+import argparse
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import torch
 
 import structlearn
+from benchmarks.measure import publish_table
 from structlearn.hpc.trained.int8_export import export_int8
 
 MODELS = {
@@ -21,7 +22,7 @@ COLUMNS = {"test_accuracy": ".2%", "bytes": ",", "ms": "g", "batch_ms": "g"}
 
 
 def main(root: str) -> None:
-    """Train the four models, export each, and print a Markdown table of float / int8."""
+    """Train the four models, export each, and publish a table of float / int8."""
     torch.set_num_threads(1)
     data = {"name": "fashion-mnist", "root": root, "train_size": 5000, "validation": 0.02, "batch_size": 64}
     rows = ["| model | test accuracy | bytes | ms for one sample | ms for 256 |", "|---|---|---|---|---|"]
@@ -37,8 +38,10 @@ def main(root: str) -> None:
                 " / ".join(format(each[key], form) for each in found.files.values()) for key, form in COLUMNS.items()
             ]
             rows.append(f"| {name}, {size} | {' | '.join(cells)} |")
-    print("\n".join([f"float / int8; {found.device}", "", *rows]))
+    publish_table("int8", "Exports to ONNX: float / int8", [f"Timed on {found.device}.", "", *rows])
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data")
+    main(parser.parse_args().data)

@@ -8,7 +8,7 @@ SVD. Blot 2018, section 5.4, has batches of 128; for one core the wide ResNet is
 each value that SHADE looks at, or has small batches. With a GPU also there, with batches of 128.
 
 ``--shade`` prints SHADE on the narrowed wide ResNet alone, in three times as many rounds of one step, with the page
-faults of both sides, and writes no file.
+faults of both sides.
 """
 
 import copy
@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_section
 from structlearn import models
 from structlearn.regularizers import Regularizer, Reve, Shade
 
@@ -91,7 +91,7 @@ def sides(
 
 
 def shade(rounds: int) -> None:
-    """Print SHADE's step on the narrowed wide ResNet beside the plain one."""
+    """Publish SHADE's step on the narrowed wide ResNet beside the plain one."""
     made = sides(CASES[NARROW], "cpu", ("plain", "SHADE"), 1)
     faults: dict[str, list[int]] = {name: [] for name in made}
 
@@ -103,8 +103,12 @@ def shade(rounds: int) -> None:
 
     plain, ours = interleave({name: partial(counted, name) for name in made}, rounds).values()
     counts = ", ".join(f"{statistics.median(each):.0f}" for each in faults.values())
-    print("| network | plain, ms | SHADE | page faults a step: plain, SHADE |\n|---|---|---|---|")
-    print(f"| {NARROW} | {format_median([1e3 * each for each in plain])} | {format_ratio(ours, plain)} | {counts} |")
+    lines = [
+        "| network | plain, ms | SHADE | page faults a step: plain, SHADE |",
+        "|---|---|---|---|",
+        f"| {NARROW} | {format_median([1e3 * each for each in plain])} | {format_ratio(ours, plain)} | {counts} |",
+    ]
+    publish_section("regularizers", "SHADE on the narrowed wide ResNet", lines)
 
 
 def main() -> None:
@@ -131,7 +135,7 @@ def main() -> None:
         ratios = " | ".join(format_ratio(other, plain) for other in others)
         lines.append(f"| {title} | {format_median([1e3 * each for each in plain])} | {ratios} |")
         print(lines[-1], flush=True)
-    publish_table("regularizers", "SHADE and REVE beside the plain step", lines)
+    publish_section("regularizers", "SHADE and REVE beside the plain step", lines)
 
 
 if __name__ == "__main__":

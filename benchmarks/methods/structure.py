@@ -11,7 +11,7 @@ One core, one thread. Two questions:
   units of the same layers. Both must leave equally many parameters. Only parameters and buffers are there to be cut;
   a last line says what ours takes in the midst of training, with gradients and momentum (which Torch-Pruning leaves).
 
-``--cut ResNet-50`` prints the second question for one network alone, and writes no file.
+``--cut ResNet-50`` answers the second question for one network alone.
 """
 
 import copy
@@ -24,7 +24,7 @@ import torch_pruning
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_section
 from structlearn import models
 from structlearn.structure import Plan, Structure
 
@@ -236,8 +236,7 @@ def main() -> None:
     rounds = given.rounds
     pin_to_one_core()
     if given.cut:
-        print(*HEADER, sep="\n")
-        Cutting(given.cut).rows(given.cut, rounds)
+        publish_section("structure", f"Cutting {given.cut}", [*HEADER, *Cutting(given.cut).rows(given.cut, rounds)])
         return
     lines = [
         f"Half of all units are cut. {rounds} rounds, medians [quartiles], in ms.",
@@ -251,7 +250,7 @@ def main() -> None:
     lines += ["", *HEADER]
     for name in CUT:
         lines += Cutting(name).rows(name, rounds)
-    publish_table("structure", "Cut networks, and cutting them", lines)
+    publish_section("structure", "Cut networks, and cutting them", lines)
 
 
 if __name__ == "__main__":

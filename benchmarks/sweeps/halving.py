@@ -3,12 +3,14 @@
 python -m benchmarks.sweeps.halving
 """
 
+import gc
 import random
 import statistics
 import tempfile
 import time
 from pathlib import Path
 
+from benchmarks.measure import publish_table
 from structlearn.jobs.sweep.halving_rule import MAX_TRIALS, Halving, Trial
 from structlearn.jobs.sweep.halving_state import HalvingState
 from structlearn.jobs.sweep.resources import Resources
@@ -30,6 +32,8 @@ def finished(folder: SweepFolder, count: int) -> None:
 
 
 def main() -> None:
+    gc.freeze()  # a job has not imported torch, whose objects would slow each garbage collection
+    lines = ["| runs | median, ms | range, ms | bytes of the state |", "|---|---|---|---|"]
     for count in (100, 1000, 10_000, MAX_TRIALS):
         with tempfile.TemporaryDirectory() as path:
             finished(folder := SweepFolder(Path(path)), count)
@@ -42,7 +46,8 @@ def main() -> None:
                 assert not list(RunQueue([worst], "local", "job", Resources())())
                 times.append(1000 * (time.perf_counter() - began))
             spread, size = f"{min(times):.0f} to {max(times):.0f}", folder.halving_file.stat().st_size
-            print(f"{count:>6,} runs: {statistics.median(times):4.0f} ms ({spread}), {size:,} bytes")
+            lines.append(f"| {count:,} | {statistics.median(times):.0f} | {spread} | {size:,} |")
+    publish_table("halving", "Time of a job's decision under halving", lines)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ from typing import Final
 import numpy as np
 import pandas as pd
 
+from benchmarks.measure import publish_section
 from structlearn.analysis.compare.search_results import SearchResults
 
 SIZES: Final = (20, 40, 81, 200)
@@ -83,8 +84,15 @@ def main() -> None:
     parser.add_argument("--forest", action="store_true")
     arguments = parser.parse_args()
     estimate = forest if arguments.forest else reported
-    print("| case | settings | true share of a, % | mean estimate | mean absolute error | a is first, % | ", end="")
-    print("c `matters`, % | a is `little`, % |\n|" + "---|" * 8)
+    lines = [
+        f"{arguments.searches} simulated searches a row.",
+        "",
+        (
+            "| case | settings | true share of a, % | mean estimate | mean absolute error | a is first, % | "
+            "c `matters`, % | a is `little`, % |"
+        ),
+        "|" + "---|" * 8,
+    ]
     for number, case in enumerate(CASES):
         truth = true_shares(case)[0]
         for size in SIZES:
@@ -93,7 +101,10 @@ def main() -> None:
             shares, verdicts = (np.array([table[name] for table in tables]) for name in ("share", "verdict"))
             rates = (shares.argmax(axis=1) == 0, verdicts[:, 2] == "matters", verdicts[:, 0] == "little")
             cells = [f"{100 * np.mean(each):.0f}" for each in (truth, shares[:, 0], abs(shares[:, 0] - truth), *rates)]
-            print(f"| {case} | {size} | {' | '.join(cells)} |", flush=True)
+            lines.append(f"| {case} | {size} | {' | '.join(cells)} |")
+            print(lines[-1], flush=True)
+    source = "a random forest" if arguments.forest else "the report's `effects`"
+    publish_section("key_shares", f"Error of the leading key's share in {source}", lines)
 
 
 if __name__ == "__main__":

@@ -25,6 +25,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+from benchmarks.measure import describe_commit, publish_table
 from structlearn.hpc.config import yaml_io
 from structlearn.jobs.sweep.attempts import read_attempts
 from structlearn.jobs.sweep.sweep_folder import SweepFolder
@@ -108,9 +109,11 @@ def main() -> None:
     parser.add_argument("--at-once", type=int, default=32)
     given = parser.parse_args()
     found = [measure(clone, given.runs, given.at_once) for clone in given.clones]
-    print(f"| | {' | '.join(clone.resolve().name for clone in given.clones)} |\n|---|{'---|' * len(found)}")
+    lines = [f"| | {' | '.join(map(describe_commit, given.clones))} |", f"|---|{'---|' * len(found)}"]
     for row in dict.fromkeys(itertools.chain(*found)):
-        print(f"| {row} | {' | '.join(f'{each.get(row, 0):,}' for each in found)} |")
+        cells = [f"{counts.get(row, 0):,}" for counts in found]
+        lines.append(f"| {row} | {' | '.join(cells)} |")
+    publish_table("slurm_requests", f"Requests to SLURM's controller for an array of {given.runs:,} runs", lines)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,9 @@ calls and nothing else: no check of a run's configuration, no folder, no record 
 ``status`` stands a script that reads the status file of every run, one after the other, and counts. Jobs are held, so
 that nothing trains meanwhile; SLURM is that of tests/slurm (needs root, and its Debian packages), with arrays of up to
 1,001 jobs.
+
+A sweep of a built-in model has no code to copy. For a custom model, ``submit`` also copies its module, and checks it in
+a process that imports torch.
 """
 
 import json
@@ -38,31 +41,46 @@ files = pathlib.Path(sys.argv[1]).glob("*/status.json")
 print(collections.Counter(json.loads(each.read_text())["state"] for each in files))
 """
 STATES = ("running", "done", "done", "done", "stopped", "failed")
+STATUS_RUNS = 10_000
+SUBMISSIONS = ((1000, "built-in"), (1000, "custom"), (5000, "built-in"))
+MODELS = {"built-in": "mlp", "custom": "network:build"}
+NETWORK = """
+from torch import nn
+def build():
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+"""
 
 
-def seconds(line: list[str], env: dict[str, str]) -> float:
-    """Return the seconds that a command takes."""
+def seconds(line: list[str], env: dict[str, str], folder: Path) -> float:
+    """Return the seconds that a command takes in a folder."""
     began = time.perf_counter()
-    subprocess.run(line, env=env, check=True, stdout=subprocess.DEVNULL, timeout=600)
+    # Without a pipe, a wait with a timeout would look for the end only every 50 ms.
+    subprocess.run(line, env=env, cwd=folder, check=True, stdout=subprocess.PIPE, timeout=600)
     return time.perf_counter() - began
 
 
-def submitting(folder: Path, runs: int, env: dict[str, str]) -> tuple[Callable[[], float], Callable[[], float]]:
+def submitting(
+    folder: Path, runs: int, model: str, env: dict[str, str]
+) -> tuple[Callable[[], float], Callable[[], float]]:
     """Time `structlearn submit` of new runs, and a submitit array of as many calls."""
     numbers = iter(range(10**6))
+    folder.mkdir()
+    (folder / "network.py").write_text(NETWORK)
 
     def ours() -> float:
         number = next(numbers)
         file = folder / f"sweep-{runs}-{number}.yaml"
         needs = {"ranks": 2, "nodes": 2, "sbatch": {"hold": True}}
         values = {"run_dir": str(folder / f"{runs}-{number}"), "sweep": {"seeds": runs}, "resources": needs}
-        file.write_text(yaml_io.dump_yaml(values))
-        took = seconds([sys.executable, "-m", "structlearn.jobs", "submit", str(file), "--cluster", "slurm"], env)
+        file.write_text(yaml_io.dump_yaml(values | {"model": {"name": model}}))
+        took = seconds(
+            [sys.executable, "-m", "structlearn.jobs", "submit", str(file), "--cluster", "slurm"], env, folder
+        )
         subprocess.run(["scancel", "--me"], env=env, check=True)
         return took
 
     def by_hand() -> float:
-        took = seconds([sys.executable, "-c", BY_HAND, str(runs), str(folder / f"hand-{next(numbers)}")], env)
+        took = seconds([sys.executable, "-c", BY_HAND, str(runs), str(folder / f"hand-{next(numbers)}")], env, folder)
         subprocess.run(["scancel", "--me"], env=env, check=True)
         return took
 
@@ -95,19 +113,19 @@ def main() -> None:
     lines = ["| what | structlearn, s | beside it, s | ratio |", "|---|---|---|---|"]
     with tempfile.TemporaryDirectory() as name, SLURM["Cluster"](max_array_size=1001) as slurm:
         folder, env = Path(name), slurm.env()
-        large(folder / "large", 10_000)
+        large(folder / "large", STATUS_RUNS)
         status = [sys.executable, "-m", "structlearn.jobs", "status", str(folder / "large")]
         count = [sys.executable, "-c", COUNT, str(folder / "large")]
-        pairs = {
-            f"submit of {runs:,} runs in {-(-runs // 1001)} array(s), over submitit alone": submitting(
-                folder, runs, env
+        # `status` comes first: once the heartbeats are old, the running runs count as lost.
+        pairs: dict[str, tuple[Callable[[], float], Callable[[], float]]] = {
+            f"status over {STATUS_RUNS:,} run folders, over reading their status files": (
+                lambda: seconds(status, env, folder),
+                lambda: seconds(count, env, folder),
             )
-            for runs in (1000, 5000)
         }
-        pairs["status over 10,000 run folders, over reading their status files"] = (
-            lambda: seconds(status, env),
-            lambda: seconds(count, env),
-        )
+        for runs, model in SUBMISSIONS:
+            what = f"submit of {runs:,} runs of a {model} model, over submitit alone"
+            pairs[what] = submitting(folder / f"{model}-{runs}", runs, MODELS[model], env)
         for what, (ours, theirs) in pairs.items():
             found = interleave({"ours": ours, "theirs": theirs}, rounds)
             both = found["ours"], found["theirs"]

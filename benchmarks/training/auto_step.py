@@ -23,7 +23,15 @@ from torch.nn.functional import cross_entropy
 from transformers import BertConfig, BertForSequenceClassification, GPT2Config, GPT2LMHeadModel
 
 import structlearn
-from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_section
+from benchmarks.measure import (
+    format_median,
+    format_ratio,
+    format_table,
+    interleave,
+    make_parser,
+    pin_to_one_core,
+    publish_section,
+)
 from structlearn import methods, models
 from structlearn.schedule_free.auto_rate import SNAPSHOT_EVERY
 
@@ -166,7 +174,8 @@ def main() -> None:
     pin_to_one_core()
     torch.set_flush_denormal(True)
     if given.sparse:
-        print(sparse_row(given.rounds))
+        lines = ["| table | SparseAdam, ms | auto, ms | ratio |", "|---|---|---|---|", sparse_row(given.rounds)]
+        publish_section("auto_step", "A step with sparse gradients: median [quartiles]", lines)
         return
     measure, baseline, ours = row, "fused AdamW", "auto"
     if given.line:
@@ -176,12 +185,11 @@ def main() -> None:
         "|---|---|---|---|",
         *(measure(CASES[case], given.rounds) for case in given.only or CASES),
     ]
+    title = f"A training step with {ours} beside one with {baseline}: median [quartiles]"
     if given.only:
-        print(*lines, sep="\n")
+        print(format_table(title, lines))
     else:
-        publish_section(
-            "auto_step", f"A training step with {ours} beside one with {baseline}: median [quartiles]", lines
-        )
+        publish_section("auto_step", title, lines)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ import h5py
 import numpy as np
 import torch
 
-from benchmarks.measure import publish_table
+from benchmarks.measure import format_table, publish_table
 
 MODULE, WIDTH, TIME_LIMIT_S = "benchmarks.training.data_memory", 1000, 1800
 NARROW_WIDTH = 100
@@ -115,8 +115,11 @@ def main() -> None:
         low, high = peak_megabytes(case, small), peak_megabytes(case, large)
         lines.append(f"| {case} | {low:.0f} | {high:.0f} | {(high - low) / large:.3f} |")
         print(lines[-1], flush=True)
-    if not arguments.only:
-        publish_table("data_memory", "Peak private memory of a rank, in MB", lines)
+    title = "Peak private memory of a rank, in MB"
+    if arguments.only:
+        print(format_table(title, lines))
+    else:
+        publish_table("data_memory", title, lines)
 
 
 if __name__ == "__main__":

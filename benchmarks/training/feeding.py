@@ -200,6 +200,8 @@ def main() -> None:
     given = made.parse_args()
     everything = sorted(os.sched_getaffinity(0))
     lines = [
+        f"Up to {given.images:,} images of {given.folder.resolve().name}; {given.rounds} rounds.",
+        "",
         "| images | cores | bare | read, folder | read, packed | ours | DataLoader "
         "| packed / folder | read / bare | ours / DataLoader | workers |\n|" + "---|" * 11,
     ]

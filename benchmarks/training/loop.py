@@ -3,9 +3,9 @@
     python -m benchmarks.training.loop [--rounds 15]
 
 The bare loop is the least that trains the same network on the same samples with the same update: shuffled indices,
-forward, backward, fused SGD with momentum, the loss added up on the device. The engine adds phase timing, schedule,
-signals, heartbeat, and the progress bar, which nobody sees. Evaluation, record and checkpoint are outside on both
-sides.
+forward, backward, fused SGD with momentum, the loss added up on the device. Its optimizer is torch's own, without
+our hooks. The engine has today's defaults for a run with SGD. It adds phase timing, schedule, signals, heartbeat, and
+the progress bar, which nobody sees. Evaluation, record and checkpoint are outside on both sides.
 """
 
 import os
@@ -13,20 +13,22 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from copy import deepcopy
 from pathlib import Path
 
 import torch
 from torch.nn.functional import cross_entropy
 
-from benchmarks.measure import format_median, format_ratio, interleave, make_parser, publish_table
+from benchmarks.measure import format_median, format_ratio, interleave, make_parser, pin_to_one_core, publish_table
 from structlearn.hpc.comm.single_process import SingleProcess
 from structlearn.hpc.config.frozen_config import freeze_config
-from structlearn.hpc.config.loading import validate_config
+from structlearn.hpc.config.loading import resolve_config
 from structlearn.hpc.engine import Engine
 from structlearn.hpc.reporting.progress_display import open_display
 from structlearn.hpc.run import build_components
 
 EPOCHS, STEPS = 1000, 200
+LR, MOMENTUM = 0.02, 0.9
 
 
 class NoStop:
@@ -38,12 +40,13 @@ class NoStop:
 @contextmanager
 def sides(model: dict[str, object], batch: int, folder: Path) -> Iterator[dict[str, Callable[[], float]]]:
     """One epoch of each side, as functions that return seconds a step."""
-    config = validate_config(
+    config = resolve_config(
         {
             "run_dir": str(folder),
             "epochs": EPOCHS,
             "data": {"name": "fashion-mnist", "train_size": STEPS * batch, "validation": 0.0, "batch_size": batch},
             "model": model,
+            "optimizer": {"name": "sgd", "lr": LR, "momentum": MOMENTUM},
             "exchange": {"name": "none"},
         }
     )
@@ -51,7 +54,8 @@ def sides(model: dict[str, object], batch: int, folder: Path) -> Iterator[dict[s
     engine = Engine(build_components(config, SingleProcess(), NoStop(), print))
 
     theirs = build_components(config, SingleProcess(), NoStop(), print)
-    net, optimizer = theirs.model, theirs.optimizer
+    net = deepcopy(theirs.model)  # a model that belongs to no training
+    optimizer = torch.optim.SGD(net.parameters(), lr=LR, momentum=MOMENTUM, fused=True)
     batches = list(theirs.loader.epoch_batches(0))
     images = torch.cat([inputs for inputs, _ in batches])
     labels = torch.cat([targets for _, targets in batches])
@@ -87,7 +91,7 @@ def sides(model: dict[str, object], batch: int, folder: Path) -> Iterator[dict[s
 
 def main() -> None:
     rounds = make_parser(__doc__, 15).parse_args().rounds
-    torch.set_num_threads(1)
+    pin_to_one_core()
     lines = ["| network | batch | engine, ms a step | by hand, ms a step | ratio |", "|---|---|---|---|---|"]
     models = {"sFC": {"name": "mlp", "widths": [1000, 1000, 10]}, "LeNet": {"name": "lenet"}}
     for name, model in models.items():
@@ -99,7 +103,9 @@ def main() -> None:
             lines.append(
                 f"| {name} | {batch} | {format_median(ours)} | {format_median(theirs)} | {format_ratio(ours, theirs)} |"
             )
-    publish_table("loop", "Engine (none, one rank) against a loop by hand: median [quartiles]", lines)
+    publish_table(
+        "loop", f"Engine (none, one rank) against a loop by hand: median [quartiles] of {rounds} rounds", lines
+    )
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 
-from benchmarks.measure import publish_table, simulate_cuda
+from benchmarks.measure import format_table, publish_table, simulate_cuda
 from benchmarks.operator_counter import Counts, OperatorCounter
 from benchmarks.training import counted_steps
 from structlearn import models
@@ -100,10 +100,11 @@ def main() -> None:
     if "sharded" in chosen:
         lines += ["", "| row | counted | one rank's share of the matrix products |", "|---|---|---|"]
         lines += [sharded_share(width) for width in (256, 1024)]
+    title = "What a step asks of a GPU, in counts"
     if options.only:
-        print("\n".join(lines))
+        print(format_table(title, lines))
     else:
-        publish_table("step_counts", "What a step asks of a GPU, in counts", lines)
+        publish_table("step_counts", title, lines)
 
 
 if __name__ == "__main__":

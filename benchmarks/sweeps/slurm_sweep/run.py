@@ -27,6 +27,7 @@ from structlearn.jobs.sweep.attempts import read_attempts
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
+MEASURE = runpy.run_path(str(Path(__file__).parents[2] / "measure.py"))
 SLURM = runpy.run_path(str(ROOT / "tests" / "slurm" / "cluster.py"))
 BAD = 5
 LIMIT_S = 3000.0
@@ -177,7 +178,7 @@ def main() -> None:
         commands = Commands({**os.environ, **slurm.env()}, work)
         found = {"sweep": whole(given.file, work, given.results, commands)}
         found["retry"] = retried(given.file, work, commands)
-    text = json.dumps(found, indent=1).replace(str(work), "runs")
+    text = json.dumps({"commit": MEASURE["describe_commit"](), **found}, indent=1).replace(str(work), "runs")
     (given.results / "sweep.json").write_text(text + "\n")
     print(text)
 
