@@ -65,6 +65,10 @@ class Sync(ExchangeOptions):
     """With `compress: powersgd`, the rank of the approximation: an n x m matrix is sent as rank (n + m) numbers.
     Vectors, and matrices that would not shrink to less than half, are sent whole.
     """
+    balance: Annotated[bool, Strict()] | Annotated[tuple[Positive, ...], Field(min_length=1)] = False
+    """Give slower ranks fewer of a step's ranks x `accumulate` batches, and at least one. true: by their measured
+    speeds; a list, such as [3, 3, 1, 1]: in these proportions, one for each rank. It needs `accumulate` of 2 or more.
+    """
 
     is_replicated = True
     can_shard = True
