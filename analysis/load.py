@@ -136,6 +136,8 @@ class Records:
             it has not begun. `label` is its label in the sweep, or else its name. With `tune`, it also has a `stage`.
         study: The sweeps' tuned `cells` with their trials and winners, and their `published` values. `replaced` names
             the runs of earlier winners, which are in no frame unless they are loaded alone.
+        shares: With `exchange.balance`, one row for each rank at the start and at each change: from which `step` on it
+            took how many `batches` in a step, and its measured `seconds_per_batch`.
     """
 
     name: str
@@ -164,6 +166,7 @@ class Records:
     sizes: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "sizes", _FRAME_DTYPES["sizes"]))
     missing: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "missing", {"label": "object"}))
     study: Study = field(default_factory=Study)
+    shares: pd.DataFrame = field(default_factory=lambda: _build_frame({}, "shares", _FRAME_DTYPES["shares"]))
 
 
 def load(source: Path | str | Sequence[Path | str], *, strict: bool = False) -> Records:

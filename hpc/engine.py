@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from structlearn.hpc.accelerator.narrow_convolutions import NarrowConvolutionGuard
+from structlearn.hpc.balance.build_shares import build_shares
 from structlearn.hpc.callbacks.callback_list import ENDED_BY_CALLBACK
 from structlearn.hpc.closure_step import ClosureStep
 from structlearn.hpc.comm.single_process import SingleProcess
@@ -42,6 +43,7 @@ class Engine:
         self.components = components
         self.state = RunState.new(components)
         self.reporter = Reporter(components, self.state)
+        self._shares = build_shares(self.reporter)
         self._timer = PhaseTimer(components.device)
         self._checkpoint_schedule = CheckpointSchedule(components.config.checkpoint)
         self._keep_eval = eval_modules(components.model)
@@ -109,6 +111,7 @@ class Engine:
         components, state = self.components, self.state
         if not state.progress.ended_by:  # a run that is done stays done
             self.reporter.write_heartbeat("starting")
+            self._shares.begin()
             components.callbacks.before_training(
                 state.progress.epoch, state.local_steps, state.length.total_steps, components.comm, components.device
             )
@@ -147,7 +150,7 @@ class Engine:
             exchange.pause_schedule.next_cut = self.components.training.next_pause
             exchange.resume(progress.epoch, self.state.local_steps)
             if exchange.is_worker:
-                batches = batches or self.components.loader.training_batches(self.state.loader_step)
+                batches = batches or self._shares.training_batches()
                 pause = self._train_until_pause(batches)
             else:
                 pause = self._serve_until_pause()
@@ -224,6 +227,7 @@ class Engine:
             exchange.after_step(state.local_steps)
             requested = components.wants_to_stop or components.training.rate_control.wants_pause
             pause = exchange.check_pause(state.local_steps, requested=requested)
+            self._shares.after_step()
             timer.enter("")
             progress.step = exchange.global_step(state.local_steps)
             if scaler.overflowed:  # the average has not counted this step
@@ -247,30 +251,33 @@ class Engine:
         components, state = self.components, self.state
         if state.loader_step % components.loader.steps_per_epoch == 0:  # a pass over the data begins
             state.recurrent_state.reset()
-        for number in range(components.config.accumulate):
+        for number in range(self._shares.own):
             self._timer.enter("data")
             batch = next(batches)
             if number == 0:
                 self._timer.enter("forward")
                 trial = state.recurrent_state.wrap(self._forward, keep=False)
-                components.callbacks.before_step(state.local_steps + 1, trial, batch)
+                with self._shares.waiting():
+                    components.callbacks.before_step(state.local_steps + 1, trial, batch)
                 if not components.config.compute.compile:
                     components.training.rate_control.watch_first_step()
             yield batch
 
     def _forward_backward(self, batches: Iterator[Batch]) -> GradientAccumulator:
         """Set the gradients of a step's batches: accumulated, exchanged and unscaled. Return their losses."""
-        components, timer, count = self.components, self._timer, self.components.config.accumulate
+        components, timer, shares = self.components, self._timer, self._shares
         exchange, scaler = components.exchange, self.state.scaler
         exchange.loss_scale = scaler.factor
-        step = GradientAccumulator(components.task, components.model, count, exchange.step_comm)
+        step = GradientAccumulator(components.task, components.model, shares.shares, exchange.step_comm, shares.waiting)
         forward = self.state.recurrent_state.wrap(self._forward)
+        shares.start_work()
         for number, batch in enumerate(batches, 1):
             timer.enter("forward")
             scaled_loss = step.add(forward, batch)
             timer.enter("backward")
-            exchange.before_backward(last=number == count)
+            exchange.before_backward(last=number == shares.own)
             scaler.scale(scaled_loss).backward()
+        shares.stop_work()
         timer.enter("exchange")
         exchange.after_backward()
         timer.enter("optimizer")

@@ -160,6 +160,7 @@ OPTIONAL_GROUPS: Final[dict[str, dict[str, ColumnKind]]] = {
         "smoothness": "float",
     },
     "sizes": {"size": "float", "answer_epoch": "integer"},  # 0: the size has no model yet
+    "shares": {"step": "integer", "rank": "integer", "batches": "integer", "seconds_per_batch": "float"},
 }
 
 # Groups that are not a set of columns; `reader.py` parses them.

@@ -96,7 +96,9 @@ class GradientNoiseCallback(RecordingCallback):
             return
         used = {each: each.grad for each in trained.parameters if each.grad is not None}
         whole = squared_norm(trained.masked(list(used), list(used.values())))
-        self._pending.append((context.step, torch.stack([torch.stack(self._parts).sum(), whole])))
+        # A rank's gradient is its mean times its relative share, and the mean's squared norm counts by that share.
+        local = torch.stack(self._parts).sum() / self._exchange.relative_share
+        self._pending.append((context.step, torch.stack([local, whole])))
 
     def record(self, record: Record) -> None:
         """Record the steps that were measured since the last call. Collective."""

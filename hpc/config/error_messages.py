@@ -76,6 +76,8 @@ def _format_problem(problem: Any, key: str, owner: Any, leaf: str, *, takes_auto
             message = f"missing, and it has no default{_needed_by(owner)}; give it a value"
         case "dataclass_type" | "tuple_type" if (form := _expected_form(problem, key, known)) is not None:
             message = f"got {given}, but it is {form}"
+        case "bool_type" if key == "exchange.balance":
+            message = f"got {given}; give true, false, or a list with a share for each rank, such as [3, 3, 1, 1]"
         case "string_type" if isinstance(problem["input"], bool | int | float):
             message = f"got {given}, but this is text; put it in quotes"
         case "string_pattern_mismatch" if leaf == "name":

@@ -31,6 +31,7 @@ from structlearn.hpc.exchange.messages.flat_layout import CutTransform
 from structlearn.hpc.exchange.messages.low_rank import MatrixBatch, matrix_shape, shrinks
 from structlearn.hpc.exchange.messages.pause_schedule import PauseSchedule
 from structlearn.hpc.exchange.strategy import Exchange
+from structlearn.hpc.exchange.sync_ddp import GradientAveraging
 from structlearn.torch_utils.averaging_rules import real_view
 from structlearn.torch_utils.seeding import make_generator
 
@@ -118,7 +119,7 @@ class _Bucket:
     q: MeanBuffer
 
 
-class PowerSgdStrategy(Exchange):
+class PowerSgdStrategy(GradientAveraging):
     """All ranks step with the same low-rank approximation of their mean gradient, so their models stay identical.
 
     What the approximation leaves out stays in a residual on each rank, and is added to the next gradient. The method

@@ -37,10 +37,12 @@ from structlearn.hpc.runtime.errors import RunError
 if TYPE_CHECKING:
     from concurrent.futures import Future
 
-OPTIONAL_TABLES: Final = frozenset({"steps", "consensus", "ranks", "resized", "lost", "noise", "smoothness", "sizes"})
+OPTIONAL_TABLES: Final = frozenset(
+    {"steps", "consensus", "ranks", "resized", "lost", "noise", "smoothness", "sizes", "shares"}
+)
 """Tables that are left out of the file while they are empty."""
 
-OPTIONAL_IN_CHECKPOINTS: Final = frozenset({"noise", "smoothness", "sizes"})
+OPTIONAL_IN_CHECKPOINTS: Final = frozenset({"noise", "smoothness", "sizes", "shares"})
 """Tables that are left out of a checkpoint while they are empty."""
 
 MIN_WRITE_INTERVAL_S: Final = 2.0

@@ -290,5 +290,15 @@ TABLES: Final = {
         },
         "`structlearn.analysis.compare.run_sizes.size_scores` joins it with the counts and scores in `/epochs`.",
     ),
+    "shares": Group(
+        "With `exchange.balance` on several ranks, one row per rank at the start, and each time the shares change.",
+        {
+            "step": Field(int, "The first step with these shares, from 1."),
+            "rank": Field(int, "From 0."),
+            "batches": Field(int, "The batches that this rank takes in each step."),
+            "seconds_per_batch": Field(float, "Its measured time, which led to the change; NaN at a start."),
+        },
+        "A resume without `balance` or on one rank adds no rows here; `/changes` or `/resized` has it.",
+    ),
 }
 """The groups whose datasets are columns of numbers, in order."""

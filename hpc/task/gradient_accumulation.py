@@ -1,5 +1,7 @@
 """The loss of one optimizer step whose batch is split over ranks and gradient accumulation steps."""
 
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
 import torch
@@ -10,6 +12,7 @@ from structlearn.hpc.task.loss_buffer import NO_LOSS
 from structlearn.hpc.task.task import Task
 from structlearn.tasks.batch_tree import Batch
 from structlearn.tasks.model_call import ForwardFn
+from structlearn.torch_utils.reductions import upcast
 from structlearn.torch_utils.shards import local_shard
 
 _OPERATION: Final = "add up the weights of the batches"
@@ -25,14 +28,24 @@ class GradientAccumulator:
     Args:
         task: the task.
         model: the model whose gradients accumulate.
-        batches: number of batches of this rank in the step.
+        shares: the number of batches of each rank in the step. Their mean is a whole number.
         comm: the ranks that average their gradients in this step.
+        waiting: returns the context in which :meth:`add` waits for them.
     """
 
-    def __init__(self, task: Task, model: nn.Module, batches: int, comm: Communicator) -> None:
-        self._task, self._batches, self._comm = task, batches, comm
+    def __init__(
+        self,
+        task: Task,
+        model: nn.Module,
+        shares: Sequence[int],
+        comm: Communicator,
+        waiting: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
+        self._task, self._comm, self._waiting = task, comm, waiting
+        self._batches, self._mean_batches = shares[comm.rank], sum(shares) // comm.size
+        self._has_equal_shares = max(shares) == self._mean_batches
         # After a forward pass, a sharded model holds other parameters than those that have the gradients.
-        self._accumulating = list(model.parameters()) if batches > 1 else []
+        self._accumulating = list(model.parameters()) if self._batches > 1 else []
         self._losses: list[Tensor] = []
         self._scaled_losses: list[Tensor] = []
         self._weights: list[Tensor] = []
@@ -48,12 +61,12 @@ class GradientAccumulator:
     def _scaled_loss(self, forward: ForwardFn, batch: Batch) -> Tensor:
         found = self._task.batch_loss(forward, batch)
         if self._task.batch_reduction == "sum":
-            found.loss = found.loss * (self._batches * self._comm.size)
+            found.loss = found.loss * (self._mean_batches * self._comm.size)
         self._losses.append(found.reported)
         loss, weight = found.loss, found.weight
         if weight is None:
             total_loss = found.total()
-            return total_loss / self._batches if self._batches > 1 else total_loss
+            return total_loss / self._mean_batches if self._mean_batches > 1 else total_loss
         self._weights.append(weight)
         penalty = found.terms()
         if len(self._weights) < self._batches:
@@ -66,7 +79,8 @@ class GradientAccumulator:
         last = self._weights[-1]
         means = torch.stack([torch.stack(self._weights).sum(), last])
         if self._comm.size > 1:
-            sum_over_ranks_(self._comm, means, _OPERATION)
+            with self._waiting():
+                sum_over_ranks_(self._comm, means, _OPERATION)
             means = means / self._comm.size
         self._total, mean_last = means
         empty = self._total == 0
@@ -85,8 +99,17 @@ class GradientAccumulator:
         return objective
 
     def loss(self) -> Tensor:
-        """Return this rank's loss of the step; the mean over the ranks is that of the global batch."""
+        """Return this rank's loss of the step; the mean over the ranks is that of the global batch.
+
+        With unequal shares the ranks' own means would not give that. Each then gets the global loss, in a collective.
+        """
         if self._total is None:
-            return torch.stack(self._losses).mean() if self._batches > 1 else self._losses[0]
+            loss = torch.stack(self._losses).mean() if self._batches > 1 else self._losses[0]
+            return loss if self._has_equal_shares else self._mean_over_ranks(loss, self._batches / self._mean_batches)
         loss = (torch.stack(self._weights) / self._total * torch.stack(self._losses)).sum()
-        return torch.where(self._total == 0, NO_LOSS, loss)
+        return torch.where(self._total == 0, NO_LOSS, loss if self._has_equal_shares else self._mean_over_ranks(loss))
+
+    def _mean_over_ranks(self, loss: Tensor, weight: float = 1.0) -> Tensor:
+        part = upcast(loss) * (weight / self._comm.size)
+        sum_over_ranks_(self._comm, part.view(1), "average the loss of the step")
+        return part

@@ -21,9 +21,14 @@ def custom_methods(config: Config) -> list[str]:
     ]
 
 
+def _depends_on_timing(run: SweepRun) -> bool:
+    exchange = run.config.exchange
+    return run.resources.ranks > 1 and (exchange.is_asynchronous or vars(exchange).get("balance") is True)
+
+
 def uninterrupted_twin(run: SweepRun) -> SweepRun | None:
     """Return the same run in another folder; None if there is nothing to compare."""
-    if not custom_methods(run.config) or (run.config.exchange.is_asynchronous and run.resources.ranks > 1):
+    if not custom_methods(run.config) or _depends_on_timing(run):
         return None
     name = hash_identity({"twin_of": run.id})
     run_dir = str(Path(run.config.run_dir).with_name(name))
@@ -37,7 +42,7 @@ def check_resume(run: SweepRun) -> dict[str, str]:
         return {}
     launches = read_launch_costs(Path(run.config.run_dir))
     if twin is None or launches[0].is_asynchronous:
-        return _unknown(names, "its exchange is asynchronous")
+        return _unknown(names, "its exchange is asynchronous, or balanced by speed")
     twin_launches = read_launch_costs(Path(twin.config.run_dir))
     if len(launches) != 2 or len(twin_launches) != 1:
         return _unknown(names, "one of the two runs to compare has ended early")

@@ -29,13 +29,13 @@ def describe_exchange(options: Mapping[str, Any], ranks: int) -> str:
             f"{key}={value}" for key, value in options.items() if key not in _UNSHOWN_OPTIONS and value is not None
         ]
         return f"{name} ({', '.join(shown)})" if shown else name
-    return f"{name} {_describe_frequency(options)}, {_describe_compression(options)}"
+    return f"{name} {_describe_frequency(options)}, {_describe_compression(options)}{_describe_balance(options)}"
 
 
 def needs_several_ranks(options: Mapping[str, Any]) -> bool:
     """Return whether an `exchange` section asks for something that a single rank does not do."""
     if options["name"] == "sync":
-        return _describe_compression(options) != _FORMATS["float32"]
+        return bool(options.get("balance")) or _describe_compression(options) != _FORMATS["float32"]
     return options["name"] not in {"none", "auto"}
 
 
@@ -45,6 +45,13 @@ def _describe_frequency(options: Mapping[str, Any]) -> str:
     if period != 1:
         return f"every {period} steps"
     return "every step" if fraction == 1 else f"in {100 * fraction:g} % of steps"
+
+
+def _describe_balance(options: Mapping[str, Any]) -> str:
+    balance = options.get("balance")
+    if not balance:
+        return ""
+    return ", balanced by speed" if balance is True else ", balanced by given shares"
 
 
 def _describe_compression(options: Mapping[str, Any]) -> str:

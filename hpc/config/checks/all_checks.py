@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from structlearn.hpc.config.checks import method_checks, pruning_checks, training_checks
+from structlearn.hpc.config.checks.balance_checks import balance_problems
 from structlearn.hpc.config.checks.data_checks import dataset_problems, model_data_problems, unused_data_key_problems
 from structlearn.hpc.config.checks.distributed_checks import (
     backend_problems,
@@ -68,6 +69,7 @@ def _option_problems(config: Config, local_ranks: int | None, world_size: int) -
         *init_problems(config),
         *binarization_problems(config, world_size),
         *gossip_matrix_problems(config, world_size),
+        *balance_problems(config, world_size),
         *fault_tolerance_problems(config),
         *unit_pruning_problems(config, world_size),
         *pruning_checks.size_problems(config),

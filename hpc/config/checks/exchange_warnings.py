@@ -12,7 +12,8 @@ from structlearn.methods.exchange import ExchangeMethod
 def single_rank_warnings(config: Config, ranks: int) -> Iterator[str]:
     """Yield a warning if the exchange has no second rank."""
     if ranks == 1 and needs_several_ranks(vars(config.exchange)):
-        name = {"persyn": "local_sgd", "sync": "compressed sync"}.get(config.exchange.name, config.exchange.name)
+        sync = "balanced sync" if vars(config.exchange).get("balance") else "compressed sync"
+        name = {"persyn": "local_sgd", "sync": sync}.get(config.exchange.name, config.exchange.name)
         yield (
             f"exchange: {name} needs several ranks, and sends nothing on a single rank; give resources.ranks in a "
             f"sweep, or --ranks to train"

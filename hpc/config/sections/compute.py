@@ -20,8 +20,8 @@ class Compute:
     - With glibc, a rank keeps freed blocks of up to 32 MiB for its next step. Set `MALLOC_TRIM_THRESHOLD_=131072` to
       give them back.
 
-    The host waits for a GPU at cuts, evaluations and checkpoints, at the start of a pass over the data, and at the
-    first use of a method or codec. Other steps wait only for:
+    The host waits for a GPU at cuts, evaluations and checkpoints, at the start of a pass over the data, when
+    `exchange.balance` changes the shares, and at the first use of a method or codec. Other steps wait only for:
 
     | cause | how often |
     |---|---|

@@ -45,6 +45,20 @@ class Sync(ExchangeOptions):
     - Every rank multiplies the factors itself, so all need the same kind of processor and the same thread count. Each
       checkpoint verifies that the replicas are equal.
     - A single rank does not compress. The gradient noise scale is not recorded.
+
+    With `balance`:
+
+    - A step has the same batches, and so the same gradient up to rounding. Random draws in the model, such as
+      dropout's, and the running statistics of regularizers belong to a rank, and therefore differ.
+    - `true` times the loading and both passes of steps 3 to 8, and then of every 25 steps. It changes the shares if
+      that saves 5 % beyond the noise. Each further change needs twice as many such measurements in a row, up to 128,
+      unless the last one has made the steps slower. A stream first uses up the batches that it has read ahead.
+    - The record's /shares has every change. A resume with the same number of ranks and `accumulate` begins with the
+      last shares, and measures again. Only a list gives a run that repeats bit for bit.
+    - While the shares are unequal, the ranks also all-reduce the loss, and callbacks get that of the global batch.
+      BatchNorm's running statistics and `record.smoothness_every` weight the ranks by their shares.
+    - It is refused with `compute.shard` and `data.carry`, and `true` with `compute.deterministic`. Your own
+      code must not communicate between the ranks in each batch.
     """
 
     name: Literal["sync"] = "sync"

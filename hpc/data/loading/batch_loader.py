@@ -3,7 +3,7 @@
 The samples of each step are a pure function of seed, epoch, step, rank and world size.
 An epoch is one permutation of all samples, cut into global batches of ``world_size * batch_size``. Rank r takes the
 r-th slice of each. So W ranks with batches of B see the same global batches as one rank with batches of W * B, and a
-resumed run needs no saved loader state.
+resumed run needs no saved loader state. With ``exchange.balance``, the slices are unequal numbers of whole batches.
 
 An epoch has only whole global batches. The remaining samples, different ones in each epoch, are dropped: with a smaller
 last batch, the mean over ranks would not be the mean over samples.
@@ -11,7 +11,8 @@ last batch, the mean over ranks would not be the mean over samples.
 
 import copy
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, Final, Literal, Self
 
 import numpy as np
@@ -54,6 +55,8 @@ class BatchLoader(ABC):
         self._rank, self._world_size = rank, world_size
         self._accumulation_steps = 1
         """Batches per optimizer step."""
+        self._share: range | None = None
+        """Which of the batches of all ranks in a step are this rank's; None: its equal part."""
 
     def with_accumulation(self, batches: int) -> Self:
         """Return a loader of the same samples that yields several batches per step, for gradient accumulation.
@@ -84,6 +87,26 @@ class BatchLoader(ABC):
         while True:
             yield from self.epoch_batches(epoch, start)
             epoch, start = epoch + 1, 0
+
+    def shared_batches(self, step: int, share_at: Callable[[int], range]) -> Iterator[Batch]:
+        """Yield training batches as :meth:`training_batches` does, but any share of those of all ranks.
+
+        Args:
+            step: the number of steps to skip.
+            share_at: returns which batches of a step to take. Its answers may change beyond :attr:`committed_batches`.
+        """
+        while True:
+            loader = copy.copy(self)
+            loader._share = share = share_at(step)  # noqa: SLF001 - one of this class
+            batches = loader.training_batches(step)
+            while share_at(step) == share:
+                yield from islice(batches, len(share))
+                step += 1
+
+    @property
+    def committed_batches(self) -> int:
+        """How many batches after the last yielded one cannot be replaced by others any more."""
+        return 0
 
     @abstractmethod
     def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
@@ -120,18 +143,25 @@ class BatchLoader(ABC):
 
     def _sample_order(self, epoch: int, start: int) -> npt.NDArray[np.int64]:
         """Return this rank's sample indices from step ``start`` of an epoch on, (batches, batch_size)."""
-        assert self._rank is not None, "a rank that does not train has no batches"
-        assert 0 <= start <= self.steps_per_epoch, f"step {start} of {self.steps_per_epoch}"
         order = rank_batches(
-            self._samples,
-            self._batch_size * self._accumulation_steps,
-            seed=self._seed,
-            epoch=epoch,
-            rank=self._rank,
-            world_size=self._world_size,
-            dtype=self._index_type,
+            self._samples, self._batch_size, seed=self._seed, epoch=epoch, rank=0, world_size=1, dtype=self._index_type
         )
-        return order[start:].reshape(-1, self._batch_size)
+        return self._own_batches(order.reshape(-1), start)
+
+    def _own_batches(self, values: npt.NDArray[Any], start: int) -> npt.NDArray[Any]:
+        """Return this rank's (batches, batch_size, ...) from step ``start`` on, of values in the epoch's order."""
+        assert 0 <= start <= self.steps_per_epoch, f"step {start} of {self.steps_per_epoch}"
+        share, batch = self._share or self._equal_share(), (self._batch_size, *values.shape[1:])
+        steps = values[: self.steps_per_epoch * self._global_batch].reshape(self.steps_per_epoch, -1, *batch)
+        return np.ascontiguousarray(steps[start:, share.start : share.stop]).reshape(-1, *batch)
+
+    def _equal_share(self) -> range:
+        assert self._rank is not None, "a rank that does not train has no batches"
+        return range(self._rank * self._accumulation_steps, (self._rank + 1) * self._accumulation_steps)
+
+    @property
+    def _global_batch(self) -> int:
+        return self._batch_size * self._accumulation_steps * self._world_size
 
     def _evaluation_shard(self, samples: int, *, whole: bool) -> range:
         """Return the indices that this rank evaluates in a part; with ``whole``, all of them."""

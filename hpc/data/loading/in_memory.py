@@ -30,7 +30,6 @@ from structlearn.hpc.data.loading.batch_loader import (
     Batch,
     BatchLoader,
     evaluation_stretches,
-    rank_shard,
     rank_stretches,
 )
 from structlearn.hpc.data.reading.prefetch import DeviceCopier, read_ahead, start_reading
@@ -133,9 +132,7 @@ class InMemoryLoader(BatchLoader):
         crop = self._augment.crop
         margins = (0, 0) if crop is None else (height - crop, width - crop)
         changes = draw_crops_and_flips(self._samples, self._augment.pad, self._augment.flip, rng, margins)
-        assert self._rank is not None
-        shard = rank_shard(changes, self._batch_size * self._accumulation_steps, self._rank, self._world_size)[start:]
-        shard = shard.reshape(*order.shape, *shard.shape[2:])
+        shard = self._own_batches(changes, start)
         return self._gather_batches("train", index, torch.from_numpy(shard).to(self._device))
 
     def evaluation_batches(

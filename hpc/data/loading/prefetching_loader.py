@@ -8,10 +8,10 @@ and shards of unequal length would need a message in every step to agree on the 
 """
 
 import math
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import cached_property, partial
-from itertools import count
+from itertools import count, islice
 from typing import Any, Literal, Self, cast
 
 import numpy as np
@@ -120,8 +120,8 @@ class _Feed:
     def __init__(self, samples: StreamSamples, rank: int | None) -> None:
         self.cursor = StreamCursor(samples, print_notice if rank == 0 else lambda _: None)
         self.batches: Generator[_Read, None, None] | None = None
-        self.next_number: int | None = None
-        """Number of the batch that `batches` yields next; None: they cannot be continued."""
+        self.next_batch: tuple[int, int] | None = None
+        """The step of the batch that `batches` yields next, and its number in it; None: they cannot be continued."""
 
 
 class StreamLoader(PrefetchingLoader):
@@ -145,10 +145,6 @@ class StreamLoader(PrefetchingLoader):
         """The stream that training reads. It stays open from one call of `training_batches` to the next."""
         return _Feed(self._train, self._rank)
 
-    @property
-    def _global_batch(self) -> int:
-        return self._batch_size * self._accumulation_steps * self._world_size
-
     def for_rank(self, rank: int | None, world_size: int) -> Self:
         """Return a loader for another rank and world size, which opens the stream for itself."""
         other = super().for_rank(rank, world_size)
@@ -166,28 +162,41 @@ class StreamLoader(PrefetchingLoader):
         self._offset = state["position"] - step * self._global_batch
         bookmark = Bookmark(**state["bookmark"]) if "bookmark" in state else None
         self._last_pass = PassStart(state["pass"], state["pass_start"], bookmark)
-        self._feed.next_number = None
+        self._feed.next_batch = None
 
     def training_batches(self, step: int) -> Iterator[Batch]:
         """Yield this rank's training batches endlessly, skipping the first ``step`` steps."""
+        share = self._equal_share()
+        return self.shared_batches(step, lambda _: share)
+
+    def shared_batches(self, step: int, share_at: Callable[[int], range]) -> Iterator[Batch]:
+        """Yield any share of each step's batches. The stream stays open when the share changes."""
         feed = self._feed
-        for number in count(step * self._accumulation_steps):
-            if feed.batches is None or feed.next_number != number:
-                if feed.batches is not None:
-                    feed.batches.close()
-                # A copy without the feed reads them: a reference cycle would keep the threads and the stream alive.
-                twin = self.for_rank(self._rank, self._world_size)
-                feed.batches = twin._read_stream(feed.cursor, count(number), self._last_pass)  # noqa: SLF001
-            feed.next_number = None  # an error ends the generator
-            batch, self._last_pass = next(feed.batches)
-            feed.next_number = number + 1
-            yield batch
+        for current in count(step):
+            batches = len(share_at(current))
+            for within in range(batches):
+                if feed.batches is None or feed.next_batch != (current, within):
+                    if feed.batches is not None:
+                        feed.batches.close()
+                    # A copy without the feed reads them: a reference cycle would keep the threads and the stream alive.
+                    twin = self.for_rank(self._rank, self._world_size)
+                    positions = islice(twin._positions(count(current), share_at), within, None)  # noqa: SLF001
+                    feed.batches = twin._read_stream(feed.cursor, positions, self._last_pass)  # noqa: SLF001
+                feed.next_batch = None  # an error ends the generator
+                batch, self._last_pass = next(feed.batches)
+                feed.next_batch = (current, within + 1) if within + 1 < batches else (current + 1, 0)
+                yield batch
+
+    @property
+    def committed_batches(self) -> int:
+        """Those that are read ahead or on their way to the device. Going back would replay the stream."""
+        return self._ahead + 1
 
     def epoch_batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
         """Return the epoch's training batches from step ``start`` on, from an iterator of their own."""
-        per_epoch = self.steps_per_epoch * self._accumulation_steps
-        numbers = range(epoch * per_epoch + start * self._accumulation_steps, (epoch + 1) * per_epoch)
-        return (batch for batch, _ in self._read_stream(StreamCursor(self._train), numbers, PassStart()))
+        steps = range(epoch * self.steps_per_epoch + start, (epoch + 1) * self.steps_per_epoch)
+        positions = self._positions(steps, lambda _: self._equal_share())
+        return (batch for batch, _ in self._read_stream(StreamCursor(self._train), positions, PassStart()))
 
     def indexed_batches(self, batches: Sequence[Indices]) -> Iterator[Batch]:
         """Return batches of the stream's first samples. The indices are taken modulo the number of those."""
@@ -197,19 +206,19 @@ class StreamLoader(PrefetchingLoader):
         """Return a batch of the stream's first samples, without opening it."""
         return next(self.indexed_batches([np.arange(self._batch_size)]))
 
-    def _position(self, number: int) -> int:
-        """Return the position of this rank's batch with this number, counted from the start of the run."""
-        assert self._rank is not None, "a rank that does not train has no batches"
-        step, within = divmod(number, self._accumulation_steps)
-        first = step * self._global_batch
-        first += self._offset if first + self._offset >= 0 else 0  # below 0 where a lottery ticket starts again
-        return first + (self._rank * self._accumulation_steps + within) * self._batch_size
+    def _positions(self, steps: Iterable[int], share_at: Callable[[int], range]) -> Iterator[int]:
+        """Yield the position of each of this rank's batches in these steps."""
+        for step in steps:
+            first = step * self._global_batch
+            first += self._offset if first + self._offset >= 0 else 0  # below 0 where a lottery ticket starts again
+            for number in share_at(step):
+                yield first + number * self._batch_size
 
     def _read_stream(
-        self, cursor: StreamCursor, numbers: Iterable[int], known: PassStart
+        self, cursor: StreamCursor, positions: Iterable[int], known: PassStart
     ) -> Generator[_Read, None, None]:
-        """Yield the batches with these numbers on the device, each with the pass of its last sample."""
-        tasks = (partial(self._read, cursor, self._position(number), known) for number in numbers)
+        """Yield the batches at these positions on the device, each with the pass of its last sample."""
+        tasks = (partial(self._read, cursor, position, known) for position in positions)
         started = (start_reading(task, self._threads, self._format.device) for task in tasks)
         with closing(self._copier.to_device(read_ahead(started, self._threads, self._ahead))) as on_device:
             for batch, last_pass in on_device:

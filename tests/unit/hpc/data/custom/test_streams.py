@@ -251,3 +251,15 @@ def used_up() -> Stream:
 def test_what_cannot_be_used(load_stream: Loaded, make: Any, keys: Any, message: str) -> None:
     with pytest.raises(RunError, match=re.escape(message)):
         load_stream(make(), **keys)
+
+
+def test_a_change_of_shares_beyond_the_committed_batches_does_not_replay_the_stream(load_stream: Loaded) -> None:
+    stream = Stream(lambda _: count())
+    own = loader(load_stream(stream, **ALL), 1).for_rank(1, 2).with_accumulation(2)
+    shares = [range(3, 4)] * 100
+    batches = own.shared_batches(0, shares.__getitem__)
+    seen, opened = numbers(batches, 3), len(stream.opened)
+    shares[3 + own.committed_batches :] = [range(1, 4)] * 100
+    seen += numbers(batches, 20)
+    assert seen == [4 * step + number for step, share in enumerate(shares) for number in share][:23]
+    assert len(stream.opened) == opened

@@ -1,0 +1,56 @@
+"""Check that the ranks can take unequal shares of a step's batches (``exchange.balance``)."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from structlearn.hpc.config.run_config import Config
+from structlearn.hpc.config.sections.data import SequenceFiles
+from structlearn.hpc.config.sections.exchange import Sync
+from structlearn.hpc.runtime.console import format_count
+
+_PREFERRED_ACCUMULATION: Final = (4, 5, 3, 2, 7)
+
+
+def balance_problems(config: Config, ranks: int) -> Iterator[str]:
+    """Yield each reason why a run cannot have the `balance` that it asks for."""
+    if not isinstance(config.exchange, Sync) or not config.exchange.balance:
+        return
+    balance = config.exchange.balance
+    if config.accumulate == 1:
+        yield (
+            f"exchange.balance: each rank takes at least one whole batch, so with accumulate: 1 there is nothing to "
+            f"share; {accumulation_advice(config)}"
+        )
+    if isinstance(balance, tuple) and ranks not in {1, len(balance)}:
+        yield (
+            f"exchange.balance: got {format_count(len(balance), 'share')} for {ranks} ranks; give one for each rank, "
+            f"or true to measure them"
+        )
+    if balance is True and config.compute.deterministic:
+        yield (
+            "exchange.balance: got true, whose shares depend on timing, beside compute.deterministic: true; give a "
+            "list of shares, such as [3, 1] for two ranks"
+        )
+    for setting, reason in balance_obstacles(config).items():
+        yield f"exchange.balance: it does not work with {setting}, where {reason}, or leave balance out"
+
+
+def balance_obstacles(config: Config) -> dict[str, str]:
+    """Return the settings that need equal shares, each with its reason and remedy."""
+    found = {}
+    if config.compute.shard > 1:
+        found["compute.shard"] = "ranks gather their weights together for each batch; give compute.shard: 1"
+    if isinstance(config.data, SequenceFiles) and config.data.carry:
+        found["data.carry"] = "each batch needs the state of its rank's previous one; give data.carry: false"
+    return found
+
+
+def accumulation_advice(config: Config) -> str:
+    """Say how a run with ``accumulate: 1`` gets several batches on each rank."""
+    size = config.data.batch_size
+    for parts in _PREFERRED_ACCUMULATION:
+        if size % parts == 0:
+            return f"give data.batch_size: {size // parts} and accumulate: {parts}, which keep the global batch"
+    if size == 1:
+        return "give accumulate: 2, which doubles the global batch"
+    return f"give data.batch_size: {round(size / 4)} and accumulate: 4, which nearly keep the global batch"
