@@ -92,7 +92,7 @@ Loggers are off. Your callbacks do run: if they write outside the run's folder, 
 
 A kind with a custom method, task, loss or callback is also trained without the interruption, and a warning says if the
 weights then differ. With --json, its `resume` is `same`, `different` or `unknown`. It is `unknown` if the exchange is
-asynchronous, or if the two runs differ even before the interruption.
+asynchronous or has `balance: true`, or if the two runs differ even before the interruption.
 
 The expected hours leave out the queue, and what halving, early stopping, `data.grow` and pruning without a size save.
 They assume the default `until_step`, and miss work that is rarer than every 20 steps, such as averaging with a large

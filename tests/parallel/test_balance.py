@@ -21,7 +21,7 @@ def test_the_weights_are_those_of_plain_sync_across_changes_and_a_resume(ranks, 
     records = load(tmp_path / "resume")
     assert set(records.shares["run"]) == {"balanced"}
     assert records.shares.query("step == 9")["seconds_per_batch"].tolist() == [1, 1, 4]
-    assert records.runs["communication"].nunique() == 2
+    assert records.runs["exchange_used"].nunique() == 2
 
 
 @pytest.mark.slow
@@ -35,5 +35,5 @@ def test_it_holds_beside_other_features(group, ranks, tmp_path):
 def test_a_report_tells_declared_measured_and_equal_shares_apart(ranks, tmp_path):
     done = ranks(3, PROGRAM, str(tmp_path / "runs"), "declared", "host")
     assert done.returncode == 0, done.stderr
-    assert load(tmp_path / "runs").runs["communication"].nunique() == 3
+    assert load(tmp_path / "runs").runs["exchange_used"].nunique() == 3
     assert "balanced by given shares" in report(tmp_path / "runs", tmp_path / "out").read_text()

@@ -26,7 +26,16 @@ NAVIGATION = {
                 "use-a-model",
             ),
             *("own-loop", "prune-in-loop", "prepare", "trainer", "script"),
-            *("slurm", "slurm-site", "gpu", "slow-network", "custom-exchange", "large-models", "imagenet"),
+            *(
+                "slurm",
+                "slurm-site",
+                "gpu",
+                "slow-network",
+                "unequal-gpus",
+                "custom-exchange",
+                "large-models",
+                "imagenet",
+            ),
             *("diagnostics", "troubleshooting"),
         )
     ),
