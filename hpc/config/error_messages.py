@@ -76,8 +76,6 @@ def _format_problem(problem: Any, key: str, owner: Any, leaf: str, *, takes_auto
             message = f"missing, and it has no default{_needed_by(owner)}; give it a value"
         case "dataclass_type" | "tuple_type" if (form := _expected_form(problem, key, known)) is not None:
             message = f"got {given}, but it is {form}"
-        case "bool_type" if key == "exchange.balance":
-            message = f"got {given}; give true, false, or a list with a share for each rank, such as [3, 3, 1, 1]"
         case "string_type" if isinstance(problem["input"], bool | int | float):
             message = f"got {given}, but this is text; put it in quotes"
         case "string_pattern_mismatch" if leaf == "name":
@@ -100,6 +98,8 @@ def _expectation(problem: Any, *, takes_auto: bool) -> str:
     kind, facts = problem["type"], problem.get("ctx", {})
     if kind == "float_type" and takes_auto:
         return "input should be a valid number or auto"
+    if kind == "bool_type" and "balance" in problem["loc"]:
+        return "input should be true, false, or a list with a share for each rank, such as [3, 3, 1, 1]"
     if kind == "tuple_type":
         return "input should be a list"
     if kind == "dict_type":

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from structlearn.analysis import load, report
+from structlearn.analysis import load
+from structlearn.analysis.report import report
 
 pytestmark = [pytest.mark.parallel, pytest.mark.cpu]
 PROGRAM = str(Path(__file__).parent / "programs" / "balance_bodies.py")
