@@ -98,6 +98,8 @@ def _expectation(problem: Any, *, takes_auto: bool) -> str:
     kind, facts = problem["type"], problem.get("ctx", {})
     if kind == "float_type" and takes_auto:
         return "input should be a valid number or auto"
+    if kind == "bool_type" and "balance" in problem["loc"]:
+        return "input should be true, false, or a list with a share for each rank, such as [3, 3, 1, 1]"
     if kind == "tuple_type":
         return "input should be a list"
     if kind == "dict_type":
