@@ -268,7 +268,10 @@ class Engine:
         components, timer, shares = self.components, self._timer, self._shares
         exchange, scaler = components.exchange, self.state.scaler
         exchange.loss_scale = scaler.factor
-        step = GradientAccumulator(components.task, components.model, shares.shares, exchange.step_comm, shares.waiting)
+        mean_batches = None if shares.are_equal else components.config.accumulate
+        step = GradientAccumulator(
+            components.task, components.model, shares.own, exchange.step_comm, mean_batches, shares.waiting
+        )
         forward = self.state.recurrent_state.wrap(self._forward)
         shares.start_work()
         for number, batch in enumerate(batches, 1):

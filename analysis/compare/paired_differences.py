@@ -31,8 +31,7 @@ def paired_differences(runs: pd.DataFrame, baseline: str, measure: str) -> pd.Da
     Only finished runs with a finite score count. Runs with the same setting and seed are averaged into one sample.
     A single pair has no interval. Intervals are not corrected for multiple comparisons.
 
-    In 2,000 simulated comparisons each with 2, 3, 5 and 10 seeds, the interval covered the truth in 94 to 96 % with
-    normal or binomial scores, and in 88 to 95 % where one seed in ten was five standard deviations worse.
+    The interval assumes normal differences. It covers the truth less often if a few seeds are far worse than the rest.
 
     Args:
         runs: The result of `group_runs`.

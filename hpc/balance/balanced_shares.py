@@ -51,7 +51,8 @@ class BalancedShares(StepShares):
     def __init__(self, reporter: Reporter, proportions: tuple[float, ...] | None) -> None:
         super().__init__(reporter)
         self._proportions, self._policy = proportions, SharePolicy()
-        self._schedule = _ShareSchedule(super().shares, self._components.comm.rank)
+        comm, accumulate = self._components.comm, self._components.config.accumulate
+        self._schedule = _ShareSchedule((accumulate,) * comm.size, comm.rank)
         self._seconds = [math.nan] * len(self.shares)
         """Each rank's time for a batch, by which the coming shares were chosen."""
         _refuse_collective_layers(self._components.model)
@@ -60,6 +61,11 @@ class BalancedShares(StepShares):
     def shares(self) -> tuple[int, ...]:
         """Each rank's batches in the coming step."""
         return self._schedule.present
+
+    @property
+    def are_equal(self) -> bool:
+        """Whether all ranks take equally many batches in the coming step."""
+        return max(self.shares) == self._components.config.accumulate
 
     @property
     def own(self) -> int:

@@ -31,9 +31,9 @@ class StepShares:
         return self._reporter.components
 
     @property
-    def shares(self) -> tuple[int, ...]:
-        """The batches in the coming step of each rank that averages its gradients with this one."""
-        return (self._components.config.accumulate,) * self._components.exchange.step_comm.size
+    def are_equal(self) -> bool:
+        """Whether all ranks take equally many batches in the coming step."""
+        return True
 
     @property
     def own(self) -> int:

@@ -65,9 +65,8 @@ def slingshot_problem(vendor: str, devices: Path = Path("/dev")) -> str:
         return ""
     if _is_wheel(vendor):
         return "the MPI wheel has no provider for this node's Slingshot network (cxi), so MPI uses TCP between nodes"
-    if re.match(
-        r"Open MPI v?[1-4]\.", vendor
-    ):  # a site may have built one with libfabric, which its name does not show
+    # Not certain: a site may have built one with libfabric, which its name does not show.
+    if re.match(r"Open MPI v?[1-4]\.", vendor):
         return (
             "Open MPI before version 5, as in NVIDIA's images, usually cannot use this node's Slingshot network (cxi), "
             "so MPI probably uses TCP between nodes"

@@ -1,6 +1,6 @@
 """The loss of one optimizer step whose batch is split over ranks and gradient accumulation steps."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
@@ -28,8 +28,9 @@ class GradientAccumulator:
     Args:
         task: the task.
         model: the model whose gradients accumulate.
-        shares: the number of batches of each rank in the step. Their mean is a whole number.
+        batches: number of batches of this rank in the step.
         comm: the ranks that average their gradients in this step.
+        mean_batches: the mean of their numbers of batches, if these differ.
         waiting: returns the context in which :meth:`add` waits for them.
     """
 
@@ -37,13 +38,14 @@ class GradientAccumulator:
         self,
         task: Task,
         model: nn.Module,
-        shares: Sequence[int],
+        batches: int,
         comm: Communicator,
+        mean_batches: int | None = None,
         waiting: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
         self._task, self._comm, self._waiting = task, comm, waiting
-        self._batches, self._mean_batches = shares[comm.rank], sum(shares) // comm.size
-        self._has_equal_shares = max(shares) == self._mean_batches
+        self._batches, self._mean_batches = batches, mean_batches or batches
+        self._has_equal_shares = mean_batches is None
         # After a forward pass, a sharded model holds other parameters than those that have the gradients.
         self._accumulating = list(model.parameters()) if self._batches > 1 else []
         self._losses: list[Tensor] = []

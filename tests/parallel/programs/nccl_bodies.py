@@ -107,9 +107,7 @@ def a_step_with_a_weighted_loss_and_extra_sums_does_not_wait_for_the_device():
         model.zero_grad()
         evidence.fill_(1)
         with host_waits() as waits:
-            GradientAccumulator(task, model, [1] * comm.size, comm).add(
-                model, (inputs[comm.rank], targets[comm.rank])
-            ).backward()
+            GradientAccumulator(task, model, 1, comm).add(model, (inputs[comm.rank], targets[comm.rank])).backward()
             exchange.after_backward()
         assert not waits, waits
         torch.testing.assert_close(model.weight.grad, expected)

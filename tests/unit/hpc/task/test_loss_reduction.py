@@ -95,7 +95,7 @@ def objective_for(task, loss, targets):
 def accumulated(objective, model, inputs, targets, size):
     """Return the loss and the weight's gradient of one step from batches of a size."""
     model.zero_grad()
-    step = GradientAccumulator(objective, model, [len(inputs) // size], SingleProcess())
+    step = GradientAccumulator(objective, model, len(inputs) // size, SingleProcess())
     for batch in zip(inputs.split(size), targets.split(size), strict=True):
         step.add(model, batch).backward()
     return step.loss(), model.weight.grad
