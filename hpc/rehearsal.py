@@ -49,7 +49,6 @@ class RehearsalEngine(Engine):
         self._warm_step = 0
         self._warm_times: list[float] = []
         self._evaluating_s = 0.0
-        self._timed_shares = self._shares.shares
 
     def _now(self) -> float:
         if self.components.device.type == "cuda":
@@ -84,8 +83,8 @@ class RehearsalEngine(Engine):
         return pause
 
     def _train_step(self, batches: Iterator[Batch]) -> None:
-        if self._shares.shares != self._timed_shares:  # a long run takes hardly any steps with the earlier ones
-            self._timed_shares, self._warm_step = self._shares.shares, self.state.local_steps + WARMUP_STEPS
+        if self._shares.have_just_changed:  # a long run takes hardly any steps with the earlier ones
+            self._warm_step = self.state.local_steps + WARMUP_STEPS
             self._costs.step_s, self._costs.data_s = [], 0.0
         if self.state.local_steps == self._warm_step:
             self._timer.take()

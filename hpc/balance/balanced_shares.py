@@ -72,6 +72,11 @@ class BalancedShares(StepShares):
         """This rank's batches in the coming step."""
         return self.shares[self._components.comm.rank]
 
+    @property
+    def have_just_changed(self) -> bool:
+        """Whether the coming step has other shares than the last one."""
+        return 0 < self._state.local_steps == self._schedule.changes_after
+
     def begin(self) -> None:
         """Start with the declared shares, or with the recorded ones if they fit these ranks, or with equal ones."""
         total, recorded = sum(self.shares), self._recorded_shares()
@@ -93,7 +98,7 @@ class BalancedShares(StepShares):
     def after_step(self) -> None:
         """Also change the shares, if that is due."""
         super().after_step()
-        if self._state.local_steps == self._schedule.changes_after < self._state.length.total_steps:
+        if self.have_just_changed and self._state.local_steps < self._state.length.total_steps:
             fastest, slowest = 1e3 * min(self._seconds), 1e3 * max(self._seconds)
             self._adopt(self._schedule.coming, f"a batch took from {fastest:.1f} to {slowest:.1f} ms")
 

@@ -40,6 +40,11 @@ class StepShares:
         """This rank's batches in the coming step."""
         return self._components.config.accumulate
 
+    @property
+    def have_just_changed(self) -> bool:
+        """Whether the coming step has other shares than the last one."""
+        return False
+
     def begin(self) -> None:
         """Prepare for the first step of this process, once a checkpoint has been restored."""
 
