@@ -1,6 +1,7 @@
 """An exchange that changes a rank's weights also updates spectral norm's vectors, before the next forward pass."""
 
 import threading
+import time
 
 import pytest
 import torch
@@ -32,6 +33,7 @@ def test_mixed_weights_are_divided_by_their_largest_singular_value(name):
     layers[1].load_state_dict(layers[0].state_dict())
     gradients = torch.randn(RANKS, STEPS, 4, 1) * torch.randn(RANKS, STEPS, 1, 6)
     barrier = threading.Barrier(RANKS, timeout=channel.PATIENCE_S)
+    deadline = time.monotonic() + channel.PATIENCE_S
 
     def train(comm):
         """Return the estimate over the true singular value, after each step in which the weights were mixed."""
@@ -40,9 +42,11 @@ def test_mixed_weights_are_divided_by_their_largest_singular_value(name):
         optimizer = torch.optim.SGD([weight], lr=1.0)
         exchange = build_exchange(config, comm, layer, optimizer, PauseSchedule(10**6, None, RANKS))
         exchange.resume(0, 0)
-        ratios = []
-        for step, gradient in enumerate(gradients[comm.rank], start=1):
-            weight.grad = gradient.clone()
+        ratios, step = [], 0
+        while step < STEPS or not any(comm.all_gather(bool(ratios), "ask whether any weights were mixed")):
+            assert time.monotonic() < deadline, "no message has come"
+            weight.grad = gradients[comm.rank, step % STEPS].clone()
+            step += 1
             exchange.after_backward()
             optimizer.step()
             unmixed = weight.detach().clone()
