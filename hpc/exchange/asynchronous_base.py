@@ -5,6 +5,8 @@
 
 from abc import abstractmethod
 from functools import partial
+from statistics import fmean
+from typing import ClassVar, Final
 
 from torch import nn
 
@@ -12,11 +14,17 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.sections.exchange import count_workers
 from structlearn.hpc.exchange.messages.consensus_monitor import ConsensusMonitor
 from structlearn.hpc.exchange.messages.flat_layout import CutTransform
+from structlearn.hpc.exchange.messages.host_lead import HostLead
 from structlearn.hpc.exchange.messages.pause_agreement import PauseAgreement, ProgressReport
 from structlearn.hpc.exchange.messages.pause_schedule import Pause, PauseSchedule
 from structlearn.hpc.exchange.messages.progress_thread import Transport, TransportOptions
 from structlearn.hpc.exchange.strategy import Exchange
 from structlearn.methods.exchange import AsynchronousOptions
+
+MIN_JUDGED_STEPS: Final = 100
+"""The steps that an average rank's rounds must add up to before a warning. The first messages are often slow."""
+MAX_STEPS_PER_ROUND: Final = 4.0
+"""The lowest limit for strategies whose loss of accuracy was not measured. A fast link needs one or two steps."""
 
 
 class AsynchronousExchange(Exchange):
@@ -33,6 +41,9 @@ class AsynchronousExchange(Exchange):
         seed: the run's seed.
         deadline_s: longest wait for another rank, in seconds.
     """
+
+    slow_rounds_advice: ClassVar[str] = "send smaller or fewer messages"
+    """The strategy's own remedy for rounds that take too many steps."""
 
     def __init__(
         self,
@@ -53,6 +64,7 @@ class AsynchronousExchange(Exchange):
         self._deadline_s, self._inline = deadline_s, config.progress == "inline"
         self._channel = comm.open_channel(threaded=not self._inline) if comm.size > 1 else None
         self._transport: Transport | None = None
+        self.host_lead = HostLead(next(model.parameters()).device)
         self._total_steps = 0
         """Total steps of all ranks, as of the last sum of progress reports."""
         self._num_reports = 0
@@ -77,12 +89,21 @@ class AsynchronousExchange(Exchange):
     def _communicate(self, step: int) -> None:
         """Apply the messages that have arrived, and send one if it is due after this step."""
 
+    @abstractmethod
+    def _max_steps_per_round(self) -> float:
+        """Return the mean length of this rank's rounds above which they are too slow."""
+
+    def after_backward(self) -> None:
+        """Mark the point of the step that the device must reach before the host reads its messages."""
+        self.host_lead.mark()
+
     def after_step(self, step: int) -> None:
         """Receive and send without waiting for any other rank."""
         if self.comm.size == 1:
             return
         transport = self._transport
         assert transport is not None, "resume() comes before the first step"
+        self.host_lead.wait_for_mark()
         transport.raise_if_failed()
         self._communicate(step)
         self._measure_consensus(step)
@@ -148,6 +169,29 @@ class AsynchronousExchange(Exchange):
                 self._transport.drain(self._apply_received)
             self._collect_consensus_errors(self._transport)  # so that all ranks have recorded the same sums
             self._count_steps(int(self._transport.agreement.report[0]))
+
+    def slow_rounds_warning(self) -> str | None:
+        """Return a warning if the rounds take too many steps on average. Collective, at a pause.
+
+        A fast rank makes many steps while a slow one replies, and that is intended. Only the network, or the work on
+        the messages, can make the rounds long for the slowest rank too. So every rank must be at least halfway from
+        one step to the limit.
+        """
+        counters = self.counters
+        own_length = counters.steps_per_round if counters.rounds else 0.0  # a slow rank of gossip may only ever reply
+        own = [counters.round_steps, own_length, self._max_steps_per_round()] if self.is_worker else None
+        reports = [report for report in self.comm.all_gather(own, "compare the lengths of the rounds") if report]
+        if any(length <= (1 + limit) / 2 for _, length, limit in reports):
+            return None
+        steps, lengths, limits = zip(*reports, strict=True)
+        if sum(steps) < MIN_JUDGED_STEPS * len(reports) or fmean(lengths) <= max(limits):
+            return None
+        progress = "set the exchange's progress to thread" if self._inline else "give each rank a spare core"
+        return (
+            f"exchange: a round of messages takes {fmean(lengths):.1f} steps on average, and above "
+            f"{max(limits):.3g} the model may learn less; {progress}, lengthen the steps with larger or accumulated "
+            f"batches, or {self.slow_rounds_advice}"
+        )
 
     def abandon_communication(self) -> None:
         """Apply the messages that have arrived. Those in flight are lost."""

@@ -17,7 +17,7 @@ from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import Gossip as GossipConfig
 from structlearn.hpc.exchange import push_sum
-from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.asynchronous_base import MAX_STEPS_PER_ROUND, AsynchronousExchange
 from structlearn.hpc.exchange.gossip_peers import GossipDraws, build_peer_selector, matrix_checksum, push_mixing_steps
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
@@ -81,6 +81,8 @@ class GossipStrategy(AsynchronousExchange):
         shrinks: whether the model will be pruned. Slices then end at tensor boundaries.
     """
 
+    slow_rounds_advice = "lower the exchange's rho, or set its compress to sign"
+
     def __init__(
         self,
         comm: Communicator,
@@ -124,6 +126,9 @@ class GossipStrategy(AsynchronousExchange):
         self.deliveries: list[tuple[int, int, int]] | None = None
         """If set to a list, collects when each message was sent, received and mixed (``time.time_ns``)."""
 
+    def _max_steps_per_round(self) -> float:
+        return max(MAX_STEPS_PER_ROUND, 2 / self._config.rho)
+
     # --- one step --------------------------------------------------------------------------------------
 
     def resume(self, epoch: int, step: int) -> None:
@@ -148,9 +153,12 @@ class GossipStrategy(AsynchronousExchange):
             self._apply_received()
         push_draw, peer_draw = self._draws.at(step)
         certain, chance = divmod(self._pushes_per_step, 1)
+        sent_before = self.counters.sent
         for _ in range(int(certain) + (push_draw < chance)):
             rounds = self.counters.sent // len(self.push_sum_weights)  # Exponential: one distance for all slices
             self._push(transport, step, self._peers.choose(peer_draw, rounds))
+        # Sends complete in order, so any beyond the new ones are from earlier steps.
+        self.counters.round_steps += max(0, transport.num_in_flight - (self.counters.sent - sent_before))
 
     @property
     def _pushes_per_step(self) -> float:
@@ -169,6 +177,7 @@ class GossipStrategy(AsynchronousExchange):
         transport.outbox.pack(MessageHeader(given, step, part, time.time_ns(), self.comm.rank, self.structure_version))
         size = transport.outbox.size(part)
         transport.push(to, size)
+        self.counters.begin_round()
         self.counters.sent += 1
         self.counters.bytes_sent += size
         self._update_weight_counter()

@@ -14,7 +14,7 @@ from torch import nn
 from structlearn.hpc.comm.communicator import Communicator
 from structlearn.hpc.comm.flat_buffer import copy_all, split_like
 from structlearn.hpc.config.sections.exchange import ServerOptions
-from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.asynchronous_base import MAX_STEPS_PER_ROUND, AsynchronousExchange
 from structlearn.hpc.exchange.messages.exchanged_tensors import (
     UntrainedTensors,
     float_buffers,
@@ -53,6 +53,7 @@ class ParameterServerExchange(AsynchronousExchange):
     """
 
     has_center = True
+    slow_rounds_advice = "raise the exchange's tau"
 
     def __init__(
         self,
@@ -106,12 +107,20 @@ class ParameterServerExchange(AsynchronousExchange):
         """Return (weights, statistics) of a flat vector."""
         return flat[: self._weight_numel], flat[self._weight_numel :]
 
+    def _max_steps_per_round(self) -> float:
+        if self.comm.rank == SERVER_RANK:
+            return 0.0  # its requests cross no network, so they must not hide that all others are slow
+        return max(MAX_STEPS_PER_ROUND, 2 * self._config.tau)
+
     # --- one step --------------------------------------------------------------------------------------
 
     def _communicate(self, step: int) -> None:
         """Apply the server's reply if it has arrived, and send a request if one is due."""
+        assert self._transport is not None
         self._step = step
         self._apply_received()
+        if not self._transport.can_send():
+            self.counters.round_steps += 1
         if step % self._config.tau == 0:
             self._send_request(step)
 
@@ -133,6 +142,7 @@ class ParameterServerExchange(AsynchronousExchange):
             MessageHeader(0, step, 0, time.time_ns(), self.comm.rank, self.structure_version), self._base_weights
         )
         transport.send_request()
+        self.counters.begin_round()
         self.counters.sent += 1
         self._log_event("request", step)
 

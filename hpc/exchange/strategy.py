@@ -13,7 +13,7 @@ module and one line of registration. The options cannot be in that module, becau
    and discard them in `reset_to_model`. If the consensus is not the mean of the ranks, override `_to_consensus`. So
    that another number of ranks can resume, then also override `consensus_weights`, or set `has_center` and override
    `copy_center_into`. Pruning, weight averages and recovery reach every strategy through ``exchange_replicas.py``.
-   If the ranks average their own steps, set `mixing_steps`.
+   If the ranks average their own steps, set `mixing_steps`. An asynchronous strategy also counts its rounds.
 3. End the module with a function `build_strategy`. Name the module like the exchange, or in its `strategy_module`.
 
 It then works everywhere, and captions show its name and options. Only ``exchange: auto`` and the forecast leave it out,
@@ -33,7 +33,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import torch
@@ -69,7 +69,7 @@ STOP_VOTE_EVERY: Final = 4
 
 @dataclass
 class ExchangeCounters:
-    """What one rank has exchanged so far: a row of the record's /exchange. ``mass`` is its share of the consensus."""
+    """What one rank has exchanged so far. ``mass`` is its share of the consensus."""
 
     sent: int = 0
     received: int = 0
@@ -77,6 +77,28 @@ class ExchangeCounters:
     bytes_sent: int = 0
     mass: float = 1.0
     seconds_blocked: float = 0.0
+    rounds: int = 0
+    """The asynchronous rounds that this rank has begun. A round is a message, with its reply if it gets one."""
+    round_steps: int = 0
+    """Their total length: each counts one step, and one more for each later step at whose end it is still open."""
+
+    @property
+    def steps_per_round(self) -> float:
+        """The mean length of a round, in this rank's steps; NaN without any."""
+        return self.round_steps / self.rounds if self.rounds else math.nan
+
+    def as_row(self) -> dict[str, float]:
+        """Return this rank's row of the record's /exchange."""
+        row = asdict(self)
+        del row["rounds"], row["round_steps"]
+        if self.rounds:
+            row["steps_per_round"] = self.steps_per_round
+        return row
+
+    def begin_round(self) -> None:
+        """Count an asynchronous round, and its first step."""
+        self.rounds += 1
+        self.round_steps += 1
 
     def count_all_reduce(self, nbytes: int) -> None:
         """Count an all-reduce as one message sent and one received."""
@@ -203,6 +225,10 @@ class Exchange(ABC):
 
     def quiesce(self) -> None:
         """Complete all communication in flight, so that the state can be saved. Collective."""
+
+    def slow_rounds_warning(self) -> str | None:
+        """Return a warning, the same on all ranks, if messages take too many steps. Collective, at a pause."""
+        return None
 
     @contextmanager
     def consensus(self) -> Iterator[None]:

@@ -139,7 +139,7 @@ class DistributedTraining(Training):
         if group is None:
             return {}
         recent = [] if self._loop.is_finished else group.exchange.consensus_errors
-        return asdict(group.counters) | {"consensus_errors": [*group.consensus_errors, *recent]}
+        return {**group.counters.as_row(), "consensus_errors": [*group.consensus_errors, *recent]}
 
     # --- the start, and steps --------------------------------------------------------------------------
 

@@ -140,7 +140,7 @@ class RankGroup:
         self._call, self._announced, self._paused = "", False, True
         self._resumed_at = self._stepped_at = self._finished_at = time.monotonic()
         self._step_s = POLL_S
-        self.is_suspended = self._has_compared_batches = False
+        self.is_suspended = self._has_compared_batches = self._has_warned_of_rounds = False
 
     @property
     def exchange(self) -> Exchange:
@@ -227,6 +227,9 @@ class RankGroup:
             self.wake()
             self._participant.before_step()
             self.exchange.repeats_passes = has_closure
+            # A closure's passes are still to come, so that step is waited for as a whole.
+            if isinstance(self.exchange, AsynchronousExchange) and not has_closure:
+                self.exchange.host_lead.mark()
 
     def exchange_gradients(self) -> None:
         """Call it whenever gradients are ready, before any method reads them."""
@@ -362,6 +365,7 @@ class RankGroup:
             self.exchange.after_step(self.steps)
             if self._is_pause_due():
                 return
+        rounds_of_training = self.counters.rounds, self.counters.round_steps
         while self._is_asynchronous and not self._is_pause_due():
             time.sleep(POLL_S)
             # At its usual pace a rank passes on as much push-sum weight as it receives.
@@ -369,6 +373,14 @@ class RankGroup:
                 self._stepped_at, self._idle_steps = time.monotonic(), self._idle_steps + 1
                 with self._participant.exchanging():
                     self.exchange.after_step(self.steps + self._idle_steps)
+        self.counters.rounds, self.counters.round_steps = rounds_of_training  # idle steps may be shorter than real ones
+
+    def _warn_of_slow_rounds(self) -> None:
+        warning = self.exchange.slow_rounds_warning()
+        if warning and not self._has_warned_of_rounds:
+            self._has_warned_of_rounds = True
+            if self.comm.rank == 0:
+                logging.getLogger("structlearn").warning("%s", warning)
 
     def _pause(self) -> bool:
         """Do what is due in a pause. Return whether this rank's meeting takes place, or it has left."""
@@ -379,6 +391,7 @@ class RankGroup:
             self._votes.popleft().wait()
         with self._participant.exchanging() if self._is_asynchronous else nullcontext():
             exchange.quiesce()
+        self._warn_of_slow_rounds()
         self.consensus_errors += exchange.consensus_errors
         exchange.consensus_errors.clear()
         everyone = self._hear_calls()

@@ -27,6 +27,7 @@ DIGITS = {
 NAMED_WAITS = {
     "DelayedFlags.seen (event)": lambda steps: steps,  # Alrao
     "DelayedRead.read (event)": lambda steps: steps / 4 + 4,  # auto; the steps after pauses are not among `steps`
+    "HostLead.wait_for_mark (event)": lambda steps: 2 * steps,  # asynchronous exchanges
     "_sign_tables": lambda _: 2,
     "InMemoryLoader.epoch_batches": lambda _: 4,  # a new pass over the data
 }

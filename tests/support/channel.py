@@ -98,6 +98,8 @@ class Receive:
 
     def take(self, message: Send) -> None:
         size = len(message.content)
+        if callable(self.buffer):
+            self.buffer = self.buffer(message.source)
         if self.buffer is None:
             self.buffer = np.empty(size, np.uint8)
         assert size <= len(self.buffer), f"a message of {size} bytes came to a buffer of {len(self.buffer)}"

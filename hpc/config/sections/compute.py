@@ -28,6 +28,7 @@ class Compute:
     | the progress display | when it shows a loss |
     | `precision: float16`; the lengths of packed sequences | every step |
     | Alrao; `auto` | every step; every fourth. Both wait only for a copy queued four steps earlier |
+    | asynchronous exchanges | every step, for its backward pass. With a late mean, `async_mean` waits for its end |
     | the check of `distill`'s teacher | once |
     | sums over ranks without NCCL | every sum |
     | local SGD, synchronous EASGD | every `consensus_every` steps |

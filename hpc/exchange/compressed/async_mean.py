@@ -31,6 +31,8 @@ SCHEDULE_FREE_DAMPING: Final = 0.5
 With `auto`'s factor for many ranks, one rank's step is much noisier than the mean. On 4 to 64 simulated ranks, a
 transformer learned best with one half.
 """
+MAX_STEPS_PER_MEAN: Final = 1.5
+"""Longer rounds get a warning. With two steps in a round, a CNN on 16 ranks learned less than under gossip."""
 
 
 def momentum_of(optimizer: Optimizer) -> float:
@@ -95,6 +97,8 @@ class AsyncMeanStrategy(AsynchronousExchange):
         deadline_s: longest wait for another rank, in seconds.
     """
 
+    slow_rounds_advice = "use gossip, which sends less and tolerates late messages"
+
     def __init__(
         self,
         comm: Communicator,
@@ -135,6 +139,9 @@ class AsyncMeanStrategy(AsynchronousExchange):
         assert self._owner is not None
         return MeanTransport(options, self.comm.rank, self._owner)
 
+    def _max_steps_per_round(self) -> float:
+        return MAX_STEPS_PER_MEAN
+
     # --- one step --------------------------------------------------------------------------------------
 
     def _communicate(self, step: int) -> None:
@@ -144,6 +151,9 @@ class AsyncMeanStrategy(AsynchronousExchange):
         assert weights is not None
         transport.note_step()
         self._unsent_steps += 1
+        if self._offer is not None and not transport.has_offer_returned():
+            # A mean that misses this step is a whole step late, so it also gets the time of the optimizer's kernels.
+            self.host_lead.wait_for_queue()
         if self._inline:
             transport.progress()  # what has arrived during this step
         arrivals = transport.take_arrivals()
@@ -155,7 +165,9 @@ class AsyncMeanStrategy(AsynchronousExchange):
             self._update_weights(arrivals, self._offset_factors(arrivals), rows)
         if rows is None:
             self.counters.skipped += 1
+            self.counters.round_steps += 1
             return
+        self.counters.begin_round()
         transport.offer(rows, self._unsent_steps)
         self._offer, self._unsent_steps = _Offer(rows, self._unsent_steps), 0
         self._offers_since_pause += 1

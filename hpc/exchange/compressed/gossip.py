@@ -177,6 +177,8 @@ class CompressedGossipStrategy(AsynchronousExchange):
         deadline_s: longest wait for another rank, in seconds.
     """
 
+    slow_rounds_advice = "lower the exchange's rho"
+
     def __init__(
         self,
         comm: Communicator,
@@ -243,6 +245,10 @@ class CompressedGossipStrategy(AsynchronousExchange):
         for message in self._inboxes:
             message.set_slices([[self._placeholder(self._weights.blocks)]])
 
+    def _max_steps_per_round(self) -> float:
+        # On 16 simulated ranks, a CNN lost 0.6 points with 1.6 steps, and four with 2.2 and skipped messages.
+        return _USUAL_ROUND_TRIP / self._rho
+
     # --- one step --------------------------------------------------------------------------------------
 
     def _communicate(self, step: int) -> None:
@@ -255,6 +261,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
         if self._inline:
             transport.progress()  # what has arrived during this step
         self._apply_received()
+        self.counters.round_steps += len(self._offers)
         if transport.can_send():
             if self._unanswered:
                 neighbor = next(iter(self._unanswered))
@@ -262,6 +269,7 @@ class CompressedGossipStrategy(AsynchronousExchange):
             elif self._credit >= 1 and (to := self._schedule.next_neighbor(step)) is not None:
                 self._offers[to] = self._send(to)
                 self._schedule.offered(to, step)
+                self.counters.begin_round()
         if self._credit >= _MAX_CREDIT:
             self._credit -= 1
             self.counters.skipped += 1

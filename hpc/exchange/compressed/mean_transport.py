@@ -11,6 +11,10 @@ Message order for one round, as in ``CompressedMean``:
 Between two ranks, changes and means thus alternate, so they need no tag. One round is in flight at a time: on a slow
 link rounds become rarer, and each carries more steps.
 
+MPI sends from, and receives into, the pinned memory that the device copies. Each offer and each mean has memory of its
+own, which torch reuses only when no request refers to it and its copies have ended. The owner's memory for the changes
+serves all rounds: a rank sends its next change only after 4, and the owner's device has read the last one before 3.
+
 To drain before a pause, every rank withdraws an offer that it has not sent. The ranks then tell each other how many
 rounds they have joined, and complete the last of these.
 
@@ -32,7 +36,7 @@ import torch
 from torch import Tensor
 
 from structlearn.arguments.method_defaults import CODEC_BLOCK
-from structlearn.hpc.exchange.compressed.slice_owner import HostCopy, SliceOwner
+from structlearn.hpc.exchange.compressed.slice_owner import HEADER_BYTES, HostCopy, SliceOwner
 from structlearn.hpc.exchange.messages.flat_weights import chunks
 from structlearn.hpc.exchange.messages.message_format import Bytes
 from structlearn.hpc.exchange.messages.progress_thread import (
@@ -55,6 +59,7 @@ PATIENCE: Final = 1.15
 _POLLS_PER_STEP: Final = 24
 _HEADER: Final = struct.Struct("<He")
 """Precedes a change: the number of its steps, which is 0 in an empty message, and the seconds of the last."""
+assert _HEADER.size == HEADER_BYTES
 _MAX_HEADER_VALUE: Final = 60_000
 
 
@@ -96,11 +101,12 @@ class MeanTransport(Transport):
         self._step_times: dict[int, float] = {}
         """The seconds of each rank's last known step."""
         self._last_step_s = self._median_step_s = self._stepped_at = self._round_ended_at = 0.0
-        self._posted: list[tuple[ReceiveRequest, tuple[ReceiveRequest, Bytes]]] = []
+        self._posted: list[tuple[ReceiveRequest, ReceiveRequest]] = []
         self._sending: deque[Request] = deque()
         self._steps: dict[int, int] = {}
         """The steps in each change that has arrived, and is not averaged yet, by rank."""
-        self._sends_mean_next = [False] * self._size
+        self._num_matched, self._num_received = [0] * self._size, [0] * self._size
+        """The messages of each rank that have begun to arrive, and that are complete. Every second one is a mean."""
         self._num_slices_missing = 0
         self._changes = self._mean = np.zeros(0, np.uint8)
 
@@ -110,9 +116,8 @@ class MeanTransport(Transport):
         """Start making rounds, or resume after a pause."""
         self._is_draining, self._changes = False, self.owner.changes.numpy()
         self._stepped_at = self._round_ended_at = clock()
-        longest = max(each.stop - each.start for each in self.owner.slices) * self.owner.codec.block_bytes
         while len(self._posted) < len(self._others):
-            self._post_receive(np.empty(_HEADER.size + longest, np.uint8))
+            self._post_receive()
         super().start()
 
     def note_step(self) -> None:
@@ -122,8 +127,15 @@ class MeanTransport(Transport):
 
     def offer(self, change: Tensor, steps: int) -> None:
         """Give the next round the encoded change of this many steps. The last offer must have returned in a mean."""
-        self._offer = HostCopy(change), steps
+        sizes = [(rows.stop - rows.start) * self.owner.codec.block_bytes for rows in self.owner.slices]
+        room_for_header = change.new_zeros(HEADER_BYTES)
+        parts = [part for payload in change.view(-1).split(sizes) for part in (room_for_header, payload)]
+        self._offer = HostCopy(torch.cat(parts)), steps
         self._wake_thread()
+
+    def has_offer_returned(self) -> bool:
+        """Return whether a mean that the trainer has not taken yet contains its offer."""
+        return self._arrivals.include_offer
 
     def take_arrivals(self) -> Arrivals:
         """Return the rounds that have ended since the last call."""
@@ -183,7 +195,7 @@ class MeanTransport(Transport):
 
     def _make_round(self) -> Iterator[None]:
         """Make one round, yielding whenever it must wait."""
-        mean = self.owner.host_rows(self.owner.slices[-1].stop)
+        mean = self.owner.host_bytes(self.owner.slices[-1].stop, self.owner.codec.block_bytes)
         self._mean, self._num_slices_missing, self._bytes_sent = mean.numpy(), len(self._others), 0
         self._num_joined += 1
         has_offer = self._send_change()
@@ -191,11 +203,11 @@ class MeanTransport(Transport):
 
         steps, self._steps = sum(self._steps.values()), {}
         self._update_median_step()  # it also sets the time between two polls
-        own = self.owner.start_mean()
+        own = self.owner.start_mean(mean[self.owner.slices[self._rank]])
         yield from self._wait_until(own.is_ready, "free this rank's device")
-        self._mean[self.owner.slices[self._rank]] = rows = own.tensor.numpy()
+        message = self._slice_of_mean(self._rank)
         for rank in self._others:
-            self._send(rows.reshape(-1), rank)
+            self._send(message, rank)
         yield from self._wait_until(lambda: not self._num_slices_missing, "return its slice of the mean")
 
         self._keep_for_trainer(mean, steps, has_offer=has_offer)
@@ -209,16 +221,21 @@ class MeanTransport(Transport):
 
     def _send_change(self) -> bool:
         """Send each rank its slice of the offer, or an empty message. Return whether there was an offer."""
-        rows, steps = np.zeros(0, np.uint8), 0
+        messages, steps = [np.empty(HEADER_BYTES, np.uint8)] * self._size, 0
         if self._offer is not None and self._offer[0].is_ready():
-            rows, steps = self._offer[0].tensor.numpy(), self._offer[1]
+            block_bytes = self.owner.codec.block_bytes
+            starts = [rank * HEADER_BYTES + rows.start * block_bytes for rank, rows in enumerate(self.owner.slices)]
+            messages, steps = np.split(self._offer[0].tensor.numpy(), starts[1:]), self._offer[1]
             self._offer = None
         packed = _HEADER.pack(min(steps, _MAX_HEADER_VALUE), min(self._last_step_s, _MAX_HEADER_VALUE))
         header = np.frombuffer(packed, np.uint8)
-        messages = [np.concatenate([header, rows[each].reshape(-1)]) for each in self.owner.slices]
+        for message in messages:
+            message[:HEADER_BYTES] = header
         for rank in self._others:
             self._send(messages[rank], rank)
-        self._read_change(messages[self._rank], self._rank)
+        own = messages[self._rank]
+        self._changes[self._rank, : len(own)] = own
+        self._read_change(self._rank)
         return steps > 0
 
     def _keep_for_trainer(self, mean: Tensor, steps: int, *, has_offer: bool) -> None:
@@ -243,35 +260,38 @@ class MeanTransport(Transport):
         self._sending.append(self._channel.send(message, to))
         self._bytes_sent += message.nbytes
 
-    def _post_receive(self, buffer: Bytes) -> None:
-        request = self._channel.receive(buffer)
-        self._posted.append((request, (request, buffer)))
+    def _post_receive(self) -> None:
+        request = self._channel.receive(self._place_message)
+        self._posted.append((request, request))
+
+    def _place_message(self, sender: int) -> Bytes:
+        """Return the memory for a rank's next message. Its last one may still be arriving."""
+        is_mean = self._num_matched[sender] % 2
+        self._num_matched[sender] += 1
+        return self._slice_of_mean(sender) if is_mean else self._changes[sender, :]
+
+    def _slice_of_mean(self, rank: int) -> Bytes:
+        return self._mean[self.owner.slices[rank]].reshape(-1)
 
     def _progress_receives(self) -> float:
         while True:
             found, duty_cycle = pop_completed_receives(self._posted)
             if not found:
                 return duty_cycle
-            for request, buffer in found:
+            for request in found:
                 sender = request.sender()
                 assert sender is not None
-                if self._sends_mean_next[sender]:
-                    _copy_rows(buffer, self._mean[self.owner.slices[sender]])
+                if self._num_received[sender] % 2:
                     self._num_slices_missing -= 1
                 else:
-                    self._read_change(buffer, sender)
-                self._sends_mean_next[sender] = not self._sends_mean_next[sender]
-                self._post_receive(buffer)
+                    self._read_change(sender)
+                self._num_received[sender] += 1
+                self._post_receive()
 
-    def _read_change(self, message: Bytes, sender: int) -> None:
-        steps, seconds = _HEADER.unpack_from(message.data)
+    def _read_change(self, sender: int) -> None:
+        steps, seconds = _HEADER.unpack_from(self._changes[sender].data)
         self._steps[sender] = steps
         if steps:
             self._step_times[sender] = seconds
-            _copy_rows(message[_HEADER.size :], self._changes[sender])
         else:
             self._changes[sender] = 0  # which every codec decodes to zeros
-
-
-def _copy_rows(payload: Bytes, into: Bytes) -> None:
-    into[...] = payload[: into.size].reshape(into.shape)

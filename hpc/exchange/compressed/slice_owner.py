@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -10,12 +11,22 @@ from structlearn.arguments.method_defaults import CODEC_BLOCK
 from structlearn.hpc.exchange.compressed.codecs import Codec
 from structlearn.hpc.exchange.messages.flat_weights import FlatWeights, chunks
 
+HEADER_BYTES: Final = 4
+"""The room before each change, for the header of its message."""
+_HIGH_PRIORITY: Final = -1
+
 
 class HostCopy:
-    """A tensor on its way to host memory, behind the kernels of the current stream."""
+    """A tensor on its way to host memory, behind the kernels of the current stream.
 
-    def __init__(self, tensor: Tensor) -> None:
-        self.tensor = tensor.to("cpu", non_blocking=tensor.is_cuda)
+    From a GPU it goes ``into`` the given pinned memory, or else into a new piece.
+    """
+
+    def __init__(self, tensor: Tensor, into: Tensor | None = None) -> None:
+        if into is None:
+            self.tensor = tensor.to("cpu", non_blocking=tensor.is_cuda)
+        else:
+            self.tensor = into.copy_(tensor, non_blocking=tensor.is_cuda)
         self._event = torch.cuda.current_stream(tensor.device).record_event() if tensor.is_cuda else None
 
     def is_ready(self) -> bool:
@@ -26,7 +37,8 @@ class HostCopy:
 class SliceOwner:
     """Averages the ranks' encoded changes of one slice of the blocks, and encodes the mean with error feedback.
 
-    On a GPU it has a stream of its own, so that a mean is not queued behind the kernels of a whole step.
+    On a GPU it has a stream of its own, so that a mean is not queued behind the kernels of a whole step. The stream
+    has a high priority, because all ranks wait for its many small kernels.
 
     Args:
         weights: the layout and the device of the blocks.
@@ -36,7 +48,7 @@ class SliceOwner:
 
     Attributes:
         slices: the blocks of each rank. With more ranks than blocks, some have none.
-        changes: host memory for each rank's change of this rank's slice, (ranks, blocks, bytes).
+        changes: host memory for each rank's message with its change of this rank's slice, (ranks, bytes).
     """
 
     def __init__(self, weights: FlatWeights, codec: Codec, rank: int, size: int) -> None:
@@ -45,28 +57,29 @@ class SliceOwner:
             slice(weights.blocks * each // size, weights.blocks * (each + 1) // size) for each in range(size)
         ]
         length = self.slices[rank].stop - self.slices[rank].start
-        self._stream = torch.cuda.Stream(self._device) if self._device.type == "cuda" else None
-        self.changes = self.host_rows(size, length)
+        self._stream = torch.cuda.Stream(self._device, priority=_HIGH_PRIORITY) if self._device.type == "cuda" else None
+        self.changes = self.host_bytes(size, HEADER_BYTES + length * codec.block_bytes)
         with self._on_stream():
             self._residual = weights.zeros(blocks=length)
 
-    def host_rows(self, *shape: int) -> Tensor:
-        """Return host memory for encoded blocks, from which the device copies without blocking."""
+    def host_bytes(self, *shape: int) -> Tensor:
+        """Return host memory from which the device copies without blocking."""
         is_pinned = self._stream is not None
-        return torch.empty((*shape, self.codec.block_bytes), dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
+        return torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
 
-    def start_mean(self) -> HostCopy:
-        """Return the encoded mean of :attr:`changes`, which must not be written until it is ready."""
+    def start_mean(self, into: Tensor) -> HostCopy:
+        """Encode the mean of :attr:`changes` into host memory. Neither may be written until it is ready."""
         size, model_blocks = len(self.changes), self.slices[-1].stop
         with self._on_stream():
-            changes = self.changes.to(self._device, non_blocking=True)
+            messages = self.changes.to(self._device, non_blocking=True)
+            changes = messages[:, HEADER_BYTES:].view(size, *into.shape)
             mean = torch.empty_like(changes[0])
             for chunk in chunks(self._residual, size, model_blocks=model_blocks):
                 decoded = self.codec.decode(changes[:, chunk].flatten(0, 1).contiguous())
                 self._residual[chunk].add_(decoded.view(size, -1, CODEC_BLOCK).mean(0))
             for chunk in chunks(self._residual, model_blocks=model_blocks):
                 mean[chunk] = self.codec.encode_with_feedback_(self._residual[chunk])
-            return HostCopy(mean)
+            return HostCopy(mean, into)
 
     def take_residual(self) -> Tensor:
         """Return what compression has left out of the means so far, on the host, and reset it. This waits."""

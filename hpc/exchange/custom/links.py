@@ -147,6 +147,7 @@ class Links:
         outgoing = self._pack(message, to)
         outgoing.step = step
         self.transport.push(outgoing)
+        self._counters().begin_round()
         self._count_sent(outgoing)
         return True
 

@@ -16,7 +16,7 @@ from structlearn.hpc.config.checks.method_checks import method_problems
 from structlearn.hpc.config.run_config import Config
 from structlearn.hpc.config.sections.exchange import CustomExchangeSection
 from structlearn.hpc.config.user_code import call_user_function
-from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
+from structlearn.hpc.exchange.asynchronous_base import MAX_STEPS_PER_ROUND, AsynchronousExchange
 from structlearn.hpc.exchange.custom.base import CustomExchange
 from structlearn.hpc.exchange.custom.class_check import class_problems, overrides
 from structlearn.hpc.exchange.custom.gradients import call_unscaled, call_with_dense_gradients
@@ -300,6 +300,13 @@ class SynchronousCustomStrategy(CustomStrategy, SynchronousExchange):
 class AsynchronousCustomStrategy(CustomStrategy, AsynchronousExchange):
     """Ranks train at their own pace. ``mailbox.py`` gives the order of their messages."""
 
+    def after_backward(self) -> None:
+        """Call the hook. It may send, so the device must first catch up, or the last message would still be here."""
+        if self.changes_gradients and self.comm.size > 1:
+            self.host_lead.wait_for_queue()
+        super().after_backward()
+        self.host_lead.mark()
+
     def after_step(self, step: int) -> None:
         """Call the hooks, also on a single rank."""
         if self.comm.size == 1:
@@ -310,7 +317,14 @@ class AsynchronousCustomStrategy(CustomStrategy, AsynchronousExchange):
         self._links.transport = MailboxTransport(options, self._name)
         return self._links.transport
 
+    def _max_steps_per_round(self) -> float:
+        # Only the user's class knows how often it sends. Its messages are too slow once most have to be skipped.
+        return MAX_STEPS_PER_ROUND if self.counters.skipped > self.counters.sent else math.inf
+
     def _communicate(self, step: int) -> None:
+        assert self._links.transport is not None
+        in_flight = self._links.transport.mailbox.outgoing.copy()
+        self.counters.round_steps += sum(message.step < self._context.step for message in in_flight)
         self._apply_received()
         self._finish_step(step)
 

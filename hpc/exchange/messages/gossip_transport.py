@@ -66,9 +66,14 @@ class GossipTransport(Transport):
 
     # --- the trainer's side ----------------------------------------------------------------------------
 
+    @property
+    def num_in_flight(self) -> int:
+        """The number of pushed messages whose sends are not complete."""
+        return len(self._pushed)
+
     def can_send(self) -> bool:
         """Return whether an outbox can be packed, that is, its last message is no longer in flight."""
-        return len(self._pushed) < self._max_sending
+        return self.num_in_flight < self._max_sending
 
     def push(self, to: int, size: int) -> None:
         """Send the first ``size`` bytes of the outbox to a rank, as soon as they are in host memory."""
