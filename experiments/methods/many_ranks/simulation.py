@@ -6,7 +6,6 @@ Every message, and every collective once its last rank has joined, takes the sam
 from __future__ import annotations
 
 import json
-import sys
 from collections import Counter, deque
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ import torch
 from experiments.methods.many_ranks.virtual_clock import VirtualClock
 from structlearn.hpc.comm.communicator import PendingMax
 from structlearn.hpc.comm.single_process import SingleProcess
+from structlearn.hpc.exchange.compressed import mean_transport
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -82,14 +82,15 @@ class _Send:
 
 
 class _Receive:
-    def __init__(self, network: Network, rank: int, into: np.ndarray) -> None:
+    def __init__(self, network: Network, rank: int, into: np.ndarray | Callable[[int], np.ndarray]) -> None:
         self._clock, self._inbox, self._into = network.clock, network.inboxes[rank], into
         self._sender: int | None = None
 
     def done(self) -> bool:
         if self._sender is None and self._inbox and self._inbox[0][0] <= self._clock.monotonic():
             _, self._sender, message = self._inbox.popleft()
-            self._into[: len(message)] = message
+            buffer = self._into(self._sender) if callable(self._into) else self._into
+            buffer[: len(message)] = message
         return self._sender is not None
 
     def sender(self) -> int | None:
@@ -108,7 +109,7 @@ class _Channel:
         network.inboxes[to].append((network.clock.monotonic() + network.delay_s, self._rank, message.copy()))
         return _Send()
 
-    def receive(self, into: np.ndarray) -> _Receive:
+    def receive(self, into: np.ndarray | Callable[[int], np.ndarray]) -> _Receive:
         return _Receive(self._network, self._rank, into)
 
     def all_reduce_(self, values: np.ndarray) -> _Collective:
@@ -187,7 +188,5 @@ def simulate(program: Callable[[SimulatedRank], Any], ranks: int, delay: float, 
     clock = network.clock
     with ExitStack() as patches:
         patches.enter_context(patch("time.sleep", lambda seconds: clock.sleep(max(seconds, POLL_S))))
-        for name, module in list(sys.modules.items()):
-            if name.startswith("structlearn.hpc.exchange.") and "clock" in vars(module):
-                patches.enter_context(patch.object(module, "clock", clock.monotonic))
+        patches.enter_context(patch.object(mean_transport, "clock", clock.monotonic))
         return clock.run([partial(program, SimulatedRank(network, rank)) for rank in range(ranks)], limit * PACE_S)

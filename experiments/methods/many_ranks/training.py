@@ -18,6 +18,7 @@ from structlearn.hpc.exchange.asynchronous_base import AsynchronousExchange
 from structlearn.hpc.exchange.exchange_replicas import ExchangeReplicas
 
 if TYPE_CHECKING:
+    from experiments.methods.many_ranks.device_clock import DeviceClock
     from experiments.methods.many_ranks.tasks import Splits
     from structlearn.hpc.comm.communicator import Communicator
 
@@ -60,8 +61,13 @@ def _start_exchange(run: Run, learner: Learner, comm: Communicator) -> Exchange:
     return exchange
 
 
-def train_rank(run: Run, splits: Splits, pace_s: float, comm: Communicator) -> dict[str, Any]:
-    """Train as one rank, which sleeps until each gradient has taken its time. Rank 0 returns the row. Collective."""
+def train_rank(
+    run: Run, splits: Splits, pace_s: float, comm: Communicator, device: DeviceClock | None = None
+) -> dict[str, Any]:
+    """Train as one rank, which sleeps until each gradient has taken its time. Rank 0 returns the row. Collective.
+
+    With a `device`, the time passes in its queue instead, and the row also describes the rounds.
+    """
     learner = Learner(run, splits, [comm.rank])
     exchange = _start_exchange(run, learner, comm)
     clock = comm.clock if isinstance(comm, SimulatedRank) else time
@@ -77,11 +83,16 @@ def train_rank(run: Run, splits: Splits, pace_s: float, comm: Communicator) -> d
         began, length = clock.monotonic(), own_pace_s * timing.uniform(1 - JITTER, 1 + JITTER)
         exchange.before_backward(last=True)
         learner.backward()
-        clock.sleep(max(0.0, began + length - clock.monotonic()))
+        if device is None:
+            clock.sleep(max(0.0, began + length - clock.monotonic()))
+        else:
+            device.launch((1 - device.optimizer_share) * length)
         # Before the step, so that a snapshot has nothing that was learned after its time.
         while run.slow and clock.monotonic() - start >= (len(snapshots) + 1) * SNAPSHOT_EVERY * pace_s:
             snapshots.append(learner.snapshot())
         exchange.after_backward()
+        if device is not None:
+            device.launch(device.optimizer_share * length)
         learner.step(exchange.global_step(step))
         step += 1
         exchange.after_step(step)
@@ -91,6 +102,9 @@ def train_rank(run: Run, splits: Splits, pace_s: float, comm: Communicator) -> d
     seconds = max(comm.all_gather(clock.monotonic() - start, "compare the times"))
     final, means = learner.finish(), _mean_snapshots(snapshots, comm)
     row = _count(exchange, step, overruns) | {"pace_s": pace_s, "time": seconds / pace_s}
+    if device is not None:
+        lengths = comm.all_gather(exchange.counters.steps_per_round, "average the lengths of the rounds")
+        row |= {"steps_per_round": round(sum(lengths) / comm.size, 3), "warns": bool(exchange.slow_rounds_warning())}
     exchange.close()
     return row | learner.scores(final, means) if comm.rank == 0 else {}
 

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 
+from experiments.methods.many_ranks.host_lead import Host, train_with_lead
 from experiments.methods.many_ranks.plan import Results, Run
 from experiments.methods.many_ranks.simulation import PACE_S, simulate
 from experiments.methods.many_ranks.training import train_baseline, train_rank
@@ -35,6 +36,14 @@ def test_a_simulated_run_is_repeatable_and_sees_the_samples_of_all_reduce(side, 
     row = simulated(run, splits)
     assert row == simulated(run, splits)
     assert run.steps <= row["steps_made"] <= run.steps + 1
+
+
+def test_a_device_clock_changes_a_run_only_through_an_unbounded_lead(splits):
+    run = RUN._replace(side="async_mean", delay=0.1)
+    level = train_with_lead(run, splits, Host(0, bounded=False))
+    assert level["test_loss"] == simulated(run, splits)["test_loss"]
+    bounded, ahead = (train_with_lead(run, splits, Host(1, bounded)) for bounded in (True, False))
+    assert bounded["steps_per_round"] < 1.5 < ahead["steps_per_round"]
 
 
 def test_a_simulated_message_arrives_after_its_delay():
