@@ -130,6 +130,7 @@ _COLUMN_FORMATS = {
     "chosen_exchange": ColumnFormat("chosen exchange"),
     "exchange_reason": ColumnFormat("why"),
     "seconds_blocked": ColumnFormat("blocked", format_duration),
+    "steps_per_round": ColumnFormat("steps per round", format_number),
     **{
         phase: ColumnFormat(phase, format_duration)
         for phase in ("data", "forward", "backward", "optimizer", "exchange", "evaluate", "checkpoint")

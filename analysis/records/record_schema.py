@@ -125,6 +125,7 @@ OPTIONAL_COLUMNS: Final[dict[str, dict[str, ColumnKind]]] = {
         "test_task_loss": "float",
         "flops": "float",  # of the forward pass for one sample
     },
+    "exchange": {"steps_per_round": "float"},  # of asynchronous exchanges
 }
 """Columns of required groups that a record may lack; they are then NaN."""
 

@@ -157,13 +157,14 @@ def count_async_mean(counter: OperatorCounter, model: nn.Module) -> Counts:
         exchange = AsyncMeanStrategy(_OneOfMany(), model, optimizer, options, pauses, seed=0, deadline_s=60)
         _resume_alone(exchange)
         owner = exchange._owner  # noqa: SLF001
-        mean = owner.host_rows(owner.slices[-1].stop).zero_()
+        mean = owner.host_bytes(owner.slices[-1].stop, owner.codec.block_bytes).zero_()
+        own_slice = owner.host_bytes(*mean[owner.slices[0]].shape)
         arrivals = Arrivals(rounds=1, means=[mean], last_steps=RANKS, include_offer=True)
         exchange._transport = Mock(take_arrivals=lambda: arrivals)  # noqa: SLF001
         for step in (1, 2):  # these make the first offer, and allocate the offset
             exchange._communicate(step)  # noqa: SLF001
         with counter.counting(counts):
-            owner.start_mean()
+            owner.start_mean(own_slice)
             exchange._communicate(3)  # noqa: SLF001
         torch.cuda.synchronize()
     return counts

@@ -91,8 +91,12 @@ class Channel(Protocol):
         """Send bytes to a rank."""
         ...
 
-    def receive(self, into: Buffer) -> ReceiveRequest:
-        """Receive a message from any rank. It must fit into the buffer."""
+    def receive(self, into: Buffer | Callable[[int], Buffer]) -> ReceiveRequest:
+        """Receive a message from any rank. It must fit into the buffer.
+
+        A function is called once, with the sender's rank, and returns the buffer. The calls for one sender follow the
+        order of its messages.
+        """
         ...
 
     def receive_any_size(self) -> SizedReceive:

@@ -67,8 +67,9 @@ class _MpiReceive:
     1,000 arrived; tests/stress/gossip_chaos). As a result there is never a posted receive to cancel.
     """
 
-    def __init__(self, mpi: Any, comm: Any, into: Buffer | None) -> None:
-        self._mpi, self._comm, self.buffer = mpi, comm, into
+    def __init__(self, mpi: Any, comm: Any, into: Buffer | Callable[[int], Buffer] | None) -> None:
+        self._mpi, self._comm, self._into = mpi, comm, into
+        self.buffer: Buffer | None = None
         self._request: Any = None
         self._sender: int | None = None
 
@@ -84,7 +85,8 @@ class _MpiReceive:
                     break
             else:
                 return False
-            self._sender = status.Get_source()
+            self._sender = int(status.Get_source())
+            self.buffer = self._into(self._sender) if callable(self._into) else self._into
             if self.buffer is None:
                 self.buffer = np.empty(status.Get_count(self._mpi.UNSIGNED_CHAR), np.uint8)
             self._request = start_large_message(self._mpi, message.Irecv, self.buffer)
@@ -112,7 +114,7 @@ class MpiChannel:
         """Start sending a message. MPI reads the buffer until the request is done."""
         return _MpiRequest(call_mpi(start_large_message, self._mpi, self._comm.Isend, message, to), message)
 
-    def receive(self, into: Buffer) -> _MpiReceive:
+    def receive(self, into: Buffer | Callable[[int], Buffer]) -> _MpiReceive:
         """Start receiving a message from any rank."""
         return _MpiReceive(self._mpi, self._comm, into)
 

@@ -180,6 +180,12 @@ TABLES: Final = {
             ),
             "mass": Field(float, "Weight in the consensus model; they sum to 1. A parameter server has all of it."),
             "seconds_blocked": Field(float, "Time spent waiting for other ranks, in averages and at pauses."),
+            "steps_per_round": Field(
+                float,
+                "Only with an asynchronous exchange: the mean number of this rank's steps from a message until its "
+                "reply is applied or, if it gets none, until MPI has sent it. At least 1. Older records lack it.",
+                optional=True,
+            ),
         },
     ),
     "profile": Group(

@@ -33,6 +33,7 @@ class Reporter:
         self.display: ProgressDisplay = SilentDisplay()
         self._started = self._resumed_at = time.monotonic()
         self._resumed_step = 0
+        self._has_warned_of_rounds = False
         self._series = MethodSeries(lambda text: self.warn(text, "run"))
         self._step_loss = math.nan
         """The last loss of this epoch that the display has fetched. The status reuses it, so as not to synchronize."""
@@ -191,8 +192,13 @@ class Reporter:
         self.components.exchange.consensus_errors.clear()
 
     def record_exchange(self) -> None:
-        """Replace /exchange by the current counters, one row for each rank."""
-        rows = self.components.comm.all_gather(vars(self.components.exchange.counters), "gather the exchange counters")
+        """Replace /exchange by the current counters, one row for each rank, and warn once of slow rounds."""
+        exchange = self.components.exchange
+        warning = exchange.slow_rounds_warning()
+        if warning and not self._has_warned_of_rounds:
+            self._has_warned_of_rounds = True
+            self.warn(warning, "attempt")
+        rows = self.components.comm.all_gather(exchange.counters.as_row(), "gather the exchange counters")
         self.state.record["exchange"].clear()
         for rank, row in enumerate(rows):
             self.state.record["exchange"].append(rank=rank, **row)

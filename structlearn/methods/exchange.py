@@ -71,9 +71,8 @@ class ExchangeMethod(ExchangeOptions, Method):
     def _complete_without_frequency(cls, values: Any) -> Any:
         """Send signs after every step, unless a frequency is given.
 
-        In experiments/methods/many_ranks, on 4 ranks with AdamW, local SGD then keeps 91 % of what sync gains
-        over one rank, and gossip 79 %, for a thirtieth of its bytes. Rare exact messages of as many bytes keep 34 and
-        20 %.
+        For the same bytes, frequent coarse messages keep the ranks closer together than rare exact ones, and so train
+        better.
         """
         given = (values.kwargs or {}) if isinstance(values, ArgsKwargs) else values
         if not isinstance(given, dict) or not cls.frequency_options:

@@ -166,6 +166,27 @@ def figure(runs: pd.DataFrame) -> Figure:
     return made
 
 
+def host_lead_table(runs: pd.DataFrame) -> pd.DataFrame:
+    """Return the results of ``host_lead.py``. Differences are taken seed by seed."""
+    rows = []
+    for (side, lead, bounded, share), found in runs.groupby(["side", "lead", "bounded", "optimizer_share"]):
+        accuracy = found.set_index("seed").test_accuracy
+        level = runs[(runs.side == side) & (runs.lead == 0)].set_index("seed").test_accuracy
+        host = f"bounded, {100 * share:.0f} % of the step after the event" if bounded else "one step"
+        rows.append(
+            {
+                "Side": side,
+                "Host's lead": host if lead else "none",
+                "Seeds": len(found),
+                "Accuracy, %": spread(accuracy, ".2f"),
+                "Against no lead": spread(accuracy - level, "+.2f") if lead else "",
+                "Steps per round": spread(found.steps_per_round, ".2f"),
+                "Runs that warn": found.warns.sum(),
+            }
+        )
+    return pd.DataFrame(rows)
+
+
 def main() -> None:
     """Write the tables and the figure."""
     results, out = parse_figure_folders(__doc__, Path(__file__).parent)
@@ -177,6 +198,8 @@ def main() -> None:
         "table-slow-ranks": time_table(slow, tuned_runs(baselines)),
         "table-tuning": tuning_table(baselines),
     }
+    if (results / "host-lead.csv").exists():
+        tables["table-host-lead"] = host_lead_table(pd.read_csv(results / "host-lead.csv"))
     publish_results(tables, {"figure": figure(slow)}, out)
 
 

@@ -119,16 +119,17 @@ def test_the_state_brings_back_every_row_exactly(rows):
 
 def test_a_state_of_an_earlier_version_lacks_columns_and_its_rows_have_nan_there():
     state = filled(2).state_dict()
-    for name in (*OPTIONAL_COLUMNS, *ADDED_EPOCH_COLUMNS):
+    added = (*OPTIONAL_COLUMNS.intersection(COLUMNS["epochs"]), *ADDED_EPOCH_COLUMNS)
+    for name in added:
         del state["epochs"][name]
+    del state["exchange"]["steps_per_round"]
     record = Record()
     record.load_state_dict(state)
+    assert np.isnan(record["exchange"].columns["steps_per_round"]).tolist() == [True, True]
     record["epochs"].append(**row("epochs", 2))
     columns = record["epochs"].columns
     assert {len(values) for values in columns.values()} == {3}
-    assert all(
-        np.isnan(columns[name]).tolist() == [True, True, False] for name in (*OPTIONAL_COLUMNS, *ADDED_EPOCH_COLUMNS)
-    )
+    assert all(np.isnan(columns[name]).tolist() == [True, True, False] for name in added)
     del state["epochs"]["lr"]
     with pytest.raises(KeyError, match="lr"):
         record.load_state_dict(state)
@@ -225,7 +226,7 @@ def test_columns_stand_as_the_interface_states_them():
         "valid_top5_accuracy test_top5_accuracy valid_task_loss test_task_loss flops"
         " shade_strength dropout_rate penalty_strength weight_decay"
     )
-    assert " ".join(COLUMNS["exchange"]) == "rank sent received skipped bytes_sent mass seconds_blocked"
+    assert " ".join(COLUMNS["exchange"]) == "rank sent received skipped bytes_sent mass seconds_blocked steps_per_round"
     assert set(COLUMNS["profile"]) >= {"data", "forward", "backward", "optimizer", "exchange", "checkpoint"}
 
 
