@@ -1,6 +1,8 @@
 """The steps of `auto`: their formula, what they ignore, which parameters take which, and their memory."""
 
 import copy
+import re
+import textwrap
 
 import pytest
 import torch
@@ -10,6 +12,7 @@ from torch.utils.checkpoint import checkpoint
 
 import structlearn
 from structlearn import methods as m
+from structlearn import schedule_free
 from structlearn.schedule_free.rate_probe import RateProbe
 from structlearn.torch_utils.state_tree import flatten_state
 
@@ -44,15 +47,52 @@ def assert_same(one, other):
     torch.testing.assert_close(one.export_model().state_dict(), other.export_model().state_dict(), rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("is_matrix", [False, True])
-def test_steps_equal_the_three_sequences_while_beta_changes(is_matrix):
-    """A diagonal gradient keeps the bases at the identity, so that a matrix step is Adam's."""
+def documented_training():
+    """Return the function that the package's docstring shows."""
+    code = re.search(r"::\n\n(.*?)\n\n(?=\S)", schedule_free.__doc__, re.DOTALL)[1]
+    names = {"torch": torch}
+    exec(textwrap.dedent(code), names)
+    return names["train"]
+
+
+def test_the_code_in_the_docstring_takes_the_real_steps():
+    """The run has a spike, and begins without noise, so that the rate, beta and the decay all change."""
+    torch.manual_seed(0)
+    inputs, noise = torch.randn(512, 6).double().cumsum(1), torch.randn(200, 512, 5).double()
+    noise[:60] = 0
+    noise[100] *= 1000
+    model = nn.Linear(6, 5, bias=False).double()
+    model.unused = nn.Linear(6, 5).double()  # or the model would be a linear probe, which has no decay
+    run = started(model=model)
+    optimizer, weight = run.active_optimizer, run.model.weight
+    initial, settings, gradients, points = weight.detach().clone(), [], [], []
+    (group,) = optimizer.param_groups
+    for targets in noise:
+        settings.append((optimizer.scale, 1 - optimizer.lead_share, optimizer.decay_of(weight, group)))
+        mse_loss(run.model(inputs), inputs @ (0.9 * initial).T + targets).backward()
+        points.append(weight.detach().clone())
+        gradients.append(weight.grad.clone())
+        optimizer.step()
+        optimizer.zero_grad()
+
+    def gradient_at(y):
+        torch.testing.assert_close(y, points.pop(0))
+        return gradients.pop(0)
+
+    x, y = documented_training()(initial, gradient_at, settings, group["warmup_steps"])
+    torch.testing.assert_close(x, run.export_model().weight)
+    torch.testing.assert_close(y, weight)
+    assert settings[0][1:] == (0.8, 0.1)
+    assert all(len(set(values)) > 1 for values in zip(*settings, strict=True))
+
+
+def test_steps_without_bases_equal_the_three_sequences_while_beta_changes():
     torch.manual_seed(0)
     weight = nn.Parameter(torch.randn(4, 4, dtype=torch.float64))
     optimizer = m.auto(weight_decay=0.5).optimizer([weight])
-    optimizer.scale, optimizer.rows, optimizer.matrices = 0.1, 1000, {weight} if is_matrix else set()
+    optimizer.scale = 0.1
     x = z = weight.detach().clone()
-    squares, peak, beta = 0, 0, 0.95 if is_matrix else 0.99
+    squares, peak, beta = 0, 0, 0.99
     for t in range(1, 61):
         optimizer.lead_share = share = 0.1 if t < 30 else 0.03
         weight.grad = torch.randn(4, dtype=torch.float64).diag() * (1000 if t == 20 else 1)
