@@ -1368,6 +1368,9 @@ RENAMED_METHODS: Final = {
 """Today's name by module, class and old name. It holds for subclasses, too."""
 
 MOVED_METHODS: Final = {
+    "structlearn.schedule_free.matrix_steps": {
+        "MatrixStack.directions": "structlearn._compat.auto.single_stack:stack_directions",
+    },
     "structlearn.schedule_free.rate_probe": {
         "RateProbe.add_norm": "structlearn._compat.auto.probe:add_norm",
         "RateProbe.from_model": "structlearn._compat.auto.probe:probe_model",

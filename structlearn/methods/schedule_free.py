@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 from pydantic import BeforeValidator, Field
 from pydantic_core import PydanticCustomError
 
-from structlearn._compat.auto.features import unsupported_options
+from structlearn._compat.auto_features import unsupported_options
 from structlearn.arguments import method_defaults as defaults
 from structlearn.arguments.auto_declarations import DECLARED_OPTIONS, Declarations
 from structlearn.methods.method import Setting

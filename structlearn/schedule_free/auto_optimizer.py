@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim.adamw import adamw
 
-from structlearn._compat.auto.features import PLAIN_RULE, has_special_steps, upgrade_optimizer
+from structlearn._compat.auto_features import PLAIN_RULE, has_special_steps, upgrade_optimizer
 from structlearn.arguments import method_defaults as defaults
 from structlearn.interfaces.averaging_optimizer import LEAD
 from structlearn.interfaces.replicas import Replicas, SingleReplica

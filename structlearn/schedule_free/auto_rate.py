@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import logging
 import math
+import pkgutil
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from torch import Tensor, nn
 
-from structlearn._compat.auto.features import PLAIN_RULE, rule_of_state, unsupported_options
+from structlearn._compat.auto_features import OLD_RULES, PLAIN_RULE, rule_of_state, unsupported_options
 from structlearn.interfaces.rate_control import NOTICE, RateControl
 from structlearn.interfaces.replicas import Replicas, SingleReplica
 from structlearn.schedule_free.auto_optimizer import AutoOptimizer
@@ -57,9 +58,8 @@ class Health:
 def _rule_class(number: int) -> type[Rule]:
     if number == LayerRule.number:
         return LayerRule
-    from structlearn._compat.auto.rules import OLD_RULES  # they import this package
-
-    return OLD_RULES[number]
+    old_rule: type[Rule] = pkgutil.resolve_name(OLD_RULES[number])
+    return old_rule
 
 
 class AutoRate(LastGoodState, RateControl):

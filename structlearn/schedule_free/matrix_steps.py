@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor
 
-from structlearn._compat.auto.features import upgrade_stack
+from structlearn._compat.auto_features import upgrade_stack
 from structlearn.torch_utils.reductions import accumulation_dtype
 from structlearn.torch_utils.shards import local_shard
 
@@ -133,12 +133,6 @@ class MatrixStack:
             for matrix, floor in zip(self.parameters, self.floors, strict=True):
                 local_shard(squares_of(matrix)).add_(floor)
             self.has_added_floors = True
-
-    def directions(self, squares: list[Tensor], unit: Tensor, replicas: Replicas) -> Sequence[Tensor]:
-        """Return what :meth:`MatrixBatch.directions` does for this stack alone, with the gradients over `unit`."""
-        from structlearn._compat.auto.single_stack import stack_directions  # it imports this module
-
-        return stack_directions(self, squares, unit, replicas)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the number of steps, the bases, the covariances and the floors."""

@@ -120,7 +120,7 @@ def test_structlearn_loads_nothing_of_ours_beside_itself() -> None:
     assert "torch" in loaded
     ours = {name for name in loaded if name.startswith("structlearn.") and name.split(".")[1] != "_compat"}
     assert ours == {*methods(loaded), *OPTIONS}
-    assert {name for name in loaded if "._compat.auto." in name} == {"structlearn._compat.auto.features"}
+    assert "structlearn._compat.auto" not in loaded
     assert not loaded & {"mpi4py", "h5py", "pydantic", "yaml", "typer"}
 
 

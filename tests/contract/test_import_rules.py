@@ -65,6 +65,9 @@ PLANTED = {
         ("jobs/ranks/mpi_launch.py", "import structlearn.jobs.cli"),
         ("jobs/utils.py", ""),
     ],
+    "the old rules of auto build on schedule_free, which does not import them": [
+        ("structlearn/schedule_free/matrix_steps.py", "import structlearn._compat.auto.single_stack"),
+    ],
     "no import cycles between folders or files": [
         ("hpc/config/sections/named_unions.py", "import structlearn.hpc.config.loading"),
         ("structlearn/alrao/switch_posterior.py", "import structlearn.alrao.model_wrapper"),

@@ -8,6 +8,8 @@ from structlearn.arguments.auto_declarations import Declarations
 
 PLAIN_RULE: Final = 1
 """The rule that takes the steps of `ScheduleFreeAdamW`, and so the rule for an optimizer of that class."""
+OLD_RULES: Final = {1: "structlearn._compat.auto.by_loss:LossRule", 2: "structlearn._compat.auto.by_model:ModelRule"}
+"""The subclass of `Rule` for each old number. It is loaded by name when an option or a stored state asks for it."""
 
 
 def unsupported_options(rule: int, options: object) -> list[str]:
