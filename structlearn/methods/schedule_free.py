@@ -163,7 +163,9 @@ class auto(ScheduleFreeMethod):
     adversarial: Flag | None = None
     """Whether the model trains against another one, as in a GAN. null: in your own loop, this is detected."""
     lr_scale: Positive = 1.0
-    """A factor on all the learning rates that `auto` chooses."""
+    """A factor on all the learning rates that `auto` chooses. For a small model that trains from scratch, try 2
+    first, unless its batches are small. Try 0.3 if `auto` reports a divergence. For fine-tuning, try both
+    directions."""
     averaged_ranks: Count | None = None
     """The number of ranks that take their own steps and average their weights, in place of what the exchange says. The
     factor for the ranks is then its root, however slowly they mix; 1 turns it off. null: it follows the exchange."""
