@@ -49,8 +49,8 @@ def accumulation_advice(config: Config) -> str:
     """Say how a run with ``accumulate: 1`` gets several batches on each rank."""
     size = config.data.batch_size
     for parts in _PREFERRED_ACCUMULATION:
-        if size % parts == 0:
+        if size % parts == 0 and size > parts:  # BatchNorm may refuse a batch of one sample
             return f"give data.batch_size: {size // parts} and accumulate: {parts}, which keep the global batch"
-    if size == 1:
+    if size <= max(_PREFERRED_ACCUMULATION):
         return "give accumulate: 2, which doubles the global batch"
     return f"give data.batch_size: {round(size / 4)} and accumulate: 4, which nearly keep the global batch"

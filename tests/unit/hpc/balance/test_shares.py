@@ -59,6 +59,8 @@ def balanced(balance, **values):
     [
         (True, {"accumulate": 1, "data": {"batch_size": 64}}, "batch_size: 16 and accumulate: 4"),
         (True, {"accumulate": 1, "data": {"batch_size": 9}}, "batch_size: 3 and accumulate: 3"),
+        (True, {"accumulate": 1, "data": {"batch_size": 4}}, "batch_size: 2 and accumulate: 2"),
+        (True, {"accumulate": 1, "data": {"batch_size": 5}}, "accumulate: 2, which doubles"),
         (True, {"compute": {"shard": 2}}, "compute.shard"),
         (True, {"compute": {"deterministic": True}}, "compute.deterministic"),
         (True, {"data": {"name": "text", "root": __file__}, "model": {"name": "lstm"}}, "data.carry"),
